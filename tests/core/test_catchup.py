@@ -692,3 +692,28 @@ def test_log_after_a_finished_transfer_is_kept_until_its_receiver_has_fetched_it
     one.now += silence
     one.turn(events.SnapshotTaken(SnapshotId(Position(leader.ballot, 15), 10, 2), 14))
     assert one.local.log.base.seq == base
+
+
+def test_slow_transfer_is_neither_rewound_nor_given_up_while_it_makes_progress() -> None:
+    """b is gone, so the master also depends on c for its majority (E9)."""
+    limit, count = LIMITS.election_timeout_seconds, 3 * PATIENCE
+    leader = Leader(size_bytes=(count + WINDOW_CHUNKS) * CHUNK)
+    offsets = leader.drain(leader.begin())
+    for number in range(1, count):
+        for _ in range(5):
+            offsets += leader.drain(leader.one.tick(limit / 10))
+            offsets += leader.drain(leader.refuse())
+        offsets += leader.drain(leader.ack(number * CHUNK))
+        assert leader.one.local.role is Role.MASTER
+        assert leader.catch_up.is_served(C)
+    assert offsets == list(range(0, len(offsets) * CHUNK, CHUNK))
+    assert len(offsets) >= count
+
+
+def test_repeated_acknowledgements_do_not_count_as_progress() -> None:
+    leader = Leader()
+    leader.drain(leader.begin())
+    for _ in range(10 * PATIENCE + 2):
+        leader.ack(CHUNK)
+        leader.beat(LIMITS.election_timeout_seconds / 10)
+    assert not leader.catch_up.is_served(C)

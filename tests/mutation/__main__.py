@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.mutation.kinds import KINDS
 from tests.mutation.mutants import mutants_of
 from tests.mutation.runner import UNNOTICED, Runner
 
@@ -21,6 +22,7 @@ def main():
     add = parser.add_argument
     add("sources", nargs="+", type=Path, help="files or directories to mutate")
     add("--tests", nargs="+", required=True, help="test files, directories or ids")
+    add("--kind", nargs="+", choices=KINDS, help="run only the mutants of these kinds")
     add("--sample", type=int, metavar="N", help="number of mutants (default: all)")
     add("--seed", type=int, default=0, help="seed of the sample (default 0)")
     add("--budget", type=float, default=10, metavar="S", help="seconds per mutant (default 10)")
@@ -33,6 +35,8 @@ def main():
         for mutant in mutants_of(path.resolve())
     ]
     total = len(mutants)
+    if options.kind:
+        mutants = [each for each in mutants if any(KINDS[kind](each) for kind in options.kind)]
     if options.retry:
         lines = options.retry.read_text().splitlines()
         wanted = {line.partition(" ")[2] for line in lines if line.startswith(UNNOTICED)}

@@ -21,6 +21,7 @@ _PAIRS = [
     ("any", "all"),
 ]
 SWAPPED = dict(_PAIRS) | {second: first for first, second in _PAIRS}
+EXTREMES = ("min", "max")
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 REMOVABLE = (ast.Expr, ast.AugAssign, ast.Raise, ast.Delete, ast.Break, ast.Continue)
 
@@ -128,6 +129,10 @@ def _replacements(node, function):
             yield node, ast.BinOp(left, SWAPPED[type(op)](), right)
         case ast.Call(ast.Name(name), args, keywords) if name in SWAPPED:
             yield node, ast.Call(ast.Name(SWAPPED[name], ast.Load()), args, keywords)
+            if name in EXTREMES and len(args) == 2 and not keywords:
+                for kept in args:
+                    if not isinstance(kept, ast.Starred):
+                        yield node, copy.copy(kept)
         case ast.Call(callee, args, keywords):
             for keyword in keywords:
                 yield (
