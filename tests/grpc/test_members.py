@@ -7,6 +7,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -296,3 +297,13 @@ def test_call_to_unresponsive_peer_is_restarted(monkeypatch: pytest.MonkeyPatch)
         await server.stop(None)
 
     run(main())
+
+
+@pytest.mark.parametrize("seconds", [0, 16])
+def test_ping_after_a_large_batch_gets_time_for_its_transfer(seconds: int) -> None:
+    call: Any = object.__new__(outgoing.OutgoingCall)
+    call._peer, call._loop, call._next_ping = Mock(), Mock(time=lambda: 100.0), 0.0
+    call._peer.queue.take.return_value = bytes(seconds * outgoing.SLOWEST_BYTES_PER_SECOND)
+    call._deadline = Mock(when=lambda: None)
+    assert call._next_content().endswith(outgoing.ASK)
+    call._deadline.reschedule.assert_called_once_with(100 + outgoing.ANSWER_SECONDS + seconds)

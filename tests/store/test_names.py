@@ -133,9 +133,9 @@ async def test_queues_deliver_only_their_own_entries(cluster, seed):
     cluster.state = reloaded(cluster.state)
     for prefix in (b"", *list(queues)[1:12:3]):
         rows = await listed(cluster, "queues", prefix=prefix)
-        assert sorted((row.name, row.ready + row.taken + row.delayed, row.dead) for row in rows) == [
-            *sorted((display(name), 3, 1) for name in queues if name.startswith(prefix))
-        ]
+        assert sorted(
+            (row.name, row.ready + row.taken + row.delayed, row.dead) for row in rows
+        ) == [*sorted((display(name), 3, 1) for name in queues if name.startswith(prefix))]
     for name, queue in queues.items():
         dead, _, second = ids[name]
         assert (await queue.size(), await queue.dead()) == (3, [name + b"-dead"])
@@ -186,7 +186,9 @@ async def test_names_that_reach_into_another_queue_or_cache_are_refused(cluster,
             with pytest.raises(InvalidOperationError):
                 await store.change(Append(name + part, b""))
         with pytest.raises(InvalidOperationError):
-            await store.change(CacheWrite(name + b"/", CacheAction.SET, ((b"k", b""),), None, 9, 999))
+            await store.change(
+                CacheWrite(name + b"/", CacheAction.SET, ((b"k", b""),), None, 9, 999)
+            )
 
 
 @at_levels(FEATURE_LEVEL)

@@ -174,6 +174,8 @@ class HttpConnection(HttpToolsProtocol):
         self._refused = False
         self._endless: RequestResponseCycle | None = None
         self._unread_since = math.inf
+        self._unread_bytes = 0
+        """The size of the write buffer at ``_unread_since``; 0 unless writing is paused."""
         self._earlier: deque[RequestResponseCycle] = deque()
         """Requests that were unanswered when a pipelined one arrived, oldest first."""
 
@@ -331,6 +333,11 @@ class HttpConnection(HttpToolsProtocol):
         """Drop the connection if the client missed a deadline, or if its certificate was verified
         too long ago.
         """
+        if (
+            self._unread_bytes
+            and (size := self.transport.get_write_buffer_size()) < self._unread_bytes
+        ):
+            self._unread_since, self._unread_bytes = now, size  # a large response is being read
         is_old = now > self._ends_at + CONNECTION_SECONDS  # with TLS, and busy ever since
         if is_old or now - self._unread_since > UNREAD_SECONDS:
             self.transport.abort()
@@ -346,13 +353,14 @@ class HttpConnection(HttpToolsProtocol):
     def pause_writing(self) -> None:
         super().pause_writing()
         self._unread_since = self.loop.time()
+        self._unread_bytes = self.transport.get_write_buffer_size()
         if not self.is_member:
-            self._admission.on_blocked(self, self.transport.get_write_buffer_size())
+            self._admission.on_blocked(self, self._unread_bytes)
 
     def resume_writing(self) -> None:
         super().resume_writing()
         self._admission.on_drained(self)
-        self._unread_since = math.inf
+        self._unread_since, self._unread_bytes = math.inf, 0
 
     def _too_long(self) -> None:
         self._refuse(

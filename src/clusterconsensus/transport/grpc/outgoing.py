@@ -32,6 +32,8 @@ ASK_SECONDS = 1.0
 """The interval between pings to a peer while messages are being sent."""
 ANSWER_SECONDS = 5.0
 """The time within which a peer must respond to a ping; otherwise the call is reopened."""
+SLOWEST_BYTES_PER_SECOND = 256 * 1024
+"""The assumed minimum bandwidth, used to extend that time if the ping ends a large batch."""
 
 EXCHANGE = "/clusterconsensus.members.v1.Members/Exchange"
 OPTIONS = (
@@ -183,7 +185,7 @@ class OutgoingCall(Connection):
         now = self._loop.time()
         if self._deadline.when() is None and now >= self._next_ping:
             self._next_ping = now + ASK_SECONDS
-            self._wait_until(now + ANSWER_SECONDS)
+            self._wait_until(now + ANSWER_SECONDS + len(content) / SLOWEST_BYTES_PER_SECOND)
             content += ASK
         return content
 

@@ -82,8 +82,8 @@ class OutgoingConnection(asyncio.Protocol, Connection):
         self._response = Response()
         self._complete: list[Response] = []
         self._size = 0
-        self._in_flight: deque[Channel] = deque()
-        """The channels of the requests in flight, oldest first."""
+        self._in_flight: deque[tuple[Channel, int]] = deque()
+        """The channel and the size of each request in flight, oldest first."""
         self._is_scheduled = False
         self._closed: dict[int, Channel] = {}
         """Closed channels that may still have queued messages."""
@@ -154,12 +154,13 @@ class OutgoingConnection(asyncio.Protocol, Connection):
         )
         self.transport.write(head.encode() + body)
         self._endpoint.counters.writes += 1
-        self._in_flight.append(channel)
-        self._wait(len(body))
+        self._in_flight.append((channel, len(body)))
+        self._wait()
 
-    def _wait(self, size: int = 0) -> None:
-        """Restart the response timeout, allowing time to transmit ``size`` bytes."""
+    def _wait(self) -> None:
+        """Restart the response timeout, allowing time to transmit all requests in flight."""
         self._stop_timer()
+        size = sum(size for _, size in self._in_flight)
         seconds = RESPONSE_SECONDS + size / SLOWEST_BYTES_PER_SECOND
         self._timer = self._loop.call_later(seconds, self._response_timeout)
 
@@ -206,7 +207,7 @@ class OutgoingConnection(asyncio.Protocol, Connection):
         try:
             if not self._in_flight:
                 raise FrameError(Fault.MALFORMED, "received a response without a request")
-            self._read(response, self._in_flight.popleft())
+            self._read(response, self._in_flight.popleft()[0])
         except FrameError as error:
             self._peer.on_fault(self, error)
             return
