@@ -12,8 +12,8 @@ from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Claim, Take
 from clusterconsensus.store.model.operations import RevokeLease, SetQuota
-from clusterconsensus.store.recipes import isolation
-from clusterconsensus.store.recipes.isolation import WAIT_SECONDS, WINDOW_SECONDS, Isolation
+from clusterconsensus.store.running import isolation
+from clusterconsensus.store.running.isolation import WAIT_SECONDS, WINDOW_SECONDS, Isolation
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.patience import PATIENCE

@@ -29,7 +29,7 @@ def patient(kind, monkeypatch):
     """Keep a slow machine from looking like a cluster that does not respond."""
     if kind in contract.IMPAIRED:
         return
-    monkeypatch.setattr("clusterconsensus.store.recipes.waiting.ATTEMPT_SECONDS", PATIENCE)
+    monkeypatch.setattr("clusterconsensus.store.caller.waiting.ATTEMPT_SECONDS", PATIENCE)
     monkeypatch.setattr("clusterconsensus.store.caller.base.CLOSE_SECONDS", PATIENCE)
 
 

@@ -15,7 +15,7 @@ from clusterconsensus.store import (
 from clusterconsensus.store.model.atomic_operations import Finish
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import RevokeLease, SetQuota
-from clusterconsensus.store.recipes.isolation import Isolation
+from clusterconsensus.store.running.isolation import Isolation
 from tests.store.virtual import at_levels, started, stop
 
 

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from clusterconsensus.errors import DeniedError
 from clusterconsensus.store import CompactedError, LeaseLostError, StoreState, WaitTimeoutError
+from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.recipes.breaking import break_lock
 from clusterconsensus.store.recipes.lease_guard import LeaseGuard
 from clusterconsensus.store.recipes.map_replica import MapReplica
-from clusterconsensus.store.recipes.waiting import Deadline
 from tests.store.virtual import at_levels, hold, lagging, started, stop
 
 

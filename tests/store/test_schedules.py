@@ -7,8 +7,8 @@ import pytest
 
 from clusterconsensus import OutcomeUnknownError
 from clusterconsensus.store import InvalidOperationError, Transaction
+from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.model.schedule_record import parse_record
-from clusterconsensus.store.recipes.waiting import Deadline
 from tests.store.virtual import EPOCH, at_levels, hold, started, stop
 
 

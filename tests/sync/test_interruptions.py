@@ -110,7 +110,7 @@ def test_client_works_after_an_interrupted_first_call(tmp_path):
 
 @pytest.mark.parametrize("kind", ["lock", "take", "barrier", "double_barrier"])
 def test_interrupted_wait_leaves_nothing(kind, monkeypatch):
-    monkeypatch.setattr("clusterconsensus.store.recipes.waiting.ATTEMPT_SECONDS", PATIENCE)
+    monkeypatch.setattr("clusterconsensus.store.caller.waiting.ATTEMPT_SECONDS", PATIENCE)
     with BlockingTemporaryStore() as store:
         store.put("lock/x/holder", "")
         store.barrier("x").raise_()

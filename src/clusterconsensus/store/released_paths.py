@@ -24,7 +24,8 @@ _BY_PACKAGE = {
     " sorted_map",
     "member": "housekeeping inspection.inspector inspection.scans interval_tree lease_expiry pacing"
     " remote.json_results remote.service remote.watch_server staleness state watch",
-    "caller": "arguments atomic.fallback background base connection keeper lag lease",
+    "caller": "arguments atomic.fallback background base connection keeper lag lease"
+    " recipes.waiting",
     "caller.remote": "remote.batching remote.key_client remote.long_poll remote.requests"
     " remote.watch_feed remote.watches",
     "recipes": "inspection.breaking",

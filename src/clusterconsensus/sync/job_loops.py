@@ -18,8 +18,8 @@ from weakref import WeakSet
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store.caller.arguments import Duration
 from clusterconsensus.store.caller.drain import CANCEL_SECONDS, Drain, LoopGroup
-from clusterconsensus.store.recipes.job_loops import JobLoop, Loops
-from clusterconsensus.store.recipes.jobs import check_parameters
+from clusterconsensus.store.running.executor import check_parameters
+from clusterconsensus.store.running.loops import JobLoop, Loops
 from clusterconsensus.sync.bridge import Bridge
 from clusterconsensus.sync.call_queue import Call
 from clusterconsensus.sync.job_thread import JobThread, own_job_thread

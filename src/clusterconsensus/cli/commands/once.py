@@ -14,11 +14,11 @@ from clusterconsensus.cli.connection import run_with_store
 from clusterconsensus.cli.exit_status import INVALID_OPTIONS
 from clusterconsensus.cli.supervised import run_supervised
 from clusterconsensus.cli.supervisor import LOST, NOT_EXECUTABLE, NOT_FOUND
+from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.model.errors import InvalidOperationError, LeaseLostError
 from clusterconsensus.store.recipes.lease_guard import LeaseGuard
 from clusterconsensus.store.recipes.timetable import timetable
-from clusterconsensus.store.recipes.waiting import Deadline
 
 
 def run(options: argparse.Namespace) -> int:

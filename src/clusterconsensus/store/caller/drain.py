@@ -18,7 +18,7 @@ CANCEL_SECONDS = 2.0
 
 
 class Stoppable(Protocol):
-    """A loop as its groups see it. ``recipes.job_loops.JobLoop`` explains the members."""
+    """A loop as its groups see it. ``running.loops.JobLoop`` explains the members."""
 
     grace: float
     is_stopping: bool

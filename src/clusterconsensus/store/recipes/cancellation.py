@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from msgspec.structs import replace
 
 from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.model.errors import WaitTimeoutError
 from clusterconsensus.store.model.layout import QueueKeys, end_of_directory, parse_timed_name
 from clusterconsensus.store.model.limits import MAX_OPERATIONS, MAX_VALUE_BYTES
@@ -23,7 +24,6 @@ from clusterconsensus.store.model.operations import (
     Transaction,
     TransactionResult,
 )
-from clusterconsensus.store.recipes.waiting import Deadline
 
 SEARCH_PAGE = 2000
 """Timers that one request reads, in search of the one that ends a backoff."""

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.model.atomic_validation import MAX_ERROR_CHARACTERS
 from clusterconsensus.store.model.errors import WaitTimeoutError
 from clusterconsensus.store.model.layout import Failure, QueueKeys, end_of_directory, parse_failure
@@ -25,7 +26,6 @@ from clusterconsensus.store.model.operations import (
     Transaction,
     TransactionResult,
 )
-from clusterconsensus.store.recipes.waiting import Deadline
 from clusterconsensus.util.printable import printable
 
 logger = logging.getLogger("clusterconsensus.store")

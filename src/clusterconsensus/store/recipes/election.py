@@ -6,13 +6,13 @@ from collections.abc import AsyncGenerator
 
 from clusterconsensus.store.caller.arguments import Duration, lease_ttl
 from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.waiting import next_change
 from clusterconsensus.store.model.keys import Text, encoded
 from clusterconsensus.store.model.layout import end_of_directory
 from clusterconsensus.store.recipes.lock import BaseLock
 from clusterconsensus.store.recipes.named import Named
 from clusterconsensus.store.recipes.resumable import Resumable
 from clusterconsensus.store.recipes.wait_queue import read_queue
-from clusterconsensus.store.recipes.waiting import next_change
 
 
 class Term(BaseLock):

@@ -12,14 +12,14 @@ from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.store.caller.acquisition import BRIEF_SECONDS, REFUSAL_SECONDS, Acquisition
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.keeper import CLOSED
-from clusterconsensus.store.model.errors import KeyNotFoundError, LeaseLostError, LeaseNotFoundError
-from clusterconsensus.store.model.operations import Range
-from clusterconsensus.store.recipes.waiting import (
+from clusterconsensus.store.caller.waiting import (
     any_deletion,
     next_change_or_lag,
     read_at_least,
     watch_delay,
 )
+from clusterconsensus.store.model.errors import KeyNotFoundError, LeaseLostError, LeaseNotFoundError
+from clusterconsensus.store.model.operations import Range
 
 logger = logging.getLogger("clusterconsensus.store")
 

@@ -15,18 +15,18 @@ import asyncio
 from weakref import WeakValueDictionary
 
 from clusterconsensus.store.caller.base import KeyStore
-from clusterconsensus.store.model import layout
-from clusterconsensus.store.model.atomic_operations import Enqueue, Position
-from clusterconsensus.store.model.errors import KeyNotFoundError
-from clusterconsensus.store.model.layout import end_of_directory
-from clusterconsensus.store.model.operations import Event, KeyValue, Range, SortOrder, SortTarget
-from clusterconsensus.store.recipes.waiting import (
+from clusterconsensus.store.caller.waiting import (
     any_deletion,
     first_of,
     next_change_or_lag,
     read_at_least,
     watch_delay,
 )
+from clusterconsensus.store.model import layout
+from clusterconsensus.store.model.atomic_operations import Enqueue, Position
+from clusterconsensus.store.model.errors import KeyNotFoundError
+from clusterconsensus.store.model.layout import end_of_directory
+from clusterconsensus.store.model.operations import Event, KeyValue, Range, SortOrder, SortTarget
 
 
 class _LocalWaiter(asyncio.Event):

@@ -22,7 +22,7 @@ from clusterconsensus.store.caller.arguments import Duration, duration
 from clusterconsensus.store.caller.background import background
 from clusterconsensus.store.caller.drain import CANCEL_SECONDS
 from clusterconsensus.store.caller.keeper import LeaseState
-from clusterconsensus.store.recipes import django_connections
+from clusterconsensus.store.running import django_connections
 
 ArgumentT = TypeVar("ArgumentT")
 

@@ -16,15 +16,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 
 from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.caller.base import KeyStore
-from clusterconsensus.store.model.atomic_operations import TakeResult
-from clusterconsensus.store.model.layout import Deliveries, QueueKeys, parse_deliveries
+from clusterconsensus.store.caller.waiting import LEAST_SECONDS, OUTAGE_RETRY_SECONDS, Deadline
+from clusterconsensus.store.model.layout import Deliveries, QueueKeys
 from clusterconsensus.store.model.operations import (
     Compare,
     CompareResult,
@@ -32,12 +31,7 @@ from clusterconsensus.store.model.operations import (
     Put,
     RevokeLease,
 )
-from clusterconsensus.store.recipes.consumer import LEAST_SECONDS, Terms
-from clusterconsensus.store.recipes.dead_letters import describe_entry
-from clusterconsensus.store.recipes.waiting import OUTAGE_RETRY_SECONDS, Deadline
 from clusterconsensus.util.enclosing_work import enclosing_work
-
-logger = logging.getLogger("clusterconsensus.store")
 
 SUSPECT_LOSSES = 2
 """An entry is a suspect when it has lost this many consumers."""
@@ -63,42 +57,7 @@ RECORD_SECONDS = 1.0
 """How much longer others wait for the store to record the end of a window."""
 
 
-async def admit(
-    store: KeyStore, terms: Terms, lease: Acquisition, claim: TakeResult, deadline: Deadline
-) -> int | None:
-    """Wait until a claimed entry may start, and return how many of its tries have failed.
-
-    Return None if it is not the entry's turn, and the caller must claim another.
-    """
-    isolation, earlier, past = store.internals.singleton(Isolation), claim.tries - 1, None
-    try:
-        if earlier:
-            key = QueueKeys(terms.name).tries + claim.name
-            past = parse_deliveries(await store.entry(key, timeout=deadline.request_timeout))
-        if past and (losses := earlier - past.failed) >= SUSPECT_LOSSES:
-            window = _Window(store, QueueKeys(terms.name), claim.name, lease, past)
-            if not isolation.admits_suspect():
-                lease.while_alive(0, lambda: isolation.set_aside(window))
-                return None
-            entry = describe_entry(terms.label, claim.name)
-            logger.warning("%s has lost %d consumers, so it will run alone", entry, losses)
-            await isolation.isolate(window, losses, terms.max_tries, deadline)
-        elif not isolation.admits():
-            lease.end_soon()  # another process may be free
-            async with deadline.limit():
-                await isolation.until_admitted()
-            return None
-    except (Exception, asyncio.CancelledError):
-        lease.end_soon()
-        raise
-    if earlier and not lease.alive:  # it was lost during the waits above
-        lease.end_soon()
-        return None
-    isolation.add(lease)
-    return past.failed if past else earlier
-
-
-class _Window:
+class Window:
     """The turn of one suspect, which has claimed the entry ``name`` under ``lease``."""
 
     def __init__(
@@ -116,7 +75,7 @@ class _Window:
         return await self._record(replace(self._past, alone=int(counts)))
 
     async def refund(self) -> bool:
-        """Take back the try, but keep the claim; return False if the request failed."""
+        """Decrement the entry's tries, but keep the claim; return False if the request failed."""
         return await self._record(Deliveries(self._past.tries - 1, self._past.failed))
 
     async def _record(self, deliveries: Deliveries) -> bool:
@@ -134,7 +93,7 @@ class Isolation:
     """The entries and ticks that one store object is running. Each counts until its lease stops."""
 
     def __init__(self) -> None:
-        self._window: _Window | None = None
+        self._window: Window | None = None
         self._running: set[int] = set()
         self._idle = asyncio.Event()
         self._next_suspect = asyncio.Lock()
@@ -181,7 +140,7 @@ class Isolation:
         self._window.wanted.set()
         return False
 
-    async def set_aside(self, window: _Window) -> None:
+    async def set_aside(self, window: Window) -> None:
         """Keep a suspect claimed until a window may begin. A death meanwhile is no loss for it."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS):
@@ -196,7 +155,7 @@ class Isolation:
         window.lease.end_soon()
 
     async def isolate(
-        self, window: _Window, losses: int, max_tries: int, deadline: Deadline
+        self, window: Window, losses: int, max_tries: int, deadline: Deadline
     ) -> None:
         """Begin a suspect's window, and wait until the suspect may start, at most to a deadline."""
 
@@ -230,13 +189,13 @@ class Isolation:
             await window.blame(True)
         window.lease.while_alive(window.began + WINDOW_SECONDS - _now(), give_way)
 
-    def _end_after_lease(self, window: _Window) -> None:
+    def _end_after_lease(self, window: Window) -> None:
         if window.lease.was_lost:
             self._end(window)
         else:  # until its acknowledgement, a death would still be blamed on the suspect
             window.lease.end_soon().add_done_callback(lambda _: self._end(window))
 
-    def _end(self, window: _Window) -> None:
+    def _end(self, window: Window) -> None:
         if window.has_delayed and not window.ended.is_set():
             self._rest_end = _now() + REST_FACTOR * min(_now() - window.began, WINDOW_SECONDS)
         window.ended.set()

@@ -26,6 +26,9 @@ RETRY_SECONDS = 0.1
 OUTAGE_RETRY_SECONDS = 0.5
 """The pause after an error in a loop that outlasts outages."""
 
+LEAST_SECONDS = 0.02
+"""The shortest pause of a loop that waits for a time, in case the replicated clock stands still."""
+
 SHORT_WAITS = 4
 """How many revisions a wait requests one by one, before a watch is cheaper."""
 

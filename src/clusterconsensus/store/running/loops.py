@@ -14,26 +14,19 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.store.caller.acquisition import Acquisition
-from clusterconsensus.store.caller.arguments import ATTEMPT_SECONDS, Duration, duration
+from clusterconsensus.store.caller.arguments import Duration, duration
 from clusterconsensus.store.caller.background import background
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.drain import LoopGroup
 from clusterconsensus.store.caller.keeper import CLOSED
 from clusterconsensus.store.caller.redirectable import STATEFUL
-from clusterconsensus.store.model.layout import QueueKeys, refunded
-from clusterconsensus.store.model.operations import Compare, CompareResult, CompareTarget, Put
-from clusterconsensus.store.recipes.dead_letters import describe_entry
-from clusterconsensus.store.recipes.jobs import Executor, release_frames
-from clusterconsensus.store.recipes.tick_claimer import Tick, TickClaimer
-from clusterconsensus.store.recipes.waiting import OUTAGE_RETRY_SECONDS, may_pass
+from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS, may_pass
+from clusterconsensus.store.running.executor import Executor, release_frames
 from clusterconsensus.util.loggers import enable_loggers
-
-if TYPE_CHECKING:
-    from clusterconsensus.store.recipes.queue import Entry, QueueClaim
 
 logger = logging.getLogger("clusterconsensus.store")
 
@@ -197,61 +190,6 @@ class JobLoop:
         if self.is_stopping and self._alarm is not None and not self._alarm.expired():
             when = self.deadline if self.is_busy else asyncio.get_running_loop().time()
             self._alarm.reschedule(None if when == math.inf or self.ended.is_set() else when)
-
-
-class QueueLoops(Loops):
-    """The loops of a queue, whose keys are ``keys``."""
-
-    def __init__(
-        self,
-        store: KeyStore,
-        label: str,
-        keys: QueueKeys,
-        take: Callable[[Callable[[], bool]], QueueClaim[Any]],
-        lease: Callable[[Entry[Any]], Acquisition],
-    ) -> None:
-        super().__init__(store, label, take, lease)
-        self._keys = keys
-
-    def _report_failure(self, work: Entry[Any]) -> None:
-        logger.exception("try %d of %s failed", work.tries, describe_entry(self.label, work.name))
-
-    async def _on_interrupted(
-        self, claim: QueueClaim[Any], work: Entry[Any], is_running: bool
-    ) -> None:
-        entry = describe_entry(self.label, work.name)
-        logger.warning("a stop interrupted %s; it will run again", entry)
-        claim.abandon()
-        if is_running:
-            refund = self.store.spawn(self._refund(work, self._lease(work).id))
-            await asyncio.wait([refund], timeout=ATTEMPT_SECONDS)
-
-    async def _refund(self, entry: Entry[Any], lease: int) -> None:
-        """Take back the count of a try, but leave the entry claimed."""
-        store, keys = self.store, self._keys
-        is_mine = Compare(keys.claims + entry.name, CompareTarget.LEASE, CompareResult.EQUAL, lease)
-        with contextlib.suppress(ConsensusError):  # the try then counts, as after a crash
-            if record := await store.entry(keys.tries + entry.name):
-                write = Put(record.key, refunded(record, entry.tries))
-                await store.transaction([is_mine], [write])
-
-
-class ScheduleLoops(Loops):
-    """The loops of a schedule, whose ``claim`` returns the block for the next tick."""
-
-    def __init__(self, store: KeyStore, claimer: TickClaimer, claim: Callable[[], Claim]) -> None:
-        def claim_for_job(goes_on: Callable[[], bool]) -> Claim:
-            claimer.expects_outcomes = True
-            return claim()
-
-        super().__init__(store, claimer.label, claim_for_job, claimer.lease)
-
-    def _report_failure(self, work: Tick) -> None:
-        if self._lease(work).loss != CLOSED:
-            logger.exception("the job of %s for %s failed", self.label, work.time)
-
-    async def _on_interrupted(self, claim: Claim, work: Tick, is_running: bool) -> None:
-        logger.warning("a stop interrupted the job of %s for %s", self.label, work.time)
 
 
 def _let_expire(lease: Acquisition) -> None:

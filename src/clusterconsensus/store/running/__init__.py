@@ -1,0 +1,5 @@
+"""The machinery that runs the jobs of queues and schedules, in the calling process.
+
+``loops`` claims work and acknowledges it, ``executor`` calls each job, and ``isolation`` decides
+when a job must run alone. The recipes supply the claims.
+"""
