@@ -95,7 +95,7 @@ def _needs_plain_data(kind: Any) -> bool:
 
 
 class Method:
-    """A function that changes may call, with its annotations.
+    """A method that can be called through the log, with its annotations.
 
     Raises:
         TypeError: an annotation uses a name that is undefined at run time.

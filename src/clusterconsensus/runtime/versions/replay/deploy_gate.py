@@ -255,7 +255,7 @@ def _calls(body: bytes) -> Iterator[bytes]:
 
 
 def _replaced(body: bytes, replacements: dict[int, bytes]) -> bytes:
-    """Return the body of a group with other calls at some indexes."""
+    """Return the encoded group with the given calls replaced."""
     indexes = count()
 
     def replaced(data: bytes) -> bytes:
