@@ -359,3 +359,24 @@ async def test_job_that_returns_when_its_time_limit_cancels_it_has_failed(cluste
     await started(queue.run(job, time_limit=0.01))
     [letter] = await queue.dead_letters()
     assert letter.error == "TimeoutError: the job exceeded its time limit of 0.01 s"
+
+
+@pytest.mark.parametrize("grace", [2, 600], ids=["grace ends", "acknowledgement fails"])
+@pytest.mark.parametrize("kind", ["queue", "schedule"])
+@at_levels(7)
+async def test_job_that_finishes_in_an_outage_is_logged_as_unacknowledged(
+    cluster, caplog, kind, grace
+):
+    async def job(_):
+        began.set()
+        await asyncio.sleep(1)
+        store.is_partitioned = True
+
+    store, began = cluster.process(), asyncio.Event()
+    source = await filled(store) if kind == "queue" else store.schedule("x", every=1)
+    loop = asyncio.create_task(source.run(job, grace=grace))
+    await began.wait()
+    await asyncio.gather(source.stop(), loop)
+    (line,) = [each for each in caplog.messages if "finished, but was not acknowledged" in each]
+    assert ("may run again" in line) == (kind == "queue")
+    assert not any(each.exc_info for each in caplog.records)  # the job has not failed

@@ -82,7 +82,7 @@ class Loops(ABC):
 
     async def _run_next(self, loop: JobLoop, executor: Executor) -> None:
         """Claim work, run its job and acknowledge it. Only a failure to claim is raised."""
-        claim, work = self._claim(loop.goes_on), None
+        claim, work, has_finished = self._claim(loop.goes_on), None, False
         try:
             with background(), contextlib.ExitStack() as until_acknowledged:
                 async with claim as work:
@@ -95,11 +95,19 @@ class Loops(ABC):
                                 _let_expire(self._lease(work))
                             await self._on_interrupted(claim, work, executor.is_running)
                         raise
+                    has_finished = True
+        except asyncio.CancelledError:
+            if has_finished:
+                self._report_unacknowledged(work, "the store had not responded when the loop ended")
+            raise
         except Exception as error:
             if work is None:
                 raise
             enable_loggers()
-            self._report_failure(work)
+            if has_finished:
+                self._report_unacknowledged(work, str(error))
+            else:
+                self._report_failure(work)
             release_frames(error)
 
     async def stop(self) -> None:
@@ -109,6 +117,10 @@ class Loops(ABC):
     @abstractmethod
     def _report_failure(self, work: Any) -> None:
         """Log the exception that is being handled as the failure of a job."""
+
+    @abstractmethod
+    def _report_unacknowledged(self, work: Any, reason: str) -> None:
+        """Log that a job has finished, but that the store may not know."""
 
     @abstractmethod
     async def _on_interrupted(self, claim: Any, work: Any, is_running: bool) -> None:
