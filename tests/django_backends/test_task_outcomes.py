@@ -11,6 +11,7 @@ from clusterconsensus.store.model.operations import SetQuota
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from tests.django_backends import task_app
 from tests.django_backends.task_app import QUEUE, backend, keys, refreshed, work
+from tests.faults import application_errors
 from tests.patience import PATIENCE
 from tests.sync.helpers import Background, until
 
@@ -142,3 +143,19 @@ def test_outcome_of_two_kilobytes_needs_no_room(app, monkeypatch):
     set_quota(app, 1000)
     with backend(app).jobs(["default"], grace=0):
         until(lambda: all(refreshed(each).status == "SUCCESSFUL" for each in results))
+
+
+def test_error_of_a_task_is_recorded_as_its_own_whatever_its_class(app):
+    """The worker also handles timeouts and the errors of the store, but only its own."""
+
+    def fail(context):
+        raise errors[context.task_result.id]
+
+    results = [app.call_hook.enqueue() for _ in application_errors()]
+    errors = dict(zip((each.id for each in results), application_errors(), strict=True))
+    app.hook = fail
+    work(app)
+    assert [
+        (each.status, each.attempts, [error.exception_class for error in each.errors])
+        for each in map(refreshed, results)
+    ] == [("FAILED", 1, [type(error)]) for error in errors.values()]

@@ -91,7 +91,9 @@ def test_request_body_is_not_blamed_for_an_application_that_reads_slowly():
 @either
 @pytest.mark.parametrize("pieces", [1, 32], ids=["one write", "stream"])
 @pytest.mark.parametrize("family", ["tcp", "unix"])
-def test_response_is_kept_while_its_client_reads(stalls, pieces, family, tmp_path_factory, each_loop):
+def test_response_is_kept_while_its_client_reads(
+    stalls, pieces, family, tmp_path_factory, each_loop
+):
     """The socket of a shared member is the Unix one."""
     size = 4 * MIB
 

@@ -18,6 +18,7 @@ from clusterconsensus.sync import StoreClient, job_thread
 from clusterconsensus.sync.job_thread import JobThread
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
+from tests.faults import application_errors
 from tests.patience import PATIENCE
 from tests.sync.helpers import Background, served, until
 
@@ -265,3 +266,27 @@ def test_close_records_the_success_of_a_loop_over_ticks(cluster, monkeypatch):
     client.close()
     assert thread.outcome() is None
     assert parse_record(store.entry(SCHEDULES + b"s")).outcome == "done"
+
+
+def test_error_of_a_job_fails_only_its_entry_whatever_its_class(store):
+    def job(entry):
+        raise errors[int(entry.value)]
+
+    errors, queue = [*application_errors(), StopIteration()], store.queue("x", max_tries=1)
+    for number in range(len(errors)):
+        queue.put(str(number))
+    loop = Background(lambda: queue.run(job, time_limit=PATIENCE))
+    until(lambda: not queue.size())
+    queue.stop()
+    assert loop.outcome() is None
+    assert [each.error for each in queue.dead_letters()][:-1] == [
+        f"{type(error).__name__}: {error}".removesuffix(": ") for error in errors[:-1]
+    ]
+
+
+def test_error_in_a_block_reaches_its_thread_whatever_its_class(store):
+    for error in [*application_errors(), StopIteration()]:
+        with pytest.raises(type(error)) as raised, store.lock("x", timeout=PATIENCE):
+            raise error
+        assert raised.value is error
+    until(lambda: not store.lock("x").contenders())

@@ -124,11 +124,11 @@ def test_large_response_to_a_read(stalls, monkeypatch):
         await store.put("k", bytes(10_000))
         client = await rig.client("abc", timeout=100)
         await client.get("other")
-        slow, began = trickle(monkeypatch, "query", 0.2, stalls), now()
+        slow, began = trickle(monkeypatch, "read", 0.2, stalls), now()
         client.sent.clear()
         assert await client.get("k") == bytes(10_000)
         assert slow
-        assert client.sent["query"] == 1 + stalls
+        assert client.sent["read"] == 1 + stalls
         assert 0.2 * (PIECES - 2) < now() - began < 0.2 * PIECES + 5
 
     simulate(main)
@@ -153,9 +153,10 @@ def test_large_event_of_a_watch(stalls, monkeypatch):
     async def main(rig):
         [store] = await rig.cluster("a")
         client = await rig.client("a", timeout=100)
+        slow = trickle(monkeypatch, "watch", 0.2, stalls)
         async with client.watch("k") as watch:
-            await asyncio.sleep(1)
-            slow = trickle(monkeypatch, "watch", 0.2, stalls)
+            await store.put("k", "small")
+            await anext(watch)
             client.sent.clear()
             await store.put("k", bytes(10_000))
             assert (await anext(watch))[1][0].kv.value == bytes(10_000)

@@ -11,6 +11,7 @@ from clusterconsensus import Member, Settings
 from clusterconsensus.transport import peer as peer_module
 from clusterconsensus.transport.endpoint import Attachment, Counters, Endpoint
 from clusterconsensus.transport.peer import Channel, Connection, Peer
+from tests.faults import PROVE_EXIT, PROVE_NOTHING, os_error
 from tests.patience import until
 from tests.transport.helpers import Recorder, run
 
@@ -227,5 +228,18 @@ def test_finish_flushes_queued_messages() -> None:
         cluster.peer.finish()
         await cluster.peer.done
         assert line.said == [b"1", b"2"]
+
+    with_cluster(check)
+
+
+@pytest.mark.parametrize("number", [0, *PROVE_EXIT, *PROVE_NOTHING])
+def test_only_a_closed_or_reset_connection_reports_peer_lost(number: int) -> None:
+    async def check(cluster: Cluster) -> None:
+        cluster.send(cluster.shop, b"1")
+        line = await cluster.line(0)
+        line.welcome()
+        cluster.peer.lost(line, os_error(number) if number else None)
+        await asyncio.sleep(0)
+        assert cluster.lost() == [number not in PROVE_NOTHING] * 2
 
     with_cluster(check)

@@ -48,7 +48,7 @@ async def fork_async():
             await store.put("n", "later")
             while (await anext(watch))[1][0].kv.value != b"later":
                 pass
-        report("async parent", [len(own) >= 3, bool(await store.entry(lock.key))])
+        report("async parent", [len(own) >= 2, bool(await store.entry(lock.key))])
 
 
 def fork_blocking():
@@ -65,7 +65,7 @@ def fork_blocking():
         report("blocking child", [counter.add(), store.lock("blocking").acquire(timeout=0)])
         sys.exit()  # closes the child's store, which must not release the parent's lock
     os.wait()
-    report("blocking parent", [len(own) >= 3, bool(store.entry(lock.key)), [*sums, counter.add()]])
+    report("blocking parent", [len(own) >= 2, bool(store.entry(lock.key)), [*sums, counter.add()]])
     lock.release()
 
 

@@ -19,6 +19,7 @@ from clusterconsensus.client.connector import ConnectError, Response, ResponseLo
 from clusterconsensus.errors import TransportError
 from clusterconsensus.transport.address import connect, parse_address, reason_to_fail
 from clusterconsensus.transport.extras import needs_extra
+from clusterconsensus.transport.forking import drop_at_fork
 from clusterconsensus.transport.http.paths import JSON_TYPE, UNIX_PREFIX, path_of
 from clusterconsensus.transport.sockets import open_transport
 from clusterconsensus.transport.tls import Tls, names_in
@@ -248,6 +249,9 @@ class _Connection(asyncio.BufferedProtocol):
                     borrowed.detach()
         self._transport.abort()
 
+    def fileno(self) -> int:
+        return -1 if self._failure else int(self._transport.get_extra_info("socket").fileno())
+
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
@@ -258,6 +262,8 @@ class _Connection(asyncio.BufferedProtocol):
         self._transport = cast(asyncio.Transport, transport)
         self.peer_names = names_in(transport.get_extra_info("peercert"))
         self._pool.connections.add(self)
+        if self._pool.path:  # ``connect`` does this for TCP
+            drop_at_fork(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._pool.buffer

@@ -1,0 +1,64 @@
+"""``python -m tests.verification.bugs [TEXT ...]``: check that tests catch the bugs of ``bugs.txt``.
+
+The file has the format of ``mutants.txt``, but each ``drill`` is the id of a test or of a test file.
+That test must not be ``slow``, so ``make test`` catches the bug. The arguments select bugs by a
+part of their name or section. The tests are collected once, and each bug gets a forked process.
+"""
+
+import sys
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from clusterconsensus.verification.mutants.table import read
+from tests.mutation.runner import forked, run_tests
+from tests.patience import PATIENCE
+
+TEXT = Path(__file__).with_suffix(".txt")
+BUGS = read(TEXT.read_text())
+
+
+def catchers(bug, items):
+    """Yield the id of the first test that fails with the bug, or an empty string."""
+    with bug.patch():
+        results = zip(items, run_tests(items), strict=True)
+        yield next((item.nodeid for item, passed in results if not passed), "")
+
+
+class Runner:
+    """A pytest plugin that runs the tests of each bug, and prints which one has failed."""
+
+    def __init__(self, bugs):
+        self.bugs = bugs
+        self.missed = 0
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtestloop(self, session):
+        if session.testsfailed:
+            pytest.exit("failed to collect the tests", 2)
+        session.config._tmp_path_factory.getbasetemp()  # one directory for all children
+        for bug in self.bugs:
+            items = [each for each in session.items if each.nodeid.startswith(bug.drill)]
+            with forked(partial(catchers, bug, items)) as pipe:
+                catcher = pipe.recv() if pipe.poll(2 * PATIENCE) else ""
+            self.missed += not catcher
+            print(f"{bug.name}: {f'caught by {catcher}' if catcher else 'MISSED'}", flush=True)
+        return True
+
+
+def main(texts):
+    bugs = [
+        bug
+        for bug in BUGS.values()
+        if not texts or any(text in bug.name or text in bug.section for text in texts)
+    ]
+    if not bugs:
+        return "no bugs were selected"
+    runner, files = Runner(bugs), sorted({bug.drill.partition("::")[0] for bug in bugs})
+    options = ["-qq", "-m", "not slow", "-p", "no:cacheprovider", "-p", "no:randomly"]
+    return pytest.main([*options, *files], [runner]) or min(runner.missed, 1)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
