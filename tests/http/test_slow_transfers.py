@@ -41,7 +41,8 @@ def test_request_body_gets_time_for_each_piece_that_arrives(stalls):
         while (message := await receive())["type"] == "http.request":
             received.append(len(message["body"]))
             if not message["more_body"]:
-                return await respond(send, b"")
+                await respond(send, b"")
+                return
 
     async def main():
         async with listening(app, lifespan=False) as server, raw(server.address) as client:
@@ -53,7 +54,7 @@ def test_request_body_gets_time_for_each_piece_that_arrives(stalls):
             began = served.due - connection.HEAD_SECONDS
             for number in range(1, count):
                 await client.say(piece)
-                await until(lambda size=number * len(piece): sum(received) == size)
+                await until(lambda number=number: sum(received) == number * len(piece))
                 served.expire(began + 5 * number + connection.HEAD_SECONDS - 1)
             if stalls:
                 served.expire(began + 5 * count + connection.HEAD_SECONDS)

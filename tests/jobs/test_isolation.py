@@ -11,6 +11,7 @@ import pytest
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Claim, Take
+from clusterconsensus.store.model.layout import parse_deliveries
 from clusterconsensus.store.model.operations import RevokeLease, SetQuota
 from clusterconsensus.store.running import isolation
 from clusterconsensus.store.running.isolation import WAIT_SECONDS, WINDOW_SECONDS, Isolation
@@ -188,6 +189,8 @@ async def test_suspect_starts_beside_a_long_job_after_a_fixed_wait(
     async with queue.take(timeout=timeout) as entry:
         assert entry.tries == losses + 1
         assert now() - began == pytest.approx(waited, abs=0.5)
+        past = parse_deliveries(await cluster.processes[0].entry(f"queue/x/tries/{entry.id}"))
+        assert past.alone == (losses > 2), "a death beside other work counts only later"
     await stop(long)
 
 

@@ -1,10 +1,13 @@
 """The mutation tool reports exactly the bugs that a test misses."""
 
+import ast
 import os
 import subprocess
 import sys
 from pathlib import Path
 
+from tests.mutation.kinds import KINDS
+from tests.mutation.mutants import mutants_of
 from tests.patience import PATIENCE
 
 SOURCE = "def is_less(a, b):\n    return a < b\n\n\ndef add(a, b):\n    return a + b\n"
@@ -28,3 +31,28 @@ def test_survivors_and_uncovered_mutants_are_listed(tmp_path):
     assert "3 of 3 mutants: 1 survived, 1 killed, 1 uncovered" in done.stdout
     assert done.returncode == 1
     assert (tmp_path / "subject.py").read_text() == SOURCE + UNUSED
+
+
+GUARDED = """
+def update(self, seq, error):
+    self.seq = max(self.seq, seq)
+    if seq > self.commit:
+        self.commit = seq
+    self.error = self.error or error
+    if self.is_started:
+        return
+    self.is_started = True
+"""
+
+
+def test_kinds_select_only_the_removal_of_a_guard(tmp_path):
+    (tmp_path / "subject.py").write_text(GUARDED)
+    mutants = list(mutants_of(tmp_path / "subject.py"))
+    found = {
+        kind: [(each.old.lineno, ast.unparse(each.new)) for each in filter(selects, mutants)]
+        for kind, selects in KINDS.items()
+    }
+    assert found == {
+        "rising": [(3, "seq"), (4, "True")],
+        "first-time": [(6, "error"), (7, "False")],
+    }

@@ -1,4 +1,4 @@
-"""A late response lowers nothing that may only rise, and a second use is not taken for the first."""
+"""A late response lowers nothing that may only rise, and a second use differs from the first."""
 
 import asyncio
 from unittest.mock import Mock

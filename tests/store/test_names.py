@@ -10,7 +10,9 @@ from clusterconsensus.listings import display
 from clusterconsensus.state import Context, hooks_of
 from clusterconsensus.store import InvalidOperationError, WaitTimeoutError
 from clusterconsensus.store.member.evictions import Evictions
-from clusterconsensus.store.model.atomic_operations import Append, CacheAction, CacheWrite
+from clusterconsensus.store.model.atomic_operations import Append, CacheAction, CacheWrite, Enqueue
+from clusterconsensus.store.model.layout import waiter_name
+from clusterconsensus.store.model.schedule_record import runners_prefix
 from clusterconsensus.store.recipes.breaking import break_lock
 from tests.names import LAYOUT_WORDS, SEEDS, byte_names, names
 from tests.store.states import reloaded
@@ -74,7 +76,7 @@ async def test_locks_exclude_only_their_own_name(cluster, seed, kind):
             (display(name), 1, 1) for name in every if name.startswith(prefix)
         )
     for number, (name, holder, waiter) in enumerate(zip(every, holders, waiters, strict=True)):
-        assert [(each.key, each.holds) for each in await holder.describe()][0] == (holder.key, True)
+        assert [each.key for each in await holder.describe() if each.holds] == [holder.key]
         assert len(await holder.contenders()) == 2
         assert not tasks[number].done()
         await holder.release()
@@ -242,11 +244,14 @@ async def test_clock_reset_keeps_the_delays_and_running_jobs_of_all_names(cluste
     cluster.epoch += year
     tasks = [await started(run(name)) for name in byte_names(seed, 0)]
     await asyncio.sleep(70)
+    for lease, name in enumerate(byte_names(seed, 0), 1):  # runners that have read the wrong time
+        await store.change(Enqueue(runners_prefix(name), waiter_name(lease), b"", lease, 1000))
     for name in queue_names(seed):
         await store.queue(name).put(name, delay=10)
     cluster.epoch -= year
     context = Context(0, 0, EPOCH + asyncio.get_running_loop().time(), 0)
     list(hooks_of(cluster.state).adjust_times(context, year))
+    assert (await store.range("schedule/")).count == len(tasks)
     assert all(await asyncio.gather(*tasks))
     assert [await take(store.queue(name)) for name in queue_names(seed)] == queue_names(seed)
 

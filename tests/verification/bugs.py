@@ -1,6 +1,6 @@
-"""``python -m tests.verification.bugs [TEXT ...]``: check that tests catch the bugs of ``bugs.txt``.
+"""``python -m tests.verification.bugs [TEXT ...]``: check that tests catch those of ``bugs.txt``.
 
-The file has the format of ``mutants.txt``, but each ``drill`` is the id of a test or of a test file.
+The file has the format of ``mutants.txt``, but each ``drill`` is the start of the id of a test.
 That test must not be ``slow``, so ``make test`` catches the bug. The arguments select bugs by a
 part of their name or section. The tests are collected once, and each bug gets a forked process.
 """
@@ -41,7 +41,7 @@ class Runner:
         for bug in self.bugs:
             items = [each for each in session.items if each.nodeid.startswith(bug.drill)]
             with forked(partial(catchers, bug, items)) as pipe:
-                catcher = pipe.recv() if pipe.poll(2 * PATIENCE) else ""
+                catcher = pipe.recv() if pipe.poll(PATIENCE) else ""  # a hang is no proof
             self.missed += not catcher
             print(f"{bug.name}: {f'caught by {catcher}' if catcher else 'MISSED'}", flush=True)
         return True

@@ -44,7 +44,7 @@ async def fork_async():
             if not os.fork():
                 report("async child keeps", len(own & resources()))
                 os._exit(0)
-            os.wait()
+            await asyncio.to_thread(os.wait)
             await store.put("n", "later")
             while (await anext(watch))[1][0].kv.value != b"later":
                 pass

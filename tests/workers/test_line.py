@@ -5,6 +5,7 @@ import contextlib
 import errno
 import os
 import shutil
+import socket
 import stat
 import threading
 
@@ -39,6 +40,7 @@ from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import CheckpointLeases, Delete, Put, Range
 from clusterconsensus.sync.call_queue import CallQueue
 from clusterconsensus.transport.asgi import listener
+from tests.error_table import ERRORS, example, row_of
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.patience import until as soon
@@ -445,3 +447,39 @@ def test_worker_uses_http_while_the_line_is_full(options, monkeypatch, http):
         assert http.count("submit") == 5
         stack.close()
         wait_for_line(store, http)
+
+
+@pytest.mark.parametrize("error", [*map(example, ERRORS), TimeoutError(), KeyError()], ids=repr)
+def test_member_reports_a_refusal_only_for_errors_that_had_no_effect(error):
+    had_no_effect = type(error) in ERRORS and row_of(type(error)).outcome == "NOT_APPLIED"
+    assert line_server._failure(error) == (line.REFUSED if had_no_effect else line.UNKNOWN)
+
+
+def test_response_that_arrives_in_pieces_is_complete_and_one_that_stalls_is_unknown():
+    """Each read of the thread releases the next piece."""
+
+    class Pieces(socket.socket):
+        def recv(self, size):
+            chunk = super().recv(size)
+            far.send(pieces.pop(0) if pieces else b"")
+            return chunk
+
+    frame = line.HEAD.pack(5, 0) + b"12345"
+    for missing, seconds, expected in ((0, PATIENCE, b"12345"), (1, 0.01, line.UNKNOWN)):
+        near, far = socket.socketpair()
+        with Pieces(fileno=near.detach()) as near, far:
+            pieces = [bytes([each]) for each in frame[: len(frame) - missing]]
+            far.send(pieces.pop(0))
+            connection = line_connections.ThreadLine("")
+            connection._socket = near
+            request = line.Read("c", 1.0, [Range(b"k")], True)
+            assert asyncio.run(connection.ask(request, seconds)) == expected
+
+
+def test_member_reads_a_request_that_arrives_in_pieces(host, options):
+    host.put("k", "value")
+    with RawLine(options["directory"]) as raw:
+        for byte in line.frame(1, line.Read(cluster_id(host), 1.0, [Range(b"k")], True)):
+            raw.sendall(bytes([byte]))
+            host.get("k", consistency="local")  # lets the member read that byte
+        assert b"value" in raw.response()
