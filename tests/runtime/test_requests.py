@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -449,5 +450,19 @@ def test_removal_completes_own_remove_request_and_fails_other_requests() -> None
         asker.questions.on_removed("a", gone)
         await itself
         assert failure(other) is gone
+
+    run(main())
+
+
+def test_late_confirmation_of_an_earlier_read_does_not_make_the_copy_staler() -> None:
+    async def main() -> None:
+        readers = Readers()
+        for seconds in (0.0, 0.2):
+            readers.host.now += seconds
+            readers.reads._ready.appendleft((0, Mock(expected=(0, 0), began_at=readers.host.now)))
+        readers.reads._finish = Mock()  # type: ignore[method-assign]
+        readers.flush()
+        assert readers.reads._finish.call_count == 2
+        assert readers.host.now - readers.reads._proven_at < 0.1
 
     run(main())

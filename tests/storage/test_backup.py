@@ -745,3 +745,10 @@ def test_inspect_command_lists_snapshots(
     file.write_bytes(file.read_bytes()[:-1])
     assert main(["inspect", str(tmp_path)]) == 1
     assert "damaged" in capsys.readouterr().out
+
+
+def test_recovered_ballot_exceeds_that_of_a_snapshot_above_the_promise() -> None:
+    files = made()
+    snapshot(files, 20, 77)
+    recovered(files)
+    assert inspect(NEW, files).promised_instance == 78
