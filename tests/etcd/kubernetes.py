@@ -171,8 +171,8 @@ def check_manifest(api):
     assert api.request("POST", "/api/v1/namespaces", namespace)[0] == 201
     api.create("/api/v1/namespaces/store/serviceaccounts", "default")
     text = (ROOT / "examples" / "deploy" / "kubernetes.yaml").read_text()
-    groups = ("api/v1", "apis/policy/v1", "apis/apps/v1")
-    kinds = ("services", "poddisruptionbudgets", "statefulsets")
+    groups = ("api/v1", "api/v1", "apis/policy/v1", "apis/apps/v1")
+    kinds = ("services", "services", "poddisruptionbudgets", "statefulsets")
     for group, kind, document in zip(groups, kinds, text.split("\n---\n"), strict=True):
         path = f"/{group}/namespaces/store/{kind}?fieldValidation=Strict"
         with api.open("POST", path, document) as response:
