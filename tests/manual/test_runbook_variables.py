@@ -10,7 +10,7 @@ from tests.documents import DOCS, read
 from tests.patience import PATIENCE
 
 BASH = shutil.which("bash")
-PROGRAMS = ("clusterconsensus", "df", "du", "find", "flock", "mkdir", "mv", "scp", "sleep", "sudo")
+PROGRAMS = ("as_member", "clusterconsensus", "scp", "sleep", "start_member", "stop_member", "sudo")
 BLOCKS = re.findall(r"^```sh\n(.*?)^```$", read(DOCS / "runbook.md"), re.M | re.S)
 STEPS = dict.fromkeys(re.sub(r"(?m)^[A-Z_]+=.*\n", "", block) for block in BLOCKS)
 
@@ -41,13 +41,14 @@ def paste(script, variables, home):
 )
 def test_unset_variable_stops_the_step(step, tmp_path):
     names = variables_of(step)
+    (tmp_path / "backup").touch()
     complete, errors = paste(step, names, tmp_path)
     assert "not found" not in errors
     for name in names:
         calls, errors = paste(step, set(names) - {name}, tmp_path)
         assert f"{name}: parameter null or not set" in errors
         assert set(calls) < set(complete)
-        assert not any(call.startswith("find") for call in calls)
+        assert not any(call.startswith("as_member find") for call in calls)
 
 
 @pytest.mark.parametrize("page", ["deployment.md", "three-hosts.md"])
