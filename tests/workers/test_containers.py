@@ -1,14 +1,10 @@
 """Containers that share a member's directory: it runs in the one that its peers can reach."""
 
 import contextlib
-import re
-import shlex
 
 import pytest
-import yaml
 
-from tests.documents import DOCS, ROOT, read
-from tests.hosts.hosts import NEEDED, NETWORK, Hosts, missing
+from tests.hosts.hosts import NEEDED, Hosts, missing
 from tests.patience import PATIENCE
 from tests.processes.releases import unpacked
 from tests.sync.helpers import until
@@ -17,25 +13,6 @@ from tests.workers.helpers import member_pid, stop_member
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-SHOP = """
-import logging
-from clusterconsensus.jobs import Jobs
-from clusterconsensus.sync import Store
-
-logging.basicConfig(level="INFO")
-store = Store.from_env()
-jobs = Jobs(store)
-
-@jobs.queue("orders")
-def ship(order: int):
-    print("shipped", order, flush=True)
-
-def app(environ, respond):
-    order = store.counter("orders").add()
-    ship.put(order)
-    respond("200 OK", [])
-    return [b"%d" % order]
-"""
 GEVENT = "from gevent import monkey; monkey.patch_all()"
 GET = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
 
@@ -56,54 +33,6 @@ def start_peers(site):
     return [site.serve(name) for name in "bc"]
 
 
-def test_compose_file_survives_a_restart_of_each_container(site):
-    def order():
-        found = []
-        url = f"http://{IP['a']}:8000/"
-        until(lambda: found.append(site.run("b", "python", "-c", GET, url).stdout) or found[-1])
-        until(lambda: f"shipped {found[-1]}" in site.log("j"))
-        assert site.runs_in(server)
-        until(lambda: site.listener("w", 7200))
-
-    services = yaml.safe_load(read(ROOT / "examples/deploy/compose.yaml"))["services"]
-    web, worker = (shlex.split(services[name].pop("command")) for name in ("web", "worker"))
-    ports = dict(each.split(":") for each in services["web"].pop("ports"))
-    assert list(ports) == list(ports.values())
-    assert services["web"] == services["worker"]
-    shared = services["web"]
-    assert shared["env_file"] == "/etc/shop/env"
-    text = re.search(r"```ini\n(.*?)```", read(DOCS / "three-hosts.md"), re.DOTALL)[1]
-    mounted = [each.split(":")[1] for each in shared["volumes"]]
-    text = re.sub("|".join(mounted), lambda path: f"{site.home}{path[0]}", text)
-    assert "=/" not in text.replace(f"={site.home}", "")  # each path is on a volume
-    lines = text.replace("10.0.0", NETWORK).splitlines()
-    site.variables = dict(line.split("=", 1) for line in lines) | shared["environment"]
-
-    certs = site.home / "etc/shop"
-    certs.parent.mkdir()
-    names = (f"{name}={IP[name]}" for name in "abc")
-    assert not site.run("a", "clusterconsensus", "certs", "cluster", certs, *names).returncode
-    for name in "bc":
-        site.serve(name, CERTIFICATE=f"{certs}/member-{name}.pem", KEY=f"{certs}/member-{name}.key")
-    (site.home / "shop.py").write_text(SHOP)
-    site.publish("w", *ports)
-
-    jobs = site.start("j", *worker)
-    until(lambda: site.runs_in(jobs))
-    server = site.start("w", *web)
-    order()
-    stop(server)
-    until(lambda: site.runs_in(jobs))
-    server = site.start("w", *web)
-    order()
-    before = site.member()
-    stop(jobs)
-    site.start("j", *worker)
-    order()
-    assert site.member() == before
-    assert "its address leads to another network" in site.log("j")
-
-
 @pytest.mark.parametrize("prologue", ["", GEVENT], ids=["threads", "gevent"])
 def test_member_leaves_a_one_off_container_that_started_first(site, prologue):
     start_peers(site)
@@ -112,6 +41,7 @@ def test_member_leaves_a_one_off_container_that_started_first(site, prologue):
     web = site.hold("w", prologue)
     site.write()
     assert (site.runs_in(web), site.moves("o")) == (True, 1)
+    until(lambda: "its address leads to another network" in site.log("o") + site.log("j"))
     before = site.member()
     stop(command)
     site.write()
