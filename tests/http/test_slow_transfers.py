@@ -56,6 +56,7 @@ def test_request_body_gets_time_for_each_piece_that_arrives(stalls):
                 await client.say(piece)
                 await until(lambda number=number: sum(received) == number * len(piece))
                 served.expire(began + 5 * number + connection.HEAD_SECONDS - 1)
+                assert not served.cycle.disconnected
             if stalls:
                 served.expire(began + 5 * count + connection.HEAD_SECONDS)
             await client.say(piece)

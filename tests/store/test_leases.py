@@ -7,6 +7,7 @@ import pytest
 from clusterconsensus import NoMasterError, NotAppliedError
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store import InvalidOperationError, LeaseLostError, LeaseNotFoundError
+from clusterconsensus.store.caller.base import CLOSE_SECONDS
 from clusterconsensus.store.model.operations import RevokeLease
 from tests.store.virtual import at_levels, hold, started
 
@@ -266,3 +267,20 @@ async def test_ended_lease_is_not_renewed_or_reported_as_lost(cluster):
     assert "lease renewal" not in [task.get_name() for task in asyncio.all_tasks()]
     await store.aclose()
     assert not lease.was_lost
+
+
+@pytest.mark.parametrize("stalls", [False, True])
+@at_levels(5)
+async def test_close_waits_for_releases_as_long_as_they_make_progress(cluster, stalls):
+    async def one_at_a_time(change, **options):
+        async with link:
+            await asyncio.sleep(1000 if stalls and next(numbers) == 4 else 0.9 * CLOSE_SECONDS)
+            return await send(change, **options)
+
+    store, link, numbers = cluster.process(), asyncio.Lock(), iter(range(5))
+    for number in range(5):
+        assert await store.lock(str(number), ttl=600).acquire()
+    send, store.change, began = store.change, one_at_a_time, store.now()
+    await store.aclose()
+    assert store.now() - began < 5 * CLOSE_SECONDS
+    assert (await store.range("lock/")).count == stalls
