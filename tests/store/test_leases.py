@@ -282,5 +282,5 @@ async def test_close_waits_for_releases_as_long_as_they_make_progress(cluster, s
         assert await store.lock(str(number), ttl=600).acquire()
     send, store.change, began = store.change, one_at_a_time, store.now()
     await store.aclose()
-    assert store.now() - began < 5 * CLOSE_SECONDS
+    assert store.now() - began == pytest.approx((5 if stalls else 4.5) * CLOSE_SECONDS, abs=0.1)
     assert (await store.range("lock/")).count == stalls

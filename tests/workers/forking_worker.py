@@ -52,8 +52,10 @@ async def fork_async():
 
 
 def fork_blocking():
-    unrelated = resources()
-    store = sync.Store("a", **OPTIONS)
+    thread = sync.LoopThread()
+    thread.__enter__().call(lambda: asyncio.sleep(0))
+    unrelated = resources()  # with the socket that wakes the thread's event loop
+    store = sync.Store("a", **OPTIONS, loop_thread=thread)
     counter, lock = store.counter("sum"), store.lock("blocking", ttl=600)
     assert lock.acquire()
     settings = store.map("settings", int).mirror()

@@ -105,17 +105,13 @@ class HttpConnector:
             options = {**options, "server_hostname": host}
         try:
             if pool.path:
-                await loop.create_unix_connection(lambda: connection, pool.path, **options)
+                sock = _connect_unix(pool.path)
+                await open_transport(loop.create_unix_connection, connection, sock, **options)
             else:
                 sock = await self._dial(loop, host, port)
                 with suppress(OSError):
                     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 await open_transport(loop.create_connection, connection, sock, **options)
-        except asyncio.CancelledError:
-            if pool.path and connection in pool.connections:
-                connection.abort()
-                connection.connection_lost(None)  # uvloop omits this call
-            raise
         except (OSError, UnicodeError) as error:
             reason = str(error) if isinstance(error, ssl.SSLError) else reason_to_fail(error)
             raise ConnectError(pool.explain(f"cannot connect: {reason}")) from error
@@ -170,6 +166,18 @@ class _Pool:
     def explain(self, reason: str) -> str:
         """Add a note to the reason for a failure if the local certificate has expired."""
         return reason if self._tls is None else f"{reason}{self._tls.expired()}"
+
+
+def _connect_unix(path: str) -> socket.socket:
+    sock = socket.socket(socket.AF_UNIX)
+    drop_at_fork(sock)
+    try:
+        sock.setblocking(False)
+        sock.connect(path)  # a Unix socket connects or fails at once
+    except OSError:
+        sock.close()
+        raise
+    return sock
 
 
 def _without_scheme(address: str, tls: Tls | None) -> str:
@@ -249,9 +257,6 @@ class _Connection(asyncio.BufferedProtocol):
                     borrowed.detach()
         self._transport.abort()
 
-    def fileno(self) -> int:
-        return -1 if self._failure else int(self._transport.get_extra_info("socket").fileno())
-
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
@@ -262,8 +267,6 @@ class _Connection(asyncio.BufferedProtocol):
         self._transport = cast(asyncio.Transport, transport)
         self.peer_names = names_in(transport.get_extra_info("peercert"))
         self._pool.connections.add(self)
-        if self._pool.path:  # ``connect`` does this for TCP
-            drop_at_fork(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._pool.buffer
