@@ -83,4 +83,5 @@ def test_aliases_share_no_queue_result_or_tick(app, seed):
             records = backend(app, alias)._records()
             assert set(records.busy_queues()) == {*queues, "default"}
             assert [records.queue(name).size() for name in queues] == [1, 1]
+            assert records.queue_name(queues[1]).count(":") == 2
             assert app.store.range(records._key("")).count == 3
