@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import contextlib
+import contextvars
 import itertools
 from functools import partial
 
@@ -189,8 +190,7 @@ async def test_suspect_starts_beside_a_long_job_after_a_fixed_wait(
     async with queue.take(timeout=timeout) as entry:
         assert entry.tries == losses + 1
         assert now() - began == pytest.approx(waited, abs=0.5)
-        past = parse_deliveries(await cluster.processes[0].entry(f"queue/x/tries/{entry.id}"))
-        assert past.alone == (losses > 2), "a death beside other work counts only later"
+        assert await is_blamed(cluster, entry) == (losses > 2)
     await stop(long)
 
 
@@ -551,3 +551,36 @@ async def test_each_death_counts_while_the_cluster_has_an_older_member(cluster):
     workers = Workers(cluster, max_tries=2)
     assert len(await workers.empty(a=["1!"])) == 1
     assert workers.runs == {b"1!": 2}
+
+
+async def is_blamed(cluster, entry):
+    return parse_deliveries(await cluster.processes[0].entry(f"queue/x/tries/{entry.id}")).alone
+
+
+@at_levels(6)
+async def test_every_suspect_waits_until_all_running_jobs_have_ended(cluster):
+    store = cluster.process()
+    for _ in range(2):
+        await suspect(cluster)
+        for seconds in (2, 6):
+            await store.queue("other").put("")
+            await started(hold(store.queue("other").take(), seconds))
+        began = now()
+        async with store.queue("x").take() as entry:
+            assert now() - began == pytest.approx(6, abs=0.5)
+            assert await is_blamed(cluster, entry)
+        await asyncio.sleep(3 * WINDOW_SECONDS)
+
+
+@pytest.mark.parametrize(("losses", "stays_blamed"), [(2, False), (20, True)])
+@at_levels(6)
+async def test_window_outlasts_its_time_until_other_work_wants_to_start(
+    cluster, losses, stays_blamed
+):
+    queue, other = await suspect(cluster, losses), cluster.processes[0].queue("other")
+    await other.put("")
+    async with queue.take() as entry:
+        await asyncio.sleep(2 * WINDOW_SECONDS)
+        assert await is_blamed(cluster, entry)
+        await asyncio.create_task(hold(other.take(timeout=2), 0), context=contextvars.Context())
+        assert await is_blamed(cluster, entry) == stays_blamed

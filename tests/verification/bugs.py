@@ -3,10 +3,11 @@
 The file has the format of ``mutants.txt``, but each ``drill`` is the start of the id of a test.
 That test must not be ``slow``, so ``make test`` catches the bug. The arguments select bugs by a
 part of their name or section. The tests are collected once, and each bug gets a forked process.
+A test that also fails without the bug does not count.
 """
 
 import sys
-from functools import partial
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -19,11 +20,20 @@ TEXT = Path(__file__).with_suffix(".txt")
 BUGS = read(TEXT.read_text())
 
 
-def catchers(bug, items):
-    """Yield the id of the first test that fails with the bug, or an empty string."""
-    with bug.patch():
-        results = zip(items, run_tests(items), strict=True)
-        yield next((item.nodeid for item, passed in results if not passed), "")
+def first_failure(items, block):
+    """Run tests within a block in a child, and return the first that fails; None after a hang."""
+
+    def run():
+        with block:
+            yield from run_tests(items)
+
+    with forked(run) as pipe:
+        for item in items:
+            if not pipe.poll(PATIENCE):
+                return None
+            if not pipe.recv():
+                return item
+    return None
 
 
 class Runner:
@@ -40,10 +50,11 @@ class Runner:
         session.config._tmp_path_factory.getbasetemp()  # one directory for all children
         for bug in self.bugs:
             items = [each for each in session.items if each.nodeid.startswith(bug.drill)]
-            with forked(partial(catchers, bug, items)) as pipe:
-                catcher = pipe.recv() if pipe.poll(PATIENCE) else ""  # a hang is no proof
-            self.missed += not catcher
-            print(f"{bug.name}: {f'caught by {catcher}' if catcher else 'MISSED'}", flush=True)
+            failed = first_failure(items, bug.patch())
+            is_caught = failed is not None and first_failure([failed], nullcontext()) is None
+            self.missed += not is_caught
+            verdict = f"caught by {failed.nodeid}" if is_caught else "MISSED"
+            print(f"{bug.name}: {verdict}", flush=True)
         return True
 
 
