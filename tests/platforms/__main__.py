@@ -43,6 +43,7 @@ def parse():
         default=[],
         help="a file to test instead of the one with its name in examples/deploy",
     )
+    parser.add_argument("--from", dest="step", help="the step to skip to, such as disk_is_full")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     options.platforms = options.platforms or [*PLATFORMS]
@@ -55,7 +56,7 @@ def parse():
     return options
 
 
-def run_inside(workspace):
+def run_inside(workspace, step):
     """Run the build or a platform, whichever the workspace is named after."""
     create_network()
     if workspace.name == BUILD:
@@ -63,7 +64,7 @@ def run_inside(workspace):
         return
     platform = PLATFORMS[workspace.name](workspace)
     try:
-        Life(platform).run()
+        Life(platform).run(step)
     except AssertionError as error:
         log = LOGS / f"{platform.name}.log"
         print(f"{platform.name}: FAILED: {error}\n{platform.name}: logs in {log}", flush=True)
@@ -110,7 +111,7 @@ def run_all(options, top):
 def main():
     options = parse()
     if options.inside:
-        return run_inside(options.inside)
+        return run_inside(options.inside, options.step)
     if sys.platform != "linux" or os.geteuid() != 0:
         return "the test hosts need Linux and root"
     needed = PROGRAMS + node.PROGRAMS * (Kubernetes.name in options.platforms)

@@ -149,7 +149,7 @@ class Kubernetes(Platform):
     def check_while_a_member_is_empty(self, member):
         """New clients avoid the pod that is not ready, and the documented deploy does not start."""
         script = "clusterconsensus status || true"
-        wait(lambda: "not joined" in self.shell(member, script), f"{member} listens")
+        wait(lambda: "unjoined" in self.shell(member, script), f"{member} listens")
         self.node.shell("kubectl exec -i shop-a -c web -- python -", input=NEW_CLIENTS)
         generation = "kubectl get statefulset store -o jsonpath={.metadata.generation}"
         before = self.node.shell(generation)

@@ -43,9 +43,9 @@ class Life:
         self.load = None
         self._first_after_backup = None
 
-    def run(self):
+    def run(self, beginning=None):
+        """Take all steps, or the first and those from the one that is named ``beginning``."""
         steps = [
-            (self.first_start, True),
             (self.rolling_deploy, True),
             (self.repeated_kills, False),
             (self.restart_of_all_members, False),
@@ -58,7 +58,10 @@ class Life:
             (self.restore, False),
             *((step, True) for step in self.platform.further_steps(self)),
         ]
-        for step, is_planned in steps:
+        names = [step.__name__ for step, _ in steps]
+        assert beginning in (None, *names), f"--from must be one of {', '.join(names)}"
+        steps = steps[names.index(beginning) if beginning else 0 :]
+        for step, is_planned in [(self.first_start, True), *steps]:
             began, name = time.monotonic(), step.__name__.replace("_", " ")
             try:
                 failed = self._run_step(step, is_planned)
@@ -169,7 +172,7 @@ class Life:
         steps.step("every host", *members)
         # The first step also exits with 1 if the command cannot run at all.
         script = 'clusterconsensus certs show "$CLUSTERCONSENSUS_CERTIFICATE" 2>&1 || true'
-        assert "expired" in (shown := self.platform.shell(self.a, script)), shown
+        assert "EXPIRED" in (shown := self.platform.shell(self.a, script)), shown
         self.platform.renew_certificates(steps)
         steps.done("every host", *members)
 
@@ -194,6 +197,7 @@ class Life:
 
     def restore(self):
         steps = Procedure(self.platform, "Restore a backup", OTHERS=self._others())
+        assert self._first_after_backup is not None, "the step backup must come first"
         self.platform.shell(self.a, "clusterconsensus kv put mistake yes")
         steps.step("the chosen host", self.a)
         steps.step("every host", *self.platform.members)
