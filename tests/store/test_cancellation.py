@@ -161,3 +161,17 @@ def test_registered_job_cancels_and_clears_through_its_blocking_queue():
         store.run_until_empty(job)
         job.put(3)
         assert (done, job.queue.clear(), store.range("queue/").count) == ([0, 2], 1, 0)
+
+
+@at_levels(7)
+async def test_cancelling_one_backoff_leaves_the_timer_of_another(cluster):
+    queue = cluster.process().queue("x", backoff=10)
+    ids = [await queue.put(value) for value in "ab"]
+    for _ in ids:
+        with pytest.raises(KeyError):
+            async with queue.take(timeout=0):
+                raise KeyError
+    store = cluster.process()
+    first, last = [kv.key.decode() for kv in (await store.range("queue/x/tries/due/")).kvs]
+    assert await queue.cancel(next(id for id in ids if last.endswith(id)))
+    assert [kv.key.decode() for kv in (await store.range("queue/x/tries/due/")).kvs] == [first]
