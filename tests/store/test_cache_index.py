@@ -9,6 +9,7 @@ from clusterconsensus.store import Delete, Put, Range, StoreState, Transaction
 from clusterconsensus.store.model.atomic_operations import CacheAction, CacheWrite
 from clusterconsensus.store.replicated import cache_index, cache_order
 from clusterconsensus.store.replicated.history import History
+from clusterconsensus.util import memory
 from tests.store.states import Store, reloaded
 
 CLEAR = Delete(b".caches/a/", b".caches/a0")
@@ -35,7 +36,7 @@ def assert_index_matches_keys(state):
 @pytest.mark.parametrize("seed", range(3))
 def test_index_matches_the_keys_after_random_changes_and_snapshots(seed, monkeypatch):
     monkeypatch.setattr(cache_order, "BLOCK", 3)
-    monkeypatch.setattr(cache_index, "SORTED_AT_ONCE", 7)
+    monkeypatch.setattr(memory, "SORTED_AT_ONCE", 7)
     rng, store = Random(seed), Store()
     for step in range(300):
         numbers, ttl = rng.sample(range(90), rng.choice([1, 3, 20])), rng.choice([None, 0, 5, 9])
@@ -66,9 +67,9 @@ def test_snapshot_is_indexed_in_short_sorts(monkeypatch):
         return sorted(entries, key=key)
 
     store, lengths = Store(), []
-    store(write(range(250)))
-    monkeypatch.setattr(cache_index, "SORTED_AT_ONCE", 100)
-    monkeypatch.setattr(cache_index, "sorted", measured, raising=False)
+    store(write(range(250), ttl=None))
+    monkeypatch.setattr(memory, "SORTED_AT_ONCE", 100)
+    monkeypatch.setattr(memory, "sorted", measured, raising=False)
     reloaded(store.state)
     assert lengths == [100, 100, 50] * 2
 

@@ -1,4 +1,4 @@
-"""Builds and frees large states without holding the interpreter lock for long.
+"""Builds, sorts and frees large states without holding the interpreter lock for long.
 
 A full garbage collection and the freeing of a container are single operations that take as long as
 the state is large. In whichever thread they run, they block the event loop.
@@ -8,20 +8,26 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import heapq
 import math
 import os
 import sys
 import sysconfig
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import compress
 from operator import call
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 STEP_OBJECTS = 200
 """The number of objects that one step of ``release`` handles."""
 SLICE_OBJECTS = 20_000
 """The same for one iteration of the event loop."""
+
+SORTED_AT_ONCE = 4096
+"""Sorting holds the interpreter lock, so in any thread it blocks the event loop."""
 
 MAX_FROZEN_BY_INTERPRETER = 1_000
 """Python 3.12 freezes a few hundred objects by itself, and ``gc.freeze`` many thousands."""
@@ -69,6 +75,13 @@ def long_lived_allocations() -> Iterator[None]:
         gc.callbacks.remove(on_collection)
 
 
+def sorted_in_runs(items: Sequence[T], key: Callable[[T], Any]) -> list[T]:
+    """Sort stably, in short runs, between which other threads can run."""
+    starts = range(0, len(items), SORTED_AT_ONCE)
+    runs = [sorted(items[start : start + SORTED_AT_ONCE], key=key) for start in starts]
+    return list(heapq.merge(*runs, key=key))
+
+
 def release(objects: list[object], limit: float = math.inf) -> None:
     """Empty a list, and free what only it refers to. No other object is modified.
 
@@ -102,7 +115,7 @@ def _take_apart(unshared: list[Any]) -> list[object]:
     return parts
 
 
-def release_soon(objects: list[object]) -> None:
+def release_soon(objects: list[Any]) -> None:
     """Run ``release`` in slices of the running event loop, or at once if there is none."""
     release(objects, SLICE_OBJECTS)
     try:

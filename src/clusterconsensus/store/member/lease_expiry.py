@@ -24,6 +24,7 @@ from clusterconsensus.store.model.operations import CheckpointLeases, RevokeLeas
 from clusterconsensus.store.model.validation import MAX_CHECKPOINTED_LEASES
 from clusterconsensus.store.replicated.leases import Kind, LeaseRecord, Leases
 from clusterconsensus.util.memory import release_soon
+from clusterconsensus.util.sharded import Table, with_entry
 
 RETRY_SECONDS = 1.0
 """The delay before an expiry is proposed again."""
@@ -78,8 +79,8 @@ class LeaseExpiry:
         self._clock = clock
         self._leases = Leases()
         """The table that the timers belong to; installing a snapshot replaces it."""
-        self._timers: dict[int, _Timer] = {}
-        self._inherited: dict[int, LeaseRecord] = {}
+        self._timers: Table[_Timer] = {}
+        self._inherited: Table[LeaseRecord] = {}
         """The undated leases of the installed snapshot. Each gets its timer on first use."""
         self._installed_at = 0.0
         self._origin = 0.0
@@ -118,7 +119,7 @@ class LeaseExpiry:
     def seconds_left(self, id: int) -> float:
         """Return how long a lease lasts without another renewal, as far as this member knows."""
         self._follow_install()
-        lease, timer = self._leases.get(id), self._timer(id)
+        lease, timer = self._leases.by_id.get(id), self._timer(id)
         if lease is None:
             return 0.0
         ends_at = self._ends_at(lease) if timer is None else timer.ends_at
@@ -127,7 +128,8 @@ class LeaseExpiry:
     def _timer(self, id: int) -> _Timer | None:
         if id in self._inherited:
             lease = self._inherited.pop(id)
-            self._timers[id] = _Timer(lease, self._installed_at - lease.age_ms / 1000)
+            timer = _Timer(lease, self._installed_at - lease.age_ms / 1000)
+            self._timers = with_entry(self._timers, id, timer)
         return self._timers.get(id)
 
     def _ends_at(self, dated: LeaseRecord) -> float:
@@ -140,7 +142,7 @@ class LeaseExpiry:
     def on_lease(self, id: int) -> None:
         """Update the timer of a lease that was granted, renewed, checkpointed or revoked."""
         self._follow_install()
-        lease, timer = self._leases.get(id), self._timer(id)
+        lease, timer = self._leases.by_id.get(id), self._timer(id)
         if lease is None or lease.deadline_ms:
             self._timers.pop(id, None)
             if lease is not None and timer is not None:
@@ -153,7 +155,8 @@ class LeaseExpiry:
         if timer is not None and timer.is_for(lease):
             timer.lease, timer.renewed_at = lease, min(timer.renewed_at, renewed_at)
         else:
-            timer = self._timers[id] = _Timer(lease, renewed_at)
+            timer = _Timer(lease, renewed_at)
+            self._timers = with_entry(self._timers, id, timer)
         if self._master_since is not None and timer.ends_at < ended_at:
             heappush(self._due, (timer.ends_at, id))
             self._drop_stale_entries()
@@ -182,11 +185,18 @@ class LeaseExpiry:
             self._schedule_sweep()
 
     def _resign(self) -> None:
-        self._master_since, self._due, self._round, self._unscheduled = None, [], [], []
+        self._empty_heap()
+        self._master_since, self._round, self._unscheduled = None, [], []
         self._grace_until = self._pause_until = -math.inf
 
+    def _empty_heap(self) -> None:
+        if len(self._due) > MAX_EXAMINED_TIMERS:  # slices cost far more in total
+            release_soon(self._due)
+        self._due = []
+
     def _schedule_all(self) -> None:
-        self._due, self._unscheduled = [], [*reversed(self._timers), *reversed(self._inherited)]
+        self._empty_heap()
+        self._unscheduled = [*self._inherited, *self._timers][::-1]
         self._schedule_some()
 
     def _schedule_some(self) -> None:
@@ -251,7 +261,7 @@ class LeaseExpiry:
         starts_round = not self._round and (now >= self._round_at or self._is_crowded)
         if starts_round:
             self._round_at = now + min(max(1.0, now - since), interval)
-            self._round = list(reversed(self._timers))
+            self._round = list(self._timers)[::-1]
         # A lease that was recently renewed under this master probably has a live holder.
         ages = self._next_ages(now, now if self._is_crowded else max(since, now - interval))
         if self._sweep_at <= now:

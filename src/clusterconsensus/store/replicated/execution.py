@@ -145,7 +145,7 @@ def _renew(draft: Draft, renew: RenewLease) -> LeaseResult:
 
 def _revoke(draft: Draft, revoke: RevokeLease) -> LeaseResult:
     if revoke.renewals is not None:
-        lease = draft.leases.get(revoke.id)
+        lease = draft.leases.by_id.get(revoke.id)
         granted = revoke.granted if draft.context.level >= LIMITS_LEVEL else None
         if lease is None or not _is_unchanged(lease, granted, revoke.renewals):
             return LeaseResult(draft.space.revision, revoke.id, lease.ttl if lease else 0)

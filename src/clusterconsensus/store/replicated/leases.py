@@ -9,7 +9,7 @@ number in the log ages all dated leases, however many there are.
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import IntEnum
 
 import msgspec
@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from clusterconsensus.store.model.layout import expiry_lease
 from clusterconsensus.store.replicated.sorted_map import SortedMap
+from clusterconsensus.util.sharded import Table, with_entry
 
 REBUILD_RATIO = 10
 """Removing one dated lease costs about as much as rebuilding the index for this many."""
@@ -103,17 +104,14 @@ def _slot(lease: LeaseRecord) -> bytes:
     return _pack_slot(_lane(lease), lease.deadline_ms, lease.id)
 
 
-class Leases(dict[int, LeaseRecord]):
-    """All leases by id. Modify it only through ``set`` and ``remove_dated``.
-
-    Arguments:
-        records: The leases; those with a deadline in the order of ``dated``.
-    """
+class Leases(Mapping[int, LeaseRecord]):
+    """All leases by id, in no defined order. Only ``set`` and ``remove_dated`` modify them."""
 
     def __init__(self, records: Iterable[LeaseRecord] = ()) -> None:
-        super().__init__((lease.id, lease) for lease in records)
-        self.undated = {id: lease for id, lease in self.items() if not lease.deadline_ms}
-        self.dated = SortedMap((_slot(each), each) for each in self.values() if each.deadline_ms)
+        self.by_id: Table[LeaseRecord] = {}
+        """The table itself, which frequent lookups use directly. ``set`` may replace it."""
+        self.undated: Table[LeaseRecord] = {}
+        self.dated: SortedMap[LeaseRecord] = SortedMap()
         """The other leases, by lane and then by deadline."""
         self.clock_ms = 0
         """The lease clock."""
@@ -121,21 +119,32 @@ class Leases(dict[int, LeaseRecord]):
         """The sequence of the checkpoint that set the clock."""
         self.uses_deadlines = False
         """Whether leases were changed by the rules of feature level 5."""
+        for lease in records:
+            self.set(lease.id, lease)
+
+    def __len__(self) -> int:
+        return len(self.by_id)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.by_id)
+
+    def __getitem__(self, id: int) -> LeaseRecord:
+        return self.by_id[id]
 
     def set(self, id: int, lease: LeaseRecord | None) -> None:
         """Add or replace a lease; None removes it."""
-        previous = self.get(id)
+        previous = self.by_id.get(id)
         if lease is None:
-            self.pop(id, None)
+            self.by_id.pop(id, None)
         else:
-            self[id] = lease
+            self.by_id = with_entry(self.by_id, id, lease)
         if previous is not None and previous.deadline_ms:
             try:  # noqa: SIM105 - ``suppress`` would double the cost
                 self.dated.remove(_slot(previous))
             except KeyError:
                 pass  # a rollback after this method was interrupted
         if lease is not None and not lease.deadline_ms:
-            self.undated[id] = lease
+            self.undated = with_entry(self.undated, id, lease)
         else:
             self.undated.pop(id, None)
             if lease is not None:
@@ -146,14 +155,14 @@ class Leases(dict[int, LeaseRecord]):
         if REBUILD_RATIO * len(ids) > len(self.dated):
             self.dated = SortedMap(each for each in self.dated.items() if each[1].id not in ids)
             for id in ids:
-                del self[id]
+                del self.by_id[id]
         else:
             for id in ids:
                 self.set(id, None)
 
     def is_overdue_key(self, id: int) -> bool:
         """Return whether a lease is that of an expiring key, and only awaits the sweep."""
-        lease = self.get(id)
+        lease = self.by_id.get(id)
         if lease is None or lease.kind is not Kind.KEY:
             return False
         return 0 < lease.deadline_ms <= self.clock_ms
@@ -181,7 +190,7 @@ class Leases(dict[int, LeaseRecord]):
         """Return the same leases as members below feature level 5 keep them."""
         return Leases(
             replace(lease, age_ms=self._age_ms(lease), kind=Kind.UNKNOWN, deadline_ms=0)
-            for lease in self.values()
+            for lease in self.by_id.values()
         )
 
     def _age_ms(self, lease: LeaseRecord) -> int:
@@ -191,6 +200,6 @@ class Leases(dict[int, LeaseRecord]):
 
     def restarted(self) -> Leases:
         """Return the same leases, each with its whole TTL ahead."""
-        leases = Leases(replace(lease, age_ms=0, deadline_ms=0) for lease in self.values())
+        leases = Leases(replace(lease, age_ms=0, deadline_ms=0) for lease in self.by_id.values())
         leases.uses_deadlines = self.uses_deadlines
         return leases
