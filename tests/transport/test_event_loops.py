@@ -17,6 +17,7 @@ from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.asgi.connection import respond_at_once
 from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.frames import Hello, encode_control, preamble
+from clusterconsensus.transport.tcp import incoming
 from clusterconsensus.util.clock import duration_clock, is_uvloop
 from tests.http.helpers import listening, raw
 from tests.patience import PATIENCE, until
@@ -39,6 +40,29 @@ async def hello(scope, receive, send):
 async def iterate(count):
     for _ in range(count):
         await asyncio.sleep(0)
+
+
+def test_backlog_of_a_connection_is_read_over_several_iterations(tls, monkeypatch):
+    monkeypatch.setattr(incoming, "READ_BYTES", 4096)
+    monkeypatch.setattr(incoming, "SLICE_BYTES", 8192)
+
+    async def main():
+        a, b = member("a"), member("a")
+        async with attached(a, tls=tls) as (left, _), attached(b, tls=tls) as (_, at_b):
+            left.send("shop", b, [b"first"])
+            await until(lambda: at_b.messages)
+            expected = [b"%1000d" % number for number in range(200)]
+            for message in expected:
+                left.send("shop", b, [message])
+            most = 0
+            async with asyncio.timeout(PATIENCE):
+                while (before := len(at_b.messages)) <= len(expected):
+                    await asyncio.sleep(0)
+                    most = max(most, len(at_b.messages) - before)
+            assert at_b.messages[1:] == expected
+            assert most <= 30
+
+    run(main())
 
 
 def test_durations_are_finer_than_milliseconds(each_loop):

@@ -71,6 +71,9 @@ MAX_CHANNELS = 1024
 """The maximum number of channels per connection, and thus of clusters shared by two processes."""
 MAX_REPLY_BYTES = 64 * 1024
 """The maximum size of buffered replies. A peer that leaves more unread is disconnected."""
+SLICE_BYTES = 1024 * 1024
+"""After reading this much, a connection lets the event loop run. uvloop would otherwise read the
+whole window of a follower that catches up, in one iteration."""
 
 
 class TcpServer:
@@ -219,6 +222,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
         """The socket, until its TLS handshake has succeeded."""
         self._timer: asyncio.TimerHandle | None = None
         self._dropped = False
+        self._slice_bytes = 0
 
     async def accept(self, sock: socket.socket) -> None:
         """Take over an accepted socket. With TLS, the limits apply before the handshake.
@@ -284,10 +288,19 @@ class IncomingConnection(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         if self._dropped:
             return
+        self._slice_bytes += nbytes
+        if self._slice_bytes >= SLICE_BYTES:
+            self._slice_bytes = 0
+            self.transport.pause_reading()
+            self._endpoint.loop.call_soon(self._resume_reading)
         try:
             self._take(self._parser.advance(nbytes), None)
         except FrameError as error:
             self._take(error.frames, error)
+
+    def _resume_reading(self) -> None:
+        if not self.transport.is_closing():
+            self.transport.resume_reading()
 
     def _take(self, frames: list[Frame], fault: FrameError | None) -> None:
         """Process frames in order: deliver messages in batches, and handle control messages."""
