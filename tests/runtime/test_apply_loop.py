@@ -1,0 +1,42 @@
+"""The slices that the driver starts itself do not add up to a long loop iteration."""
+
+import asyncio
+import math
+from unittest.mock import MagicMock
+
+import pytest
+
+from clusterconsensus.runtime.apply_loop import ApplyLoop
+from clusterconsensus.settings import Settings
+from tests.runtime.helpers import Member, Recorder, Still, changes, group, request, run, session
+
+
+@pytest.mark.parametrize(("seconds", "at_once"), [(0.0001, 20), (0.004, 3), (0.03, 1)])
+def test_entries_that_commit_in_one_iteration_share_one_time_slice(seconds, at_once):
+    class Slow(Recorder):
+        def apply(self, change, context):
+            clock.now += seconds
+            return super().apply(change, context)
+
+    clock, state = Still(), Slow()
+
+    async def main():
+        member = Member(state, clock=clock, slice_seconds=0.01)
+        member.feed(session(1))
+        host = MagicMock(clock=member.clock)
+        host.parts.settings, host.parts.applier = Settings(), member.applier
+        local = host.parts.replica.local
+        local.quarantined, local.log.entry = False, member.log.__getitem__
+        apply_loop = ApplyLoop(host, *(MagicMock() for _ in range(8)), MagicMock(seq=math.inf))
+        for number in range(1, 21):  # as the driver does after each read of a socket
+            local.apply_asked = seq = number + 1
+            member.log[seq] = changes(seq, group(1, number, request(number)))
+            if not apply_loop.busy:
+                apply_loop.take_slice()
+        assert len(state.applied) == at_once
+        for _ in range(50):
+            await asyncio.sleep(0)
+        assert state.applied == list(range(1, 21))
+        assert not apply_loop.busy
+
+    run(main())
