@@ -5,10 +5,12 @@ import subprocess
 import sys
 import sysconfig
 import textwrap
+from unittest.mock import Mock, patch
 
 import pytest
 
 from clusterconsensus import sync
+from clusterconsensus.runtime import collector
 from tests.patience import PATIENCE
 
 pytestmark = pytest.mark.skipif(
@@ -19,7 +21,7 @@ PRELUDE = """
 import asyncio, gc, weakref
 from clusterconsensus.runtime import collector
 
-collector.INTERVAL_SECONDS = collector.COUNT_SECONDS = 0
+collector.INTERVAL_SECONDS = collector.BUSY_INTERVAL_SECONDS = collector.COUNT_SECONDS = 0
 generations = []
 gc.callbacks.append(lambda phase, info: phase == "stop" and generations.append(info["generation"]))
 
@@ -87,12 +89,36 @@ def test_loading_a_state_causes_no_collection_that_visits_it():
         with long_lived_allocations():
             state = [[] for _ in range(2 * len(gc.get_objects()) + collector.SPARE_OBJECTS)]
             await tick()
-        await tick()
         assert generations == []
+        young = []
+        gc.callbacks.append(lambda *_: young.append(gc.get_count()[0]))
+        await tick()
+        assert max(young) < 1000
         garbage = [weakref.ref(Cycle()) for _ in range(1000)]
         await tick()
-        assert generations == [0] and not any(each() for each in garbage)
+        assert set(generations) == {0} and not any(each() for each in garbage)
     """)
+
+
+def test_containers_that_replace_others_do_not_pile_up_for_one_collection():
+    """Python's count of new objects stays at zero meanwhile."""
+    run_alone("""
+        blocks = [[] for _ in range(500)]
+        gc.collect(0)
+        for index in range(500):
+            blocks[index] = blocks[index].copy()
+        await tick()
+        assert not {*map(id, blocks)} & {*map(id, gc.get_objects(0))}
+    """)
+
+
+def test_only_a_busy_loop_collects_at_the_short_interval():
+    loop, cpu = Mock(**{"time.return_value": 0.0}), Mock(side_effect=[0, 0.001, 0.1, 0.12, 0.121])
+    with patch.object(collector, "time", Mock(thread_time=cpu)), collector.Collector(loop):
+        for _ in range(3):
+            loop.call_later.call_args.args[1]()
+    idle, busy = collector.INTERVAL_SECONDS, collector.BUSY_INTERVAL_SECONDS
+    assert [each.args[0] for each in loop.call_later.call_args_list] == [idle, busy, busy, idle]
 
 
 def test_little_garbage_is_collected_after_a_day():

@@ -13,13 +13,16 @@ from __future__ import annotations
 import asyncio
 import gc
 import sysconfig
+import time
 from operator import call
 
 from clusterconsensus.util.memory import is_building, promote
 
 INTERVAL_SECONDS = 0.1
-YOUNG_OBJECTS = 700
-"""Fewer new objects than this are not worth a collection."""
+"""How often the new objects are collected. That takes as long as they have items, which Python's
+count of them does not show: after a snapshot, each write replaces a block of keys with a copy."""
+BUSY_INTERVAL_SECONDS = 0.02
+"""The interval after the loop has worked for half as long, which bounds the number of copies."""
 
 COUNT_SECONDS = 10.0
 """How often the tracked objects are counted."""
@@ -37,6 +40,7 @@ class Collector:
         self._counted_at = self._collected_at = loop.time()
         self._survivors = _count_tracked()
         self._has_built = False
+        self._cpu_seconds = time.thread_time()
         self._timer: asyncio.TimerHandle | None = None
 
     def __enter__(self) -> None:
@@ -51,16 +55,20 @@ class Collector:
             gc.enable()
 
     def _tick(self) -> None:
-        self._timer = self._loop.call_later(INTERVAL_SECONDS, self._tick)
+        before, self._cpu_seconds = self._cpu_seconds, time.thread_time()
+        is_busy = self._cpu_seconds - before >= BUSY_INTERVAL_SECONDS / 2
+        interval = BUSY_INTERVAL_SECONDS if is_busy else INTERVAL_SECONDS
+        self._timer = self._loop.call_later(interval, self._tick)
         if is_building():  # a state's new containers are large, and none of them is garbage
             self._has_built = True
             return
+        now = self._loop.time()
         if self._has_built:
             promote()
-            self._has_built, self._survivors = False, _count_tracked()
-        if gc.get_count()[0] >= YOUNG_OBJECTS:
-            gc.collect(0)
-        if (now := self._loop.time()) - self._counted_at >= COUNT_SECONDS:
+            self._has_built, self._survivors, self._counted_at = False, _count_tracked(), now
+            return
+        gc.collect(0)
+        if now - self._counted_at >= COUNT_SECONDS:
             self._counted_at = now
             has_grown = _count_tracked() > 2 * self._survivors + SPARE_OBJECTS
             if has_grown or now - self._collected_at >= FULL_SECONDS:
