@@ -5,12 +5,10 @@ import subprocess
 import sys
 import sysconfig
 import textwrap
-from unittest.mock import Mock, patch
 
 import pytest
 
 from clusterconsensus import sync
-from clusterconsensus.runtime import collector
 from tests.patience import PATIENCE
 
 pytestmark = pytest.mark.skipif(
@@ -21,7 +19,7 @@ PRELUDE = """
 import asyncio, gc, weakref
 from clusterconsensus.runtime import collector
 
-collector.INTERVAL_SECONDS = collector.BUSY_INTERVAL_SECONDS = collector.COUNT_SECONDS = 0
+collector.INTERVAL_SECONDS = collector.COUNT_SECONDS = 0
 generations = []
 gc.callbacks.append(lambda phase, info: phase == "stop" and generations.append(info["generation"]))
 
@@ -89,36 +87,39 @@ def test_loading_a_state_causes_no_collection_that_visits_it():
         with long_lived_allocations():
             state = [[] for _ in range(2 * len(gc.get_objects()) + collector.SPARE_OBJECTS)]
             await tick()
-        assert generations == []
-        young = []
-        gc.callbacks.append(lambda *_: young.append(gc.get_count()[0]))
         await tick()
-        assert max(young) < 1000
+        assert generations == []
         garbage = [weakref.ref(Cycle()) for _ in range(1000)]
         await tick()
-        assert set(generations) == {0} and not any(each() for each in garbage)
+        assert generations == [0] and not any(each() for each in garbage)
     """)
 
 
-def test_containers_that_replace_others_do_not_pile_up_for_one_collection():
-    """Python's count of new objects stays at zero meanwhile."""
+def test_copies_of_large_lists_are_not_visited_by_a_collection():
     run_alone("""
-        blocks = [[] for _ in range(500)]
-        gc.collect(0)
-        for index in range(500):
-            blocks[index] = blocks[index].copy()
+        blocks = [list(range(500))] * 1000
+        copies = [block.copy() for block in blocks]
         await tick()
-        assert not {*map(id, blocks)} & {*map(id, gc.get_objects(0))}
+        assert generations == []
+        garbage = [weakref.ref(Cycle()) for _ in range(1000)]
+        await tick()
+        assert generations == [0] and not any(each() for each in garbage)
     """)
 
 
-def test_only_a_busy_loop_collects_at_the_short_interval():
-    loop, cpu = Mock(**{"time.return_value": 0.0}), Mock(side_effect=[0, 0.001, 0.1, 0.12, 0.121])
-    with patch.object(collector, "time", Mock(thread_time=cpu)), collector.Collector(loop):
-        for _ in range(3):
-            loop.call_later.call_args.args[1]()
-    idle, busy = collector.INTERVAL_SECONDS, collector.BUSY_INTERVAL_SECONDS
-    assert [each.args[0] for each in loop.call_later.call_args_list] == [idle, busy, busy, idle]
+def test_state_is_counted_once_after_it_is_loaded():
+    run_alone("""
+        from clusterconsensus.util.memory import long_lived_allocations
+        counts = []
+        collector._count_tracked = lambda: counts.append(1) or 0
+        with long_lived_allocations():
+            await tick()
+            loop = asyncio.get_running_loop()
+            collector.COUNT_SECONDS, later = 10, loop.time() + 60
+            loop.time = lambda: later
+        await tick()
+        assert len(counts) == 1
+    """)
 
 
 def test_little_garbage_is_collected_after_a_day():
@@ -180,6 +181,7 @@ def test_count_does_not_break_a_tuple_that_another_thread_is_building():
                 errors.append(error)
         thread = threading.Thread(target=build)
         thread.start()
+        collector.YOUNG_OBJECTS = 0
         for _ in range(30):
             await tick()
         is_building = False

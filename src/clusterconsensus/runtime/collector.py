@@ -13,16 +13,17 @@ from __future__ import annotations
 import asyncio
 import gc
 import sysconfig
-import time
+from itertools import chain
 from operator import call
 
 from clusterconsensus.util.memory import is_building, promote
 
 INTERVAL_SECONDS = 0.1
-"""How often the new objects are collected. That takes as long as they have items, which Python's
-count of them does not show: after a snapshot, each write replaces a block of keys with a copy."""
-BUSY_INTERVAL_SECONDS = 0.02
-"""The interval after the loop has worked for half as long, which bounds the number of copies."""
+YOUNG_OBJECTS = 700
+"""Fewer new objects than this are not worth a collection."""
+MAX_YOUNG_ITEMS = 100_000
+"""If new lists have more items, all new objects are promoted without a collection, which would
+visit each item. That happens after a snapshot, when writes replace blocks of keys with copies."""
 
 COUNT_SECONDS = 10.0
 """How often the tracked objects are counted."""
@@ -40,7 +41,6 @@ class Collector:
         self._counted_at = self._collected_at = loop.time()
         self._survivors = _count_tracked()
         self._has_built = False
-        self._cpu_seconds = time.thread_time()
         self._timer: asyncio.TimerHandle | None = None
 
     def __enter__(self) -> None:
@@ -55,10 +55,7 @@ class Collector:
             gc.enable()
 
     def _tick(self) -> None:
-        before, self._cpu_seconds = self._cpu_seconds, time.thread_time()
-        is_busy = self._cpu_seconds - before >= BUSY_INTERVAL_SECONDS / 2
-        interval = BUSY_INTERVAL_SECONDS if is_busy else INTERVAL_SECONDS
-        self._timer = self._loop.call_later(interval, self._tick)
+        self._timer = self._loop.call_later(INTERVAL_SECONDS, self._tick)
         if is_building():  # a state's new containers are large, and none of them is garbage
             self._has_built = True
             return
@@ -66,14 +63,22 @@ class Collector:
         if self._has_built:
             promote()
             self._has_built, self._survivors, self._counted_at = False, _count_tracked(), now
-            return
-        gc.collect(0)
+        if gc.get_count()[0] >= YOUNG_OBJECTS:
+            _collect_young()
         if now - self._counted_at >= COUNT_SECONDS:
             self._counted_at = now
             has_grown = _count_tracked() > 2 * self._survivors + SPARE_OBJECTS
             if has_grown or now - self._collected_at >= FULL_SECONDS:
                 gc.collect()
                 self._survivors, self._collected_at = _count_tracked(), now
+
+
+def _collect_young() -> None:
+    # As in ``_count_tracked``, no Python code runs while the list of objects exists.
+    young = chain.from_iterable(map(gc.get_objects, [0]))
+    items = sum(map(len, filter(list.__instancecheck__, young)))
+    if items <= MAX_YOUNG_ITEMS or not promote():
+        gc.collect(0)
 
 
 def _count_tracked() -> int:
