@@ -50,3 +50,13 @@ def test_removing_a_missing_key_raises_key_error():
             found.remove(key)
     assert found.get(b"a") is None
     assert SortedMap().get(b"a") is None
+
+
+def test_write_after_a_copy_duplicates_few_entries():
+    original = SortedMap()
+    for number in Random(1).sample(range(5000), 5000):
+        original.set(b"%06d" % number, number)
+    original.copy()
+    for number in range(0, 5000, 1000):
+        original.set(b"%06d" % number, 0)
+    assert 0 < sum(len(block.keys) for block in original._blocks if not block.shared) <= 5 * 256
