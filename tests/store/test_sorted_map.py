@@ -54,7 +54,7 @@ def test_removing_a_missing_key_raises_key_error():
 
 def test_write_after_a_copy_duplicates_few_entries():
     original = SortedMap()
-    for number in Random(1).sample(range(5000), 5000):
+    for number in random.Random(1).sample(range(5000), 5000):
         original.set(b"%06d" % number, number)
     original.copy()
     for number in range(0, 5000, 1000):
