@@ -95,6 +95,33 @@ def test_loading_a_state_causes_no_collection_that_visits_it():
     """)
 
 
+def test_copies_of_large_lists_are_not_visited_by_a_collection():
+    run_alone("""
+        blocks = [list(range(500))] * 1000
+        copies = [block.copy() for block in blocks]
+        await tick()
+        assert generations == []
+        garbage = [weakref.ref(Cycle()) for _ in range(1000)]
+        await tick()
+        assert generations == [0] and not any(each() for each in garbage)
+    """)
+
+
+def test_state_is_counted_once_after_it_is_loaded():
+    run_alone("""
+        from clusterconsensus.util.memory import long_lived_allocations
+        counts = []
+        collector._count_tracked = lambda: counts.append(1) or 0
+        with long_lived_allocations():
+            await tick()
+            loop = asyncio.get_running_loop()
+            collector.COUNT_SECONDS, later = 10, loop.time() + 60
+            loop.time = lambda: later
+        await tick()
+        assert len(counts) == 1
+    """)
+
+
 def test_little_garbage_is_collected_after_a_day():
     run_alone("""
         cycle = Cycle()
@@ -154,6 +181,7 @@ def test_count_does_not_break_a_tuple_that_another_thread_is_building():
                 errors.append(error)
         thread = threading.Thread(target=build)
         thread.start()
+        collector.YOUNG_OBJECTS = 0
         for _ in range(30):
             await tick()
         is_building = False

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import sysconfig
+from itertools import chain
 from operator import call
 
 from clusterconsensus.util.memory import is_building, promote
@@ -20,6 +21,9 @@ from clusterconsensus.util.memory import is_building, promote
 INTERVAL_SECONDS = 0.1
 YOUNG_OBJECTS = 700
 """Fewer new objects than this are not worth a collection."""
+MAX_YOUNG_ITEMS = 100_000
+"""If new lists have more items, all new objects are promoted without a collection, which would
+visit each item. That happens after a snapshot, when writes replace blocks of keys with copies."""
 
 COUNT_SECONDS = 10.0
 """How often the tracked objects are counted."""
@@ -55,17 +59,26 @@ class Collector:
         if is_building():  # a state's new containers are large, and none of them is garbage
             self._has_built = True
             return
+        now = self._loop.time()
         if self._has_built:
             promote()
-            self._has_built, self._survivors = False, _count_tracked()
+            self._has_built, self._survivors, self._counted_at = False, _count_tracked(), now
         if gc.get_count()[0] >= YOUNG_OBJECTS:
-            gc.collect(0)
-        if (now := self._loop.time()) - self._counted_at >= COUNT_SECONDS:
+            _collect_young()
+        if now - self._counted_at >= COUNT_SECONDS:
             self._counted_at = now
             has_grown = _count_tracked() > 2 * self._survivors + SPARE_OBJECTS
             if has_grown or now - self._collected_at >= FULL_SECONDS:
                 gc.collect()
                 self._survivors, self._collected_at = _count_tracked(), now
+
+
+def _collect_young() -> None:
+    # As in ``_count_tracked``, no Python code runs while the list of objects exists.
+    young = chain.from_iterable(map(gc.get_objects, [0]))
+    items = sum(map(len, filter(list.__instancecheck__, young)))
+    if items <= MAX_YOUNG_ITEMS or not promote():
+        gc.collect(0)
 
 
 def _count_tracked() -> int:
