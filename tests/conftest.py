@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.patience import BUSY
+from tests.programs import require
 
 MOST_WORK_SECONDS = 60.0
 """The CPU time limit of one test, including its subprocesses. It is independent of the machine's
@@ -41,6 +42,12 @@ def pytest_collection_finish() -> None:
     """Exclude the collected objects from garbage collection, which many tests trigger."""
     gc.collect()
     gc.freeze()
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Check the marker ``needs``. This runs after ``skipif``, and before any fixture."""
+    for marker in item.iter_markers("needs"):
+        require(*marker.args)
 
 
 @pytest.hookimpl(wrapper=True)

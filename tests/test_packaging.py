@@ -14,10 +14,6 @@ import pytest
 ROOT = Path(__file__).parents[1]
 LIBRARY = "clusterconsensus/storage/libdisk_thread.so"
 
-needs_compiler = pytest.mark.skipif(
-    sys.platform != "linux" or shutil.which("cc") is None, reason="there is no C compiler"
-)
-
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
@@ -41,7 +37,8 @@ def build(checkout: Path, target: str = "wheel", **environment: str) -> tuple[in
     return found.returncode, found.stderr, [*checkout.glob("made/*.whl")]
 
 
-@needs_compiler
+@pytest.mark.skipif(sys.platform != "linux", reason="nothing is compiled elsewhere")
+@pytest.mark.needs("cc")
 def test_wheel_includes_compiled_library_and_platform_tag(checkout: Path) -> None:
     status, trouble, [wheel] = build(checkout)
     assert status == 0, trouble

@@ -32,7 +32,14 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
-      - run: make test PYTHON=python
+      # With CI=true, a missing program fails its tests. The Linux image has all except etcd.
+      - if: runner.os == 'Linux'
+        run: |
+          sudo apt-get update && sudo apt-get install --yes etcd-server etcd-client
+          make test PYTHON=python
+      # The macOS image has neither Chromium nor etcd on the PATH, so their tests are skipped.
+      - if: runner.os == 'macOS'
+        run: CI=false make test PYTHON=python
 
   everything:
     name: All checks and searches
@@ -71,6 +78,7 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: |
+          sudo apt-get update && sudo apt-get install --yes etcd-server etcd-client
           make .venv/installed-test
           .venv/bin/python -m pip install --upgrade uvicorn
           make test

@@ -141,7 +141,7 @@ async def browser(profile: Path) -> AsyncIterator[Page]:
         await reading
 
 
-needs_browser = pytest.mark.skipif(not CHROMIUM, reason="no Chromium is installed")
+needs_browser = pytest.mark.needs(CHROMIUM or "chromium")
 CUT_OFF = """
 [...document.querySelectorAll("body *")]
   .filter((one) => {

@@ -3,7 +3,6 @@
 import argparse
 import os
 import shlex
-import shutil
 import subprocess
 import sys
 from itertools import takewhile
@@ -77,7 +76,7 @@ done
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not shutil.which("bash"), reason="needs bash")
+@pytest.mark.needs("bash")
 def test_bash_completes_commands_actions_options_and_files(tmp_path):
     (tmp_path / "monday.snap").touch()
     expected = {

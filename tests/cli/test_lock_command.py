@@ -4,7 +4,6 @@ import contextlib
 import os
 import pty
 import select
-import shutil
 import signal
 import subprocess
 import sys
@@ -125,7 +124,7 @@ def test_grace_longer_than_half_the_ttl_is_rejected(capsys):
     assert "at most half of --ttl (10s)" in capsys.readouterr().err
 
 
-@pytest.mark.skipif(not shutil.which("ps"), reason="needs ps")
+@pytest.mark.needs("ps")
 def test_portable_scan_remembers_orphans(monkeypatch):
     monkeypatch.setattr(supervisor, "IS_LINUX", False)
     tree = supervisor.ProcessTree(excluded=supervisor.ProcessTree().scan())

@@ -17,9 +17,7 @@ from clusterconsensus.store import Store
 from tests.participant.helpers import Ports
 
 ETCD = shutil.which("etcd")
-needs_etcd = pytest.mark.skipif(
-    ETCD is None or shutil.which("etcdctl") is None, reason="needs etcd and etcdctl"
-)
+needs_etcd = pytest.mark.needs("etcd", "etcdctl")
 
 
 class Gateway:

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from tests.etcd.differences import Drawing, comparable, text
-from tests.etcd.helpers import ETCD, ours, theirs
+from tests.etcd.helpers import ours, theirs
 from tests.participant.helpers import run
 from tests.patience import eventually
 from tests.searches import how_many
@@ -14,7 +14,7 @@ from tests.searches import how_many
 SEQUENCES = how_many(20, 60, "ETCD_SEQUENCES")
 CALLS = 12
 
-pytestmark = pytest.mark.skipif(ETCD is None, reason="needs Debian's etcd-server")
+pytestmark = pytest.mark.needs("etcd")
 
 
 @pytest.mark.search

@@ -9,10 +9,10 @@ import asyncio
 import pytest
 
 from tests.etcd.differences import plain, text
-from tests.etcd.helpers import ETCD, ours, theirs
+from tests.etcd.helpers import ours, theirs
 from tests.patience import PATIENCE
 
-pytestmark = pytest.mark.skipif(ETCD is None, reason="needs Debian's etcd-server")
+pytestmark = pytest.mark.needs("etcd")
 
 ALL = {"key": text(b"\0"), "range_end": text(b"\0")}
 

@@ -7,11 +7,9 @@ from asyncio.subprocess import PIPE, STDOUT
 
 import pytest
 
-from tests.etcd.helpers import ETCD, ours, theirs
+from tests.etcd.helpers import ours, theirs
 
-pytestmark = pytest.mark.skipif(
-    ETCD is None or shutil.which("etcdctl") is None, reason="needs Debian's etcd and etcdctl"
-)
+pytestmark = pytest.mark.needs("etcd", "etcdctl")
 
 COMMANDS = """
 put a 1

@@ -11,7 +11,7 @@ from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
 from clusterconsensus.transport.tls import CLIENT_NAME, names_in
-from tests.etcd.helpers import ETCD, caller, channel_to, ours, theirs
+from tests.etcd.helpers import caller, channel_to, ours, theirs
 from tests.participant.helpers import FAST, Ports, run
 from tests.patience import PATIENCE, until
 from tests.transport.certificates import names_of, write
@@ -54,7 +54,7 @@ async def failures(address):
     return found
 
 
-@pytest.mark.skipif(ETCD is None, reason="needs Debian's etcd-server")
+@pytest.mark.needs("etcd")
 def test_failing_calls_return_same_errors_as_etcd(tmp_path):
     async def main():
         async with ours(tmp_path) as here, theirs(tmp_path) as there:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from pathlib import Path
 from typing import Any
 
@@ -124,7 +123,7 @@ def test_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     run(main())
 
 
-@pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl")
+@pytest.mark.needs("curl")
 def test_browser_request_without_te_header_is_rejected(tmp_path: Path) -> None:
     """Browsers let no page set the header TE, and a page can send everything else as gRPC does."""
 

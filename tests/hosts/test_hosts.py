@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts.hosts import NEEDED, NEEDED_FOR_DELAYS, Hosts, missing
+from tests.hosts.hosts import NEEDED_FOR_DELAYS, Hosts
+from tests.hosts.required import require_hosts
 from tests.patience import PATIENCE
 from tests.processes.children import Group, check
 from tests.processes.member import SETTINGS
@@ -28,10 +29,12 @@ SLOW = "a"
 DELAY_SECONDS = 0.02
 LIMIT_SECONDS = 2.5 * PATIENCE * CYCLES
 
-pytestmark = [
-    pytest.mark.timeout(LIMIT_SECONDS + 10),
-    pytest.mark.skipif(bool(missing(*NEEDED)), reason=missing(*NEEDED)),
-]
+pytestmark = pytest.mark.timeout(LIMIT_SECONDS + 10)
+
+
+@pytest.fixture(autouse=True)
+def hosts_are_available() -> None:
+    require_hosts()
 
 
 class Spread(Group):
@@ -153,10 +156,9 @@ def test_only_member_connected_to_majority_becomes_master(tmp_path: Path) -> Non
     live(tmp_path, "abcde", story)
 
 
-@pytest.mark.skipif(
-    bool(missing(*NEEDED_FOR_DELAYS)), reason=missing(*NEEDED_FOR_DELAYS) or "all is there"
-)
 def test_cluster_makes_progress_over_lossy_and_slow_links(tmp_path: Path) -> None:
+    require_hosts(*NEEDED_FOR_DELAYS)
+
     async def story(group: Spread, hosts: Hosts) -> None:
         loop = asyncio.get_running_loop()
         master = await group.steady()

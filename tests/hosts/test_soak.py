@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.hosts.hosts import NEEDED, missing
+from tests.hosts.required import require_hosts
 from tests.hosts.soak import LIMIT_SECONDS, Soak
 from tests.hosts.store_history import Outage, Record, check
 from tests.searches import IS_FULL
@@ -52,8 +52,7 @@ def test_history_with_one_wrong_record_is_rejected(rule, record):
 @pytest.mark.skipif(not IS_FULL, reason="`make search` runs the soak")
 @pytest.mark.timeout(6 * LIMIT_SECONDS)
 def test_recipes_keep_their_guarantees_under_real_faults(tmp_path):
-    if reason := missing(*NEEDED):
-        pytest.skip(reason)
+    require_hosts()
     with ExitStack() as stack:
         soak = Soak(tmp_path, 1, stack)
         soak.run(10)

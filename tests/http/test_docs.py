@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -60,7 +59,7 @@ def ask_all(directory: Path, address: str, asked: list[tuple[str, str]]) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl")
+@pytest.mark.needs("curl")
 def test_documented_programs_and_commands_work(tmp_path: Path) -> None:
     port = free_port()
     address = f"127.0.0.1:{port}"

@@ -35,7 +35,7 @@ def paste(script, variables, home):
     return done.stdout.splitlines(), done.stderr
 
 
-@pytest.mark.skipif(BASH is None, reason="needs bash")
+@pytest.mark.needs("bash")
 @pytest.mark.parametrize(
     "step", [pytest.param(step, id=str(n)) for n, step in enumerate(STEPS) if variables_of(step)]
 )

@@ -3,7 +3,6 @@
 import contextlib
 import os
 import re
-import shutil
 import signal
 import socket
 import subprocess
@@ -107,7 +106,8 @@ def site(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux" or not shutil.which("curl"), reason="needs Linux, curl")
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+@pytest.mark.needs("curl")
 def test_data_moves_from_a_laptop_to_three_hosts_and_survives_a_failover(site):
     program = site.blocks.pop(0)
     for host in HOSTS:

@@ -17,6 +17,7 @@ import pytest
 from clusterconsensus.levels import FEATURE_LEVEL
 from tests.patience import PATIENCE
 from tests.processes.children import ROOT, SOURCE, Child, Group
+from tests.programs import unavailable
 from tests.searches import how_many
 
 RELEASES = {2: "c17f518", 3: "911e203", 4: "6d15076", 5: "1c0359d", 6: "1d1296a3"}
@@ -37,8 +38,7 @@ def unpacked(commit: str, places: pytest.TempPathFactory) -> Path:
         ["git", "archive", commit, "src"], cwd=ROOT, capture_output=True, check=False
     )
     if found.returncode:
-        outcome = pytest.fail if os.environ.get("CI") else pytest.skip
-        outcome(f"this clone lacks the commit {commit}: run 'git fetch --unshallow'")
+        unavailable(f"this clone lacks the commit {commit}: run 'git fetch --unshallow'")
     place = places.mktemp(commit)
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4

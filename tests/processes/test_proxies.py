@@ -18,6 +18,7 @@ from tests.documents import ROOT
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.processes.served import Served
+from tests.programs import require, unavailable
 from tests.sync.helpers import until
 
 pytestmark = pytest.mark.slow
@@ -74,10 +75,9 @@ def is_ready(address):
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
 @pytest.mark.parametrize("name", FILES)
 def test_locks_and_watches_outlast_the_death_of_each_member(name, has_tls, tmp_path):
-    if shutil.which(name, path=PATH) is None:
-        pytest.skip(f"{name} is not installed")
+    require(name, path=PATH)
     if name == "nginx" and not os.path.exists("/usr/lib/nginx/modules/ngx_stream_module.so"):
-        pytest.skip("Debian's libnginx-mod-stream is not installed")
+        unavailable("Debian's libnginx-mod-stream is not installed")
 
     def files(owner):
         names = {"certificate": f"{owner}.pem", "key": f"{owner}.key", "authority": "authority.pem"}

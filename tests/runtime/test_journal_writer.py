@@ -20,6 +20,7 @@ from clusterconsensus.storage.journal import Journal
 from clusterconsensus.verification.journals.model import ballot, entries, read_all
 from clusterconsensus.verification.mutants.fake_host import FakeHost
 from tests.patience import until
+from tests.programs import require_compiled
 from tests.resources import descriptors
 from tests.runtime.helpers import run
 
@@ -29,8 +30,8 @@ WAYS = ("compiled", "python")
 @pytest.fixture(params=WAYS)
 def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     monkeypatch.setenv(disk_thread.VARIABLE, "0" if request.param == "python" else "")
-    if request.param == "compiled" and disk_thread.library() is None:
-        pytest.skip("nothing was compiled at the installation")
+    if request.param == "compiled":
+        require_compiled(disk_thread.library())
     return request.param
 
 
@@ -89,8 +90,7 @@ def test_compiled_and_python_writers_produce_identical_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(disk_thread.VARIABLE, "")
-    if disk_thread.library() is None:
-        pytest.skip("nothing was compiled at the installation")
+    require_compiled(disk_thread.library())
     for name in WAYS:
         (tmp_path / name).mkdir()
     run(fill(tmp_path / "compiled"))
@@ -199,8 +199,7 @@ def test_small_writes_continue_while_next_segment_is_prepared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(disk_thread.VARIABLE, "")
-    if disk_thread.library() is None:
-        pytest.skip("nothing was compiled at the installation")
+    require_compiled(disk_thread.library())
     monkeypatch.setattr(Journal, "prepare_due", True)
     gate = threading.Event()
     prepare = Journal.prepare_next

@@ -8,7 +8,6 @@ import html.parser
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
 from collections.abc import Callable
@@ -20,6 +19,7 @@ import pytest
 from clusterconsensus.simulation.report.explanations import INVARIANTS, explain
 from clusterconsensus.simulation.report.recording import Finding, Recorder, Recording, Span
 from clusterconsensus.simulation.report.report import render, verdict
+from tests.admin.browser import CHROMIUM, needs_browser
 from tests.patience import PATIENCE
 
 from .synthetic import HOSTILE, long_run, lost_write
@@ -277,12 +277,8 @@ def test_rule_without_explanation_falls_back_to_its_section() -> None:
 # -- in a browser
 
 
-def chromium() -> str | None:
-    return shutil.which("chromium") or shutil.which("chromium-browser")
-
-
 @pytest.mark.slow
-@pytest.mark.skipif(chromium() is None, reason="there is no chromium")
+@needs_browser
 @pytest.mark.parametrize("name", ["lost_write", "hostile", "nothing", "long"])
 def test_report_renders_in_browser(name: str, tmp_path: Path) -> None:
     recording = long_run(20_000) if name == "long" else RECORDINGS[name]()
@@ -305,7 +301,7 @@ def test_report_renders_in_browser(name: str, tmp_path: Path) -> None:
 def in_browser(path: Path, directory: Path) -> str:
     """The document as it is after its script has run."""
     command = [
-        str(chromium()),
+        CHROMIUM,
         "--headless",
         "--no-sandbox",
         "--disable-gpu",

@@ -20,11 +20,17 @@ from clusterconsensus.storage import disk_thread
 from clusterconsensus.storage.disk_thread import DiskThread
 from clusterconsensus.storage.files import RealFile
 from tests.patience import until
+from tests.programs import require_compiled
 from tests.resources import descriptors, thread_ids
 from tests.runtime.helpers import run
 
 library = disk_thread._load(str(Path(disk_thread.__file__).with_name("libdisk_thread.so")))
-compiled = pytest.mark.skipif(library is None, reason="nothing was compiled at the installation")
+compiled = pytest.mark.usefixtures("compiled_library")
+
+
+@pytest.fixture
+def compiled_library() -> None:
+    require_compiled(library)
 
 
 def opened(path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> RealFile:

@@ -7,7 +7,6 @@ from __future__ import annotations
 import errno
 import os
 import random
-import shutil
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -29,6 +28,7 @@ from clusterconsensus.storage.files import Files, RealFiles, WritableFile
 from clusterconsensus.storage.index import SPACING_BYTES
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.verification.journals.crash_states import crash_states, whole_writes
+from tests.programs import require
 from tests.searches import how_many
 from tests.storage.model import (
     PATH,
@@ -393,8 +393,9 @@ def test_creating_journal_on_full_disk_raises_disk_full() -> None:
 @pytest.fixture
 def tiny_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system of 256 KiB."""
-    if os.geteuid() != 0 or shutil.which("mount") is None:
+    if os.geteuid() != 0:
         pytest.skip("mounting a tiny file system needs root")
+    require("mount")
     target = tmp_path / "tiny"
     target.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", "size=256k", "tmpfs", str(target)]

@@ -8,7 +8,8 @@ import pytest
 import yaml
 
 from tests.documents import DOCS, ROOT, read
-from tests.hosts.hosts import NEEDED, NETWORK, Hosts, missing
+from tests.hosts.hosts import NETWORK, Hosts
+from tests.hosts.required import require_hosts
 from tests.patience import PATIENCE
 from tests.processes.releases import unpacked
 from tests.sync.helpers import until
@@ -42,8 +43,7 @@ GET = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().deco
 
 @pytest.fixture
 def site(tmp_path):
-    if reason := missing(*NEEDED):
-        pytest.skip(reason)
+    require_hosts()
     with Hosts(NAMES) as hosts, contextlib.ExitStack() as stack:
         site = Site(hosts, tmp_path, stack)
         yield site

@@ -1,8 +1,7 @@
-"""A module-level store under uWSGI, which forks in C. Each installed build is tested."""
+"""A module-level store under uWSGI, which forks in C. Two builds are tested."""
 
 import contextlib
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -13,16 +12,14 @@ from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.sync import Store
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
+from tests.programs import require
 from tests.sync.helpers import served, until
 from tests.workers.helpers import member_pid, stop_member
 from tests.workers.servers import get, running
 
 BUILDS = {
-    "pypi": shutil.which("uwsgi", path=os.path.dirname(sys.executable)),
-    # Debian's plugin embeds Debian's Python, which cannot use another build's standard library.
-    "debian": shutil.which(
-        "uwsgi_python{}{}".format(*sys.version_info), path=os.path.join(sys.base_prefix, "bin")
-    ),
+    "pypi": os.path.join(sys.prefix, "bin", "uwsgi"),  # `make .venv/bin/uwsgi` builds it
+    "debian": "/usr/bin/uwsgi_python{}{}".format(*sys.version_info),
 }
 
 pytestmark = pytest.mark.slow
@@ -85,8 +82,11 @@ class Site:
 
 @pytest.fixture(params=BUILDS)
 def site(request, tmp_path):
-    if BUILDS[request.param] is None:
-        pytest.skip("this build of uWSGI is not installed for this Python")
+    if request.param == "debian" and sys.base_prefix != "/usr":
+        pytest.skip(
+            "Debian's plugin works only with Debian's Python"
+        )
+    require(BUILDS[request.param])
     with contextlib.closing(Ports()) as ports:
         yield Site(BUILDS[request.param], tmp_path, ports)
 
