@@ -9,7 +9,8 @@ import django
 import pytest
 
 from tests.django_backends.hosts import SETTINGS
-from tests.documents import DOCS, FENCE, free_ports, read
+from tests.documents import free_ports
+from tests.manual.pages import as_program, stated_output, tabs
 from tests.patience import PATIENCE
 from tests.sync.helpers import until
 from tests.workers import servers
@@ -17,7 +18,7 @@ from tests.workers.helpers import member_pid, stop_member
 
 pytestmark = pytest.mark.slow
 
-[(_, EXAMPLE)] = FENCE.findall(read(DOCS / "django-cache.md"))
+EXAMPLE, ASYNC_EXAMPLE = tabs("docs/django-cache.md")
 PROJECT = f"""
 SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "test", ["*"], "urls"
 DATABASES = {{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}}}
@@ -78,6 +79,11 @@ def test_commands_that_need_no_store_start_no_member(data, has_own_store):
         (data.parent / "project.py").write_text(PROJECT + OWN_STORE_OPTIONS)
     manage("shell", "-c", COMMANDS)
     assert not data.exists()
+
+
+@pytest.mark.parametrize("source", [EXAMPLE, as_program(ASYNC_EXAMPLE)], ids=["blocking", "async"])
+def test_documented_example_prints_the_stated_output(data, source):
+    assert manage("shell", "-c", source) == stated_output(source) == "1\n"
 
 
 def test_forked_child_and_later_command_continue_the_count(data):

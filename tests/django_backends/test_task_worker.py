@@ -10,6 +10,7 @@ import django
 import pytest
 
 from tests.jobs.processes import Site
+from tests.manual.pages import as_program, stated_output, tabs
 from tests.patience import BUSY, PATIENCE
 from tests.processes.releases import RELEASES, unpacked
 from tests.sync.helpers import served, until
@@ -262,16 +263,21 @@ def test_worker_of_0_6_0_runs_scheduled_and_rerun_tasks(site, tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_documented_project_runs_on_the_store_of_the_environment(site):
+def test_documented_project_runs_on_the_store_of_the_environment(site, capfd):
     page = (Path(__file__).parents[2] / "docs/django-tasks.md").read_text()
-    settings, tasks, view = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    settings, tasks = re.findall(r"^```python\n(.*?)```", page, re.DOTALL | re.MULTILINE)
     site.write("settings.py", f"INSTALLED_APPS = {APPS}\n{settings}")
     site.write("shop.py", tasks.replace("django.tasks", FRAMEWORK))
     site.environment["CLUSTERCONSENSUS_DIRECTORY"] = str(site.directory / "data")
     command = re.search(r"python manage.py (.*)", page)[1]
     process = site.python("-m", "django", *command.split())
-    enqueue, later = view.split("# Later")
-    wait = "import time\nwhile not add.get_result(result.id).is_finished: time.sleep(0.02)"
-    run(site, f"{enqueue}\n{wait}\n#{later}\nassert result.return_value == 5")
+    blocking, asynchronous = tabs("docs/django-tasks.md")
+    for source, get_result, wrap in (
+        (blocking, "add.get_result", str),
+        (asynchronous, "await add.aget_result", as_program),
+    ):
+        wait = f"import time\nwhile not ({get_result}(result.id)).is_finished: time.sleep(0.02)"
+        run(site, wrap(source.replace("# Later", f"{wait}\n# Later")))
+        assert capfd.readouterr().out == stated_output(source) == "SUCCESSFUL 5\n"
     process.terminate()
     assert process.wait(PATIENCE) == 0

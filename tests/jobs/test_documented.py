@@ -8,13 +8,15 @@ from http.client import HTTPConnection
 
 import pytest
 
-from tests.documents import DOCS, FENCE, read
+from tests.documents import DOCS, read
 from tests.jobs.processes import Site
+from tests.manual.pages import tabs
 from tests.patience import PATIENCE
 from tests.sync.helpers import served, until
 
 PAGE = read(DOCS / "jobs.md")
-DJANGO, FASTAPI = (source for _, source in FENCE.findall(PAGE))
+DJANGO, FASTAPI = tabs("docs/jobs.md")
+CALL, OUTPUT = re.search(r"a view calls `(.+?)`, one process prints `(.+?)`", PAGE).groups()
 
 MAIL = """
 import dataclasses, os
@@ -27,7 +29,7 @@ class Mail:
 def build_report(time):
     return Mail(f"{{time:%H:%M}}")
 
-{kind}def deliver(mail):
+def deliver(mail):
     {query}
     if mail.to == "ada" and not os.path.exists("failed"):
         open("failed", "w").close()
@@ -46,6 +48,7 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}}
 def site(tmp_path):
     with served(tmp_path) as (store, address), Site(tmp_path) as site:
         site.environment["CLUSTERCONSENSUS_ADDRESS"] = address
+        site.environment["PYTHONUNBUFFERED"] = "1"
         site.store = store
         store.put(".schedules/report", '{"rule": "0 3 * * * Europe/Berlin"}')  # overdue
         yield site
@@ -53,43 +56,45 @@ def site(tmp_path):
 
 def install(site, path, source, **mail):
     assert len([line for line in source.splitlines() if line]) <= 12
-    site.write(path, source.replace("max_tries=8", "max_tries=8, backoff=0.01"))
+    source = source.replace("max_tries=8", "max_tries=8, backoff=0.01")
+    source = source.replace("    print(", "    deliver(mail)\n    print(")  # fails at first
+    site.write(path, f"from shop.mail import deliver\n{source}")
     site.write("shop/mail.py", MAIL.format(**mail))
 
 
-def check_mails(site, process):
+def check_mails(site, process, capfd):
     until(lambda: len(site.lines("sent")) == 2)
     process.terminate()
     assert process.wait(PATIENCE) in (0, -signal.SIGTERM)  # uvicorn raises the signal again
     assert sorted(site.lines("sent")) == ["Mail(to='03:00')", "Mail(to='ada')"]
+    assert capfd.readouterr().out.count(OUTPUT) == 1
     assert site.logged("OSError: the mail server is down") == 1
     assert not site.store.queue("mails").size()
 
 
 @pytest.mark.slow
-def test_django_example_retries_a_typed_job_and_runs_the_nightly_one(site):
+def test_django_example_retries_a_typed_job_and_runs_the_nightly_one(site, capfd):
     install(
         site,
         "shop/jobs.py",
         DJANGO,
         imports="from django.contrib.contenttypes import models\nfrom django.db import connection",
-        kind="",
         query="connection.cursor().execute('select 1'); connection.connection.close()",
     )
     site.write("shop/settings.py", SETTINGS)
     variable, _, *command = shlex.split(re.search(r"```sh\n(.*)\n", PAGE)[1])
     site.environment.update([variable.split("=")])
-    view = "import django; django.setup(); from shop.jobs import *; send_mail.put(Mail('ada'))"
+    view = f"import django; django.setup(); from shop.jobs import *; {CALL}"
     assert site.python("-c", view).wait(PATIENCE) == 0
     assert (site.store.queue("mails").size(), site.logged("try 1")) == (1, 0)
-    check_mails(site, site.python("-m", "clusterconsensus", *command))
+    check_mails(site, site.python("-m", "clusterconsensus", *command), capfd)
     assert site.logged("running queue 'mails', 4 at a time")
 
 
 @pytest.mark.slow
-def test_fastapi_example_retries_a_typed_job_and_runs_the_nightly_one(site):
+def test_fastapi_example_retries_a_typed_job_and_runs_the_nightly_one(site, capfd):
     endpoint = "\n@app.post('/')\nasync def order(mail: Mail):\n    await send_mail.put(mail)\n"
-    install(site, "shop/app.py", FASTAPI, imports="", kind="async ", query="")
+    install(site, "shop/app.py", FASTAPI, imports="", query="")
     site.write("shop/app.py", "\n".join(site.lines("shop/app.py")) + endpoint)
     server = site.python("-m", "uvicorn", "shop.app:app", "--host", "127.0.0.1", "--port", "0")
     until(lambda: site.logged("Uvicorn running on"))
@@ -97,4 +102,4 @@ def test_fastapi_example_retries_a_typed_job_and_runs_the_nightly_one(site):
     with contextlib.closing(HTTPConnection(address, timeout=PATIENCE)) as web:
         web.request("POST", "/", '{"to": "ada"}', {"Content-Type": "application/json"})
         assert web.getresponse().status == 200
-    check_mails(site, server)
+    check_mails(site, server, capfd)

@@ -27,6 +27,13 @@ def tabs(path):
     return [textwrap.dedent(source) for _, source in found]
 
 
+def as_program(source):
+    """Return a program that runs an async example."""
+    return (
+        f"import asyncio\nasync def main():\n{textwrap.indent(source, '    ')}\nasyncio.run(main())"
+    )
+
+
 class Page:
     """The blocks of one page. ``remaining`` holds those that no test step has taken yet."""
 

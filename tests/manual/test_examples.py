@@ -247,9 +247,15 @@ def test_replicated_class_accepts_the_generated_calls(page, capsys):
 
 
 @examples_of("docs/embedding.md")
-async def test_custom_state_starts_submits_reads_and_closes(page, tls):
+async def test_custom_state_starts_submits_reads_and_closes(page, tls, capsys):
+    page.run("class Stock")
+    blocking, asynchronous = page.take("sync import"), page.take("print(await")
+    await asyncio.to_thread(page.execute, blocking.replace("stock-data", "other"))
+    await page.execute(asynchronous)
+    assert capsys.readouterr().out == stated_output(blocking + asynchronous) == "5\n5\n"
+
     page.names |= {name: getattr(clusterconsensus, name) for name in clusterconsensus.__all__}
-    for marker in ("class Stock", "class LargeStock", "context.token", "Deposit"):
+    for marker in ("class LargeStock", "context.token", "Deposit"):
         page.run(marker)
     claims, context = SimpleNamespace(taken={}), SimpleNamespace(token=7)
     assert [page["apply"](claims, ["job", 1], context) for _ in range(2)] == [7, None]
@@ -297,21 +303,27 @@ async def test_notebook_cell_frees_the_directory_for_its_second_run(page):
 
 
 @examples_of("docs/workers.md")
-def test_worker_setups_start_and_stop_their_member(page, monkeypatch):
-    monkeypatch.setenv("MEMBER", "a")
-    page.run("shared=")
-    with page["store"] as store:
-        store.put("color", "red")
-    stop_member("var/shop/a")
-
-    async def lifespan():
-        page.run("lifespan", store=Store(**options, shared=True))
+def test_worker_setups_start_and_stop_their_member(page, monkeypatch, capsys):
+    async def serve():
+        page.execute(asynchronous)
         async with page["lifespan"](None):
-            return await page["store"].get("color")
+            await page["view"]()
+            await page["store"].put("color", "red")
+
+    monkeypatch.setenv("MEMBER", "a")
+    page.run("MEMBERS")
+    blocking, asynchronous = page.take("sync import"), page.take("lifespan")
+    try:
+        page.execute(blocking)
+        with page["store"] as store:
+            page["view"]()
+            store.counter("views").reset()
+            asyncio.run(serve())
+    finally:
+        stop_member("var/shop/a")
+    assert capsys.readouterr().out == stated_output(blocking + asynchronous) == "1\n1\n"
 
     options = one_member(page, "var/shop/a")
-    assert asyncio.run(lifespan()) == b"red"
-
     admin = functools.partial(Admin, address=page.localize("127.0.0.1:7201"))
     with sync.Store(**options) as member, sync.beside(member, admin):
         page.run("StoreClient")

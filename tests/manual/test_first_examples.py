@@ -1,14 +1,18 @@
 """Both forms of the first example of each recipe's guide print what their comments state."""
 
 import asyncio
+import re
 
 import pytest
 
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
+from tests.documents import DOCS, ROOT, read
 from tests.manual.pages import Page, stated_output, tabs
 from tests.patience import PATIENCE
 
 GUIDES = ["keys.md", "locks.md", "maps.md", "queues.md", "schedules.md"]
+ONE_FORM = {"django.md", "etcd.md", "lock-command.md", "simulation.md", "threads.md"}
+"""These guides begin with settings or a command, or describe the blocking interface itself."""
 OVERDUE = ".schedules/report", '{"rule": "0 3 * * * Europe/Berlin"}'
 
 
@@ -36,3 +40,9 @@ def test_async_form_prints_the_stated_output(guide, capsys):
     _, source = tabs(f"docs/{guide}")
     asyncio.run(main())
     assert capsys.readouterr().out == stated_output(source) != ""
+
+
+def test_every_guide_has_both_forms_unless_only_one_exists():
+    guides = read(ROOT / "mkdocs.yml").partition("- Guides:")[2].partition("- Operating:")[0]
+    pages = re.findall(r"(\S+\.md)", guides)
+    assert {page for page in pages if '=== "Async"' not in read(DOCS / page)} == ONE_FORM

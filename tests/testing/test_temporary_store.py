@@ -1,6 +1,7 @@
 """The store for unit tests."""
 
 import asyncio
+import re
 import socket
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import LeaseLostError
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
 from tests.documents import DOCS, FENCE, read
+from tests.manual.pages import tabs
 from tests.patience import PATIENCE
 
 SHOP = """
@@ -30,6 +32,11 @@ def send_mail(address: str):
 @jobs.schedule("report", cron="0 3 * * *", max_lateness=60)
 def report(tick):
     reports.append(tick.time)
+"""
+ASYNC_SHOP = """
+from clusterconsensus.store import Store
+
+store = Store("a", members={"a": "127.0.0.1:7001"}, directory="data")  # it is never started
 """
 
 
@@ -104,10 +111,35 @@ def test_lifespan_starts_the_store_of_redirected_jobs():
         BlockingTemporaryStore().redirect(jobs).__enter__()
 
 
-@pytest.mark.slow
-def test_documented_fixture_runs_under_pytest(tmp_path, monkeypatch):
-    blocks = [code for _, code in FENCE.findall(read(DOCS / "unit-tests.md"))]
-    (tmp_path / "test_manual.py").write_text("\n".join(blocks))
-    (tmp_path / "shop.py").write_text(SHOP)
+@pytest.fixture
+def run_pytest(tmp_path, monkeypatch):
+    """Return a function that runs tests of the module ``shop``, and returns pytest's summary."""
+
+    def run(shop, source, *options):
+        (tmp_path / "shop.py").write_text(shop)
+        (tmp_path / "test_manual.py").write_text(source)
+        command = [sys.executable, "-m", "pytest", "-q", "-Werror", *options]
+        done = subprocess.run(
+            command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, timeout=PATIENCE
+        )
+        assert done.returncode == 0, done.stdout
+        return done.stdout.splitlines()[-1].partition(" in ")[0]
+
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, check=True, timeout=PATIENCE)
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
+    return run
+
+
+@pytest.mark.slow
+def test_both_documented_fixtures_give_the_stated_summary(run_pytest):
+    [stated] = re.findall(r"pytest prints `(.+?)`", read(DOCS / "unit-tests.md"))
+    blocking, asynchronous = tabs("docs/unit-tests.md")
+    assert run_pytest(SHOP, blocking) == stated
+    assert run_pytest(ASYNC_SHOP, asynchronous, "-p", "anyio") == stated
+
+
+@pytest.mark.slow
+def test_documented_tests_pass_with_the_blocking_fixture(run_pytest):
+    blocking, _ = tabs("docs/unit-tests.md")
+    later = [code for indent, code in FENCE.findall(read(DOCS / "unit-tests.md")) if not indent]
+    assert run_pytest(SHOP, "\n".join([blocking, *later])) == "4 passed"

@@ -1,10 +1,12 @@
 """The examples of the page on web applications run, and stay short."""
 
+import asyncio
 import contextlib
 import os
 import queue
 import re
 import threading
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -13,11 +15,14 @@ from clusterconsensus.cli import main
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import LeaseLostError
 from clusterconsensus.testing import BlockingTemporaryStore
+from tests.http.helpers import listening
+from tests.manual.pages import tabs
 from tests.patience import PATIENCE
 from tests.sync.helpers import until
 from tests.workers.helpers import stop_member
 
 DOCS = Path(__file__).parents[2] / "docs"
+BLOCKING, ASYNC = tabs("docs/web.md")
 
 
 def example(heading, lines, language="python"):
@@ -51,7 +56,7 @@ def worker(tmp_path, monkeypatch):
     variable = re.search(r"a laptop needs only\s`(\w+)=(.*)`", (DOCS / "web.md").read_text())
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv(*variable.groups())
-    yield lambda: run(example("One store for all workers", 3))["store"]
+    yield lambda: run(BLOCKING, __name__=__name__)["store"]
     stop_member(Path(variable[2]).expanduser())
 
 
@@ -60,6 +65,26 @@ def test_two_workers_share_a_store(worker):
         first.put("key", "value", timeout=PATIENCE)
         first.close()
         assert second.get("key", timeout=PATIENCE) == b"value"
+
+
+@pytest.mark.usefixtures("worker")
+def test_blocking_and_async_workers_return_the_stated_responses():
+    async def post_to_fastapi(app):
+        async with app.router.lifespan_context(app), listening(app) as listener:
+            return await asyncio.to_thread(post, listener.address)
+
+    def post(address):
+        with contextlib.closing(HTTPConnection(address, timeout=PATIENCE)) as web:
+            web.request("POST", path)
+            return web.getresponse().read().decode()
+
+    page = (DOCS / "web.md").read_text()
+    path, *stated = re.search(r"`POST (.+?)` returns `(.+?)`, then `(.+?)`", page).groups()
+    flask = run(BLOCKING, __name__=__name__)
+    with flask["store"]:
+        first = flask["app"].test_client().post(path).text.strip()
+        second = asyncio.run(post_to_fastapi(run(ASYNC)["app"]))
+    assert [first, second] == stated
 
 
 def test_periodic_job(store, caplog):
