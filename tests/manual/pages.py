@@ -29,9 +29,8 @@ def tabs(path):
 
 def as_program(source):
     """Return a program that runs an async example."""
-    return (
-        f"import asyncio\nasync def main():\n{textwrap.indent(source, '    ')}\nasyncio.run(main())"
-    )
+    body = textwrap.indent(source, "    ")
+    return f"import asyncio\nasync def main():\n{body}\nasyncio.run(main())"
 
 
 class Page:
