@@ -83,9 +83,7 @@ class Site:
 @pytest.fixture(params=BUILDS)
 def site(request, tmp_path):
     if request.param == "debian" and sys.base_prefix != "/usr":
-        pytest.skip(
-            "Debian's plugin works only with Debian's Python"
-        )
+        pytest.skip("Debian's plugin works only with Debian's Python")
     require(BUILDS[request.param])
     with contextlib.closing(Ports()) as ports:
         yield Site(BUILDS[request.param], tmp_path, ports)
