@@ -27,6 +27,12 @@ def tabs(path):
     return [textwrap.dedent(source) for _, source in found]
 
 
+def as_program(source):
+    """Return a program that runs an async example."""
+    body = textwrap.indent(source, "    ")
+    return f"import asyncio\nasync def main():\n{body}\nasyncio.run(main())"
+
+
 class Page:
     """The blocks of one page. ``remaining`` holds those that no test step has taken yet."""
 
