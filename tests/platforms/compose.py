@@ -26,13 +26,15 @@ class Compose(ThreeHosts):
         host.shell("systemctl enable --now docker; docker load < /images/shop.tar")
         host.shell(f"{COMPOSE} up --detach", user="admin")
 
-    def restart(self, host):
+    def prepare_release(self, host):
         """Give the tag to a new image, so that Compose recreates both containers."""
         image = "FROM shop:latest\nLABEL release=$(date +%s)"
         host.shell(f'echo "{image}" | docker build -t shop:latest -')
-        before = host.shell(f"{COMPOSE} ps -q").split()
+
+    def restart(self, host):
+        before = host.shell("docker ps -q --no-trunc").split()
         host.shell(f"{COMPOSE} up --detach", user="admin")
-        assert not set(before) & set(host.shell(f"{COMPOSE} ps -q").split())
+        assert not set(before) & set(host.shell("docker ps -q --no-trunc").split())
 
     def kill_repeatedly(self, member):
         host = self.hosts[member]
@@ -61,6 +63,7 @@ class Compose(ThreeHosts):
             life.load.stop("c")
             host.shell(f"{COMPOSE} up --detach")
             life.wait_until_healthy()
+            self.prepare_release(host)
             life.start_long_job("c", LONG_JOB_SECONDS)
             host.shell(f"{COMPOSE} stop worker")
             self.restart(host)

@@ -20,6 +20,11 @@ class Ledger:
         for number in range(first, end):
             self.acknowledged.pop(number, None)
 
+    def expect_again(self, name):
+        """Let a new job have the name of one that ended before the last check."""
+        for event in ("started", "finished"):
+            del self._earlier_reports[event, name]
+
     def check(self, counts, *, is_planned):
         """Return the faults since the last check, given all counters. The jobs must have ended."""
         errors, self.errors = self.errors, []

@@ -104,6 +104,7 @@ class Life:
 
     def start_long_job(self, server, seconds):
         """Return once a job's child process runs beside this web server."""
+        self.load.ledger.expect_again(f"video-{server}")
         post(self.load.addresses[server], f"/videos/{seconds}")
         wait(lambda: f"video-{server}" in self.load.ledger.running(), "the long job runs")
 

@@ -46,6 +46,14 @@ def test_failed_call_and_repeated_job_are_faults_only_in_a_planned_step(ledger, 
     assert ledger.check([1, 1], is_planned=True) == []
 
 
+def test_long_job_may_be_started_again_in_a_later_step_but_only_once(ledger):
+    video = [("started", "video-c"), ("finished", "video-c")]
+    for runs, faults in [(1, 0), (1, 0), (2, 1)]:
+        ledger.expect_again("video-c")
+        ledger.reports += video * runs
+        assert len(ledger.check([1, 1], is_planned=True)) == faults
+
+
 def test_job_runs_until_it_has_finished(ledger):
     ledger.reports += [("started", "tick-1"), ("started", "tick-2"), ("finished", "tick-1")]
     assert ledger.running() == {"tick-2"}

@@ -35,6 +35,9 @@ class ThreeHosts(Platform):
     def install(self, host):
         """Put the shipped files on a host, and start them."""
 
+    def prepare_release(self, host):
+        """Do the slow part of a deploy, which the long job might not outlast."""
+
     @abstractmethod
     def restart(self, host):
         """Deploy on one host, with the documented command."""
@@ -85,8 +88,9 @@ class ThreeHosts(Platform):
 
     def deploy(self, life):
         for name, host in self.hosts.items():
-            life.start_long_job(name, LONG_JOB_SECONDS)
+            self.prepare_release(host)
             life.load.stop(name)
+            life.start_long_job(name, LONG_JOB_SECONDS)
             self.restart(host)
             life.wait_until_healthy()
             life.load.start(name)
