@@ -130,6 +130,7 @@ def test_large_outcome_waits_for_room_and_keeps_its_entry(app, monkeypatch, capl
     set_quota(app, 1000)
     with backend(app).jobs(["default"]):
         until(lambda: f"{result.id!r} is waiting for the store" in caplog.text)
+        assert "finished, but was not acknowledged" in caplog.text
         assert refreshed(result).status == "RUNNING"
         set_quota(app, 10**6)
         until(lambda: refreshed(result).status == "SUCCESSFUL")

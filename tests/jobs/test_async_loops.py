@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import logging
 import sys
 
 import pytest
@@ -365,12 +366,14 @@ async def test_job_that_returns_when_its_time_limit_cancels_it_has_failed(cluste
 @pytest.mark.parametrize("kind", ["queue", "schedule"])
 @at_levels(7)
 async def test_job_that_finishes_in_an_outage_is_logged_as_unacknowledged(
-    cluster, caplog, kind, grace
+    cluster, caplog, monkeypatch, kind, grace
 ):
     async def job(_):
         began.set()
         await asyncio.sleep(1)
         store.is_partitioned = True
+        # As an import does that configures logging.
+        monkeypatch.setattr(logging.getLogger("clusterconsensus.store"), "disabled", True)
 
     store, began = cluster.process(), asyncio.Event()
     source = await filled(store) if kind == "queue" else store.schedule("x", every=1)
@@ -380,3 +383,19 @@ async def test_job_that_finishes_in_an_outage_is_logged_as_unacknowledged(
     (line,) = [each for each in caplog.messages if "finished, but was not acknowledged" in each]
     assert ("may run again" in line) == (kind == "queue")
     assert not any(each.exc_info for each in caplog.records)  # the job has not failed
+
+
+@at_levels(7)
+async def test_tick_whose_job_fails_in_an_outage_is_not_logged_as_finished(cluster, caplog):
+    async def job(_):
+        began.set()
+        store.is_partitioned = True
+        raise ValueError
+
+    store, began = cluster.process(), asyncio.Event()
+    schedule = store.schedule("x", every=1)
+    loop = asyncio.create_task(schedule.run(job, grace=600))
+    await began.wait()
+    await asyncio.gather(schedule.stop(), loop)
+    assert any(each.exc_info and each.exc_info[0] is ValueError for each in caplog.records)
+    assert "finished" not in caplog.text

@@ -98,6 +98,7 @@ class Loops(ABC):
                     has_finished = True
         except asyncio.CancelledError:
             if has_finished:
+                enable_loggers()
                 self._report_unacknowledged(work, "the store had not responded when the loop ended")
             raise
         except Exception as error:
