@@ -3,7 +3,7 @@
 #     docker compose up --detach
 # One-off commands work in either service. Files that they create are deleted with their container,
 # so send a backup to standard output:
-#     docker compose run --rm -T worker clusterconsensus snapshot save - > backup.snap
+#     docker compose run --rm -T worker clusterconsensus snapshot save - > new.snap && mv new.snap backup.snap
 
 x-shop: &shop
   image: shop:latest  # your application, with clusterconsensus[web] and gunicorn

@@ -57,6 +57,26 @@ def test_preamble_defines_what_the_steps_use(tab):
         assert name in preamble
 
 
+def test_lost_volume_is_not_deleted_until_the_reader_names_it():
+    (script,) = shipped.blocks("kubernetes.md", "A lost volume")
+
+    def calls(script):
+        command = ["sh", "-c", f'kubectl() {{ echo "$@"; }}\n{script}']
+        return subprocess.run(command, capture_output=True, text=True).stdout
+
+    assert calls(script) == ""
+    assert "pvc data-store-1 " in calls(shipped.with_names(script, LOST="store-1"))
+
+
+def test_failed_backup_keeps_the_previous_one(tmp_path):
+    (script,) = shipped.blocks("kubernetes.md", "Back up")
+    (command,) = re.findall(r"docker compose .*snapshot save.*", shipped.file("compose.yaml"))
+    (backup := tmp_path / "backup.snap").write_text("yesterday")
+    failing = "kubectl() { false; }; docker() { false; }"
+    subprocess.run(["sh", "-c", f"{failing}\n{script}{command}"], cwd=tmp_path)
+    assert backup.read_text() == "yesterday"
+
+
 def test_names_change_only_in_the_lines_that_set_them():
     script = 'A=1 B="x y"\necho A=1\n'
     assert shipped.with_names(script, A="2", B="z") == 'A="2" B="z"\necho A=1\n'
