@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from tests.hosts.hosts import NETWORK, Hosts
+from tests.hosts.hosts import Hosts
 from tests.hosts.required import require_hosts
 from tests.patience import PATIENCE
 from tests.processes.releases import unpacked
