@@ -9,8 +9,6 @@ from clusterconsensus.simulation.faults.base import FaultContext
 
 def slow_apply(context: FaultContext, rng: Random) -> str:
     machine = context.any_machine(rng)
-    if machine is None:
-        return ""
     each, seconds = rng.choice((0.002, 0.02, 0.2)), context.random_duration(rng)
     machine.work_slowly(each)
     context.later(seconds, machine.work_slowly, 0.0)

@@ -24,8 +24,6 @@ def lease_edge(context: FaultContext, rng: Random) -> str:
     """
     cluster, timeout = context.cluster, context.plan.settings.election_timeout_seconds
     master = context.any_machine(rng, cluster.masters)
-    if master is None:
-        return ""
     others = [machine for machine in cluster.machines.values() if machine is not master]
     slow = timeout * rng.choice((0.0, 0.3, 0.6))
     restarted = min(len(others), rng.choice((0, 0, 1, 9)))

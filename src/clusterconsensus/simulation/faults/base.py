@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import Any
+from typing import Any, TypeVar
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.simulation.cluster import Cluster
@@ -15,6 +15,19 @@ from clusterconsensus.simulation.machine import GoneError, Machine
 from clusterconsensus.simulation.operators import Operators
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.report.recording import SpanKind
+
+TargetT = TypeVar("TargetT")
+
+
+class NoTargetError(Exception):
+    """The cluster has nothing that the fault could affect now, so the action is skipped."""
+
+
+def pick(rng: Random, candidates: Sequence[TargetT]) -> TargetT:
+    """Pick a fault's target at random, or raise ``NoTargetError`` if there is none."""
+    if not candidates:
+        raise NoTargetError
+    return rng.choice(candidates)
 
 
 class FaultContext:
@@ -60,14 +73,20 @@ class FaultContext:
         world = self.cluster.world
         world.call_at(world.now + seconds, act)
 
-    def any_machine(self, rng: Random, machines: Sequence[Machine] | None = None) -> Machine | None:
-        """Pick one of ``machines`` (default: all) at random, or return None if there are none."""
-        choice = list(self.cluster.machines.values() if machines is None else machines)
-        return choice[rng.randrange(len(choice))] if choice else None
+    def attempt(self, fault: Callable[[FaultContext, Random], str], rng: Random) -> str:
+        """Inject a fault and return its description, which is empty if it did not apply."""
+        try:
+            return fault(self, rng)
+        except NoTargetError:
+            return ""
 
-    def any_running(self, rng: Random) -> Machine | None:
+    def any_machine(self, rng: Random, machines: Sequence[Machine] | None = None) -> Machine:
+        """Pick one of ``machines`` (default: all) at random."""
+        return pick(rng, list(self.cluster.machines.values() if machines is None else machines))
+
+    def any_running(self, rng: Random) -> Machine:
         """Pick a running machine at random."""
-        return self.any_machine(rng, [m for m in self.cluster.machines.values() if m.runs])
+        return pick(rng, [m for m in self.cluster.machines.values() if m.runs])
 
     @property
     def wiped(self) -> bool:
@@ -124,11 +143,11 @@ class FaultContext:
         timeout = self.plan.settings.election_timeout_seconds
         return timeout * rng.choice((0.1, 0.5, 1.5, 3.0, 6.0)) * (0.5 + rng.random())
 
-    def two_ids(self, rng: Random) -> tuple[str, str] | None:
-        """Pick the ids of two different machines, or return None if there is only one."""
+    def two_ids(self, rng: Random) -> tuple[str, str]:
+        """Pick the ids of two different machines."""
         ids = list(self.cluster.machines)
         if len(ids) < 2:
-            return None
+            raise NoTargetError
         one, other = rng.sample(ids, 2)
         return one, other
 

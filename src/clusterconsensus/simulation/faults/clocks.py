@@ -9,8 +9,6 @@ from clusterconsensus.simulation.faults.base import FaultContext
 
 def wall_clock(context: FaultContext, rng: Random) -> str:
     machine = context.any_machine(rng)
-    if machine is None:
-        return ""
     jump = rng.choice((-3600.0, -60.0, -1.0, 1.0, 60.0, 3600.0))
     machine.wall_skew += jump
     return f"the wall clock of {machine} jumps by {jump:g} s"
@@ -34,8 +32,6 @@ def clock_ahead(context: FaultContext, rng: Random) -> str:
 
 def wrong_clock(context: FaultContext, rng: Random) -> str:
     machine = context.any_machine(rng, context.cluster.masters if rng.random() < 0.5 else None)
-    if machine is None:
-        return ""
     error = rng.choice((-1, 1, 1)) * rng.choice((600.0, 86400.0, 365 * 86400.0))
     machine.wall_skew += error
     return f"the wall clock of {machine} is wrong by {error:g} s"
@@ -61,8 +57,6 @@ def lease_clock(context: FaultContext, rng: Random) -> str:
             description.append(f"{machine} {machine.clock.rate:g}")
         return f"clock rates are {', '.join(description)}"
     target = context.any_machine(rng)
-    if target is None:
-        return ""
     now, timeout = context.cluster.world.now, settings.election_timeout_seconds
     if now < context.clock_jumped_at + 3 * timeout:
         return ""  # two jumps during one lease would exceed max_clock_drift

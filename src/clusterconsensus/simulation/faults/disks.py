@@ -5,15 +5,13 @@ from __future__ import annotations
 import errno
 from random import Random
 
-from clusterconsensus.simulation.faults.base import FaultContext, ignore
+from clusterconsensus.simulation.faults.base import FaultContext, NoTargetError, ignore, pick
 from clusterconsensus.simulation.faults.bit_rot import damage, damage_last_write
 from clusterconsensus.simulation.machine import Machine
 
 
 def slow_disk(context: FaultContext, rng: Random) -> str:
     machine = context.any_machine(rng)
-    if machine is None:
-        return ""
     machine.disk_seconds = rng.choice((0.005, 0.05, 0.3))
     seconds = context.random_duration(rng)
 
@@ -26,8 +24,6 @@ def slow_disk(context: FaultContext, rng: Random) -> str:
 
 def hung_disk(context: FaultContext, rng: Random) -> str:
     machine = context.any_machine(rng, context.cluster.masters if rng.random() < 0.5 else None)
-    if machine is None:
-        return ""
     machine.disk_hangs = True
     seconds = context.random_duration(rng)
     context.later(seconds, machine.unhang)
@@ -36,24 +32,18 @@ def hung_disk(context: FaultContext, rng: Random) -> str:
 
 def failed_sync(context: FaultContext, rng: Random) -> str:
     machine = context.any_running(rng)
-    if machine is None:
-        return ""
     machine.disk.fail_next("datasync", OSError(errno.EIO, "input/output error"))
     return f"the next sync of {machine} will fail"
 
 
 def failed_write(context: FaultContext, rng: Random) -> str:
     machine = context.any_running(rng)
-    if machine is None:
-        return ""
     machine.disk.fail_next("pwrite", OSError(errno.EIO, "input/output error"))
     return f"the next write of {machine} will fail"
 
 
 def full_disk(context: FaultContext, rng: Random) -> str:
     machine = context.any_machine(rng)
-    if machine is None:
-        return ""
     disk = machine.disk
     disk.capacity_bytes = (1 << 40) - disk.space_bytes() + rng.choice((0, 1000, 70_000))
     seconds = 2 * context.random_duration(rng)
@@ -67,8 +57,6 @@ def full_disk(context: FaultContext, rng: Random) -> str:
 
 def rot(context: FaultContext, rng: Random) -> str:
     machine = _any_intact(context, rng)
-    if machine is None:
-        return ""
     what = damage(machine, rng)
     if not what:
         return ""
@@ -78,7 +66,7 @@ def rot(context: FaultContext, rng: Random) -> str:
     return f"{what} on {machine}"
 
 
-def _any_intact(context: FaultContext, rng: Random) -> Machine | None:
+def _any_intact(context: FaultContext, rng: Random) -> Machine:
     """Pick a machine whose disk can be corrupted without endangering the majority.
 
     The corruption may be detected late and may be beyond repair, so the machine does not count
@@ -87,15 +75,15 @@ def _any_intact(context: FaultContext, rng: Random) -> Machine | None:
     cluster = context.cluster
     machines = [m for m in cluster.machines.values() if not (m.is_lost or m.in_doubt)]
     machine = context.any_machine(rng, machines)
-    if machine is None or machine.life is None or not cluster.may_lose_another():
-        return None
+    if machine.life is None or not cluster.may_lose_another():
+        raise NoTargetError
     return machine
 
 
 def flip_journal(context: FaultContext, rng: Random) -> str:
     """Flip a bit in a running member's journal. The next start or scrub detects it."""
     machine = _any_intact(context, rng)
-    if machine is None or not machine.runs:
+    if not machine.runs:
         return ""
     what = damage(machine, rng, bits=True)
     return f"{what} on {machine}, which keeps running" if what else ""
@@ -107,12 +95,9 @@ def flip_snapshot(context: FaultContext, rng: Random) -> str:
     """
     cluster = context.cluster
     machine = context.any_machine(rng, [m for m in cluster.machines.values() if not m.is_lost])
-    if machine is None or machine.life is None:
+    if machine.life is None:
         return ""
-    paths = machine.snapshots.paths()
-    if not paths:
-        return ""
-    path = paths[rng.randrange(len(paths))]
+    path = pick(rng, machine.snapshots.paths())
     if not _can_do_without(context, machine, path) and (
         machine.in_doubt or not cluster.may_lose_another()
     ):
@@ -143,7 +128,7 @@ def rot_last(context: FaultContext, rng: Random) -> str:
     member cannot determine its last promise and stays down.
     """
     machine = _any_intact(context, rng)
-    if machine is None or not machine.runs:
+    if not machine.runs:
         return ""
     machine.kill()
     found = damage_last_write(machine, rng)
@@ -157,7 +142,7 @@ def rot_last(context: FaultContext, rng: Random) -> str:
 def wipe(context: FaultContext, rng: Random) -> str:
     cluster = context.cluster
     machine = _any_intact(context, rng)
-    if machine is None or cluster.has_stranger:
+    if cluster.has_stranger:
         return ""
     context.operators.wiped = True
     machine.crash()
@@ -168,16 +153,12 @@ def wipe(context: FaultContext, rng: Random) -> str:
 
 def snapshot_now(context: FaultContext, rng: Random) -> str:
     machine = context.any_machine(rng, context.cluster.up)
-    if machine is None:
-        return ""
     machine.ask(lambda participant: participant.snapshot()).add_done_callback(ignore)
     return f"a snapshot is requested on {machine}"
 
 
 def slow_snapshot(context: FaultContext, rng: Random) -> str:
     machine = context.any_machine(rng)
-    if machine is None:
-        return ""
     machine.snapshot_seconds = rng.choice((0.1, 1.0, 5.0))
     seconds = 2 * context.random_duration(rng)
 
@@ -190,8 +171,6 @@ def slow_snapshot(context: FaultContext, rng: Random) -> str:
 
 def power_in_snapshot(context: FaultContext, rng: Random) -> str:
     machine = context.any_running(rng)
-    if machine is None:
-        return ""
     machine.lose_power_at(1 + rng.randrange(12), "/snapshot-")
     if rng.random() < 0.5:
         machine.ask(lambda participant: participant.snapshot()).add_done_callback(ignore)
@@ -229,8 +208,6 @@ def power_in_install(context: FaultContext, rng: Random) -> str:
 
 def old_image(context: FaultContext, rng: Random) -> str:
     machine = context.any_running(rng)
-    if machine is None:
-        return ""
     image = machine.disk.snapshot_image()
     seconds = 2 * context.random_duration(rng)
 
@@ -246,8 +223,6 @@ def old_image(context: FaultContext, rng: Random) -> str:
 
 def lying_disk(context: FaultContext, rng: Random) -> str:
     machine = context.any_running(rng)
-    if machine is None:
-        return ""
     machine.disk.lie = True
 
     def fails() -> None:

@@ -143,8 +143,7 @@ class Injector:
     def _act(self, action: Action) -> None:
         if not self._context.healed:
             rng = Random(f"{self._seed}/{action.number}/{action.fault}")
-            description = INJECT[action.fault](self._context, rng)
-            if description:
+            if description := self._context.attempt(INJECT[action.fault], rng):
                 self.cluster.did(f"action {action.number}, {action.fault}: {description}")
                 self.cluster.sometimes[f"fault {action.fault}"] += 1
 

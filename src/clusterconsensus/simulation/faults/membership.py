@@ -23,8 +23,6 @@ def members(context: FaultContext, rng: Random) -> str:
     sensible = rng.random() < 0.8
     target = context.any_machine(rng, fresh if fresh and sensible else None)
     via = context.any_machine(rng, cluster.sound_voters() if sensible else cluster.up)
-    if target is None or via is None:
-        return ""
     future = via.ask(lambda participant: participant.add_participant(target.member, timeout=5.0))
     future.add_done_callback(ignore)
     return f"the addition of {target} is requested through {via}"
@@ -43,7 +41,7 @@ def remove_member(context: FaultContext, rng: Random) -> str:
     if cluster.masters and rng.random() < 0.3:
         voters = [machine for machine in cluster.masters if machine in voters]
     target, via = context.any_machine(rng, voters), operators.pick_member(rng)
-    if target is None or via is None:
+    if via is None:
         return ""
     if rng.random() < 0.3:
         context.isolate(target, context.random_duration(rng))
@@ -54,12 +52,12 @@ def remove_member(context: FaultContext, rng: Random) -> str:
 def replace_wiped(context: FaultContext, rng: Random) -> str:
     cluster, operators = context.cluster, context.operators
     via = operators.pick_member(rng)
-    target = context.any_machine(rng, operators.absent())
     if via is None:
         return ""
-    if target is None:
-        target = context.any_machine(rng, operators.in_configuration())
-        if target is None or target.life is None or cluster.has_stranger:
+    absent = operators.absent()
+    target = context.any_machine(rng, absent or operators.in_configuration())
+    if not absent:
+        if target.life is None or cluster.has_stranger:
             return ""
         if not target.in_doubt and not cluster.may_lose_another():
             return ""
@@ -74,7 +72,7 @@ def transfer(context: FaultContext, rng: Random) -> str:
     operators = context.operators
     via = operators.pick_member(rng)
     target = context.any_machine(rng, operators.in_configuration())
-    if via is None or target is None:
+    if via is None:
         return ""
     _operate(context, operators.ask(via, Action.TRANSFER, target))
     return f"a handover to {target} is requested through {via}"
@@ -101,7 +99,7 @@ def move(context: FaultContext, rng: Random) -> str:
     then = rng.choice((members, members, remove_member, replace_wiped, transfer))
 
     def change() -> None:
-        if description := then(context, rng):
+        if description := context.attempt(then, rng):
             cluster.did(description)
 
     context.later(context.random_duration(rng), change)
@@ -115,7 +113,7 @@ def _operate(context: FaultContext, what: Coroutine[Any, Any, object]) -> None:
 def stranger(context: FaultContext, rng: Random) -> str:
     """Make a foreign cluster with the same name try to add one of the members (I1, I4)."""
     target = context.any_machine(rng, context.cluster.sound_voters())
-    if target is None or context.wiped:
+    if context.wiped:
         return ""  # a member with an empty disk may join any cluster
     stranger = context.cluster.stranger()
     if stranger is None:

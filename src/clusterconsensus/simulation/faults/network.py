@@ -48,8 +48,6 @@ def misdeliver(context: FaultContext, rng: Random) -> str:
 
 def cut(context: FaultContext, rng: Random) -> str:
     two = context.two_ids(rng)
-    if two is None:
-        return ""
     seconds = context.random_duration(rng)
     context.cut_link(*two, seconds)
     context.cut_link(two[1], two[0], seconds)
@@ -58,8 +56,6 @@ def cut(context: FaultContext, rng: Random) -> str:
 
 def one_way(context: FaultContext, rng: Random) -> str:
     two = context.two_ids(rng)
-    if two is None:
-        return ""
     seconds = context.random_duration(rng)
     context.cut_link(*two, seconds)
     return f"messages from {two[0]} to {two[1]} are dropped for {seconds:.2f} s"
@@ -95,8 +91,6 @@ def bridge(context: FaultContext, rng: Random) -> str:
 
 def isolate(context: FaultContext, rng: Random) -> str:
     machine = context.any_machine(rng)
-    if machine is None:
-        return ""
     how = rng.choice(("both", "both", "inbound", "outbound"))
     seconds = context.random_duration(rng)
     context.isolate(machine, seconds, how)
@@ -105,8 +99,6 @@ def isolate(context: FaultContext, rng: Random) -> str:
 
 def isolate_master(context: FaultContext, rng: Random) -> str:
     machine = context.any_machine(rng, context.cluster.masters)
-    if machine is None:
-        return ""
     seconds = context.random_duration(rng)
     context.isolate(machine, seconds)
     return f"the master {machine} is isolated for {seconds:.2f} s"
@@ -114,8 +106,6 @@ def isolate_master(context: FaultContext, rng: Random) -> str:
 
 def disconnect(context: FaultContext, rng: Random) -> str:
     two = context.two_ids(rng)
-    if two is None:
-        return ""
     context.cluster.network.break_link(*two)
     context.cluster.network.break_link(two[1], two[0])
     return f"the connections between {two[0]} and {two[1]} are reset"

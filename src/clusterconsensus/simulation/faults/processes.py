@@ -10,8 +10,6 @@ from clusterconsensus.simulation.machine import Machine
 
 def kill(context: FaultContext, rng: Random) -> str:
     machine = context.any_running(rng)
-    if machine is None:
-        return ""
     machine.kill()
     context.restart_later(rng, machine)
     return f"{machine} is killed"
@@ -19,16 +17,12 @@ def kill(context: FaultContext, rng: Random) -> str:
 
 def close(context: FaultContext, rng: Random) -> str:
     machine = context.any_machine(rng, context.cluster.up)
-    if machine is None:
-        return ""
     machine.close()  # the cluster restarts every process that exits by itself
     return f"{machine} shuts down cleanly"
 
 
 def kill_master(context: FaultContext, rng: Random) -> str:
     machine = context.any_machine(rng, context.cluster.masters)
-    if machine is None:
-        return ""
     machine.kill()
     context.restart_later(rng, machine)
     return f"the master {machine} is killed"
@@ -36,8 +30,6 @@ def kill_master(context: FaultContext, rng: Random) -> str:
 
 def power(context: FaultContext, rng: Random) -> str:
     machine = context.any_running(rng)
-    if machine is None:
-        return ""
     machine.crash()
     context.restart_later(rng, machine)
     return f"{machine} loses power"
@@ -45,8 +37,6 @@ def power(context: FaultContext, rng: Random) -> str:
 
 def power_in_operation(context: FaultContext, rng: Random) -> str:
     machine = context.any_running(rng)
-    if machine is None:
-        return ""
     machine.lose_power_at(1 + rng.randrange(6))
     machine_restarts = 0.5 + rng.random() * 3.0
     context.later(machine_restarts, context.start_machine, machine)
@@ -67,7 +57,7 @@ def power_all(context: FaultContext, rng: Random) -> str:
 
 def pause(context: FaultContext, rng: Random) -> str:
     machine = context.any_running(rng)
-    if machine is None or machine.loop is None or machine.loop.is_held:
+    if machine.loop is None or machine.loop.is_held:
         return ""
     seconds = context.random_duration(rng)
     machine.loop.pause()
@@ -78,7 +68,7 @@ def pause(context: FaultContext, rng: Random) -> str:
 
 def freeze(context: FaultContext, rng: Random) -> str:
     machine = context.any_running(rng)
-    if machine is None or machine.loop is None or machine.loop.is_held:
+    if machine.loop is None or machine.loop.is_held:
         return ""
     seconds = context.random_duration(rng)
     machine.clock.freeze()
@@ -89,8 +79,6 @@ def freeze(context: FaultContext, rng: Random) -> str:
 
 def slow_member(context: FaultContext, rng: Random) -> str:
     machine = context.any_machine(rng)
-    if machine is None:
-        return ""
     delay = rng.choice((0.1, 0.3, 0.6, 2.0)) * context.plan.settings.election_timeout_seconds
     seconds = 2 * context.random_duration(rng)
     set_delay(machine, delay)

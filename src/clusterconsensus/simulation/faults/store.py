@@ -4,22 +4,19 @@ from __future__ import annotations
 
 from random import Random
 
-from clusterconsensus.simulation.faults.base import FaultContext, ignore
+from clusterconsensus.simulation.faults.base import FaultContext, ignore, pick
 from clusterconsensus.simulation.recipes.processes import TIMEOUT_SECONDS, ClientProcess
 from clusterconsensus.store.model.operations import Change, Compact, Delete, RevokeLease
 
 
-def _any_client(context: FaultContext, rng: Random) -> ClientProcess | None:
+def _any_client(context: FaultContext, rng: Random) -> ClientProcess:
     clients = () if context.actors is None else context.actors.clients.values()
-    running = [each for each in clients if not (each.loop.is_held or each.is_closing)]
-    return rng.choice(running) if running else None
+    return pick(rng, [each for each in clients if not (each.loop.is_held or each.is_closing)])
 
 
 def client_cut(context: FaultContext, rng: Random) -> str:
     """Silently drop a client's traffic with some or all members, in one direction or both."""
     client = _any_client(context, rng)
-    if client is None:
-        return ""
     count = len(client.addresses)
     members = rng.sample(client.addresses, rng.choice((1, rng.randint(1, count), count)))
     how = rng.choice(("both", "both", "inbound", "outbound"))
@@ -35,8 +32,6 @@ def client_cut(context: FaultContext, rng: Random) -> str:
 def client_late_response(context: FaultContext, rng: Random) -> str:
     """Partition a client, and deliver the responses to its last requests late (T2)."""
     client = _any_client(context, rng)
-    if client is None:
-        return ""
     last_request, delay = rng.random(), 0.3 * rng.random()
     seconds = 2 * context.random_duration(rng)
     for member in client.addresses:
@@ -48,7 +43,7 @@ def client_late_response(context: FaultContext, rng: Random) -> str:
 def stale_member(context: FaultContext, rng: Random) -> str:
     """Partition a member from its peers or a client, for so long that clients must move (T8)."""
     client = _any_client(context, rng)
-    if client is None or context.cluster.network.cuts:
+    if context.cluster.network.cuts:
         return ""
     in_use = [response.address for response in client.line.responses]
     machine = context.cluster.machines[rng.choice(in_use or client.addresses)]
@@ -62,8 +57,6 @@ def stale_member(context: FaultContext, rng: Random) -> str:
 
 def client_pause(context: FaultContext, rng: Random) -> str:
     client = _any_client(context, rng)
-    if client is None:
-        return ""
     seconds = context.random_duration(rng)
     client.loop.pause()
     context.later(seconds, client.loop.resume)
@@ -72,7 +65,7 @@ def client_pause(context: FaultContext, rng: Random) -> str:
 
 def client_restart(context: FaultContext, rng: Random) -> str:
     client, actors = _any_client(context, rng), context.actors
-    if client is None or actors is None:
+    if actors is None:
         return ""
 
     def restart() -> None:
@@ -86,12 +79,10 @@ def client_restart(context: FaultContext, rng: Random) -> str:
     return f"{client} closes its store and exits"
 
 
-def _submit(context: FaultContext, rng: Random, change: Change) -> bool:
-    machine = context.any_machine(rng, context.cluster.masters)
-    if machine is not None:
-        future = machine.ask(lambda member: member.submit(change, timeout=TIMEOUT_SECONDS))
-        future.add_done_callback(ignore)
-    return machine is not None
+def _submit(context: FaultContext, rng: Random, change: Change) -> None:
+    master = pick(rng, context.cluster.masters)
+    future = master.ask(lambda member: member.submit(change, timeout=TIMEOUT_SECONDS))
+    future.add_done_callback(ignore)
 
 
 def revoke(context: FaultContext, rng: Random) -> str:
@@ -105,8 +96,7 @@ def revoke(context: FaultContext, rng: Random) -> str:
     kv = keys[0] if rng.random() < 0.7 else rng.choice(keys)
     # A queue's claim key is reused, so a late deletion could hit the next consumer.
     deletes = rng.random() < 0.5 and not kv.key.startswith(b"queue/")
-    if not _submit(context, rng, Delete(kv.key) if deletes else RevokeLease(kv.lease)):
-        return ""
+    _submit(context, rng, Delete(kv.key) if deletes else RevokeLease(kv.lease))
     actors.revoked.add(kv.lease)
     return f"an operator {'deletes' if deletes else 'revokes the lease of'} {kv.key.decode()}"
 
@@ -115,6 +105,5 @@ def compact(context: FaultContext, rng: Random) -> str:
     if context.actors is None:
         return ""
     revision = context.actors.reference.state().space.revision
-    if not _submit(context, rng, Compact(revision)):
-        return ""
+    _submit(context, rng, Compact(revision))
     return f"the history is compacted up to revision {revision}"

@@ -53,7 +53,7 @@ def configuration_then_cut(context: FaultContext, rng: Random) -> str:
         context.later(seconds, end)
 
     context.armed.append(inject)
-    added = members(context, rng)
+    added = context.attempt(members, rng)
     return (
         "the next master that writes a configuration will be isolated; "
         f"{added or 'no member is added'}"
@@ -140,8 +140,6 @@ def lost_answer(context: FaultContext, rng: Random) -> str:
 
 def elections(context: FaultContext, rng: Random) -> str:
     machine = context.any_machine(rng, context.cluster.up)
-    if machine is None:
-        return ""
     start_election(context, machine)
     return f"{machine} starts an election"
 
