@@ -77,13 +77,8 @@ def twins(context: FaultContext, rng: Random) -> str:
     return f"{rest[-1]} will be elected with the same ballot number as another master"
 
 
-def _is_active(context: FaultContext) -> bool:
-    return not context.healed
-
-
 async def _elect_twice(context: FaultContext, second: Machine, rng: Random) -> None:
     cluster, timeout = context.cluster, context.plan.settings.election_timeout_seconds
-    network = cluster.network
     isolated = {second.id}
     may_stand = set(cluster.machines)
 
@@ -96,16 +91,16 @@ async def _elect_twice(context: FaultContext, second: Machine, rng: Random) -> N
         found = [machine for machine in cluster.masters if machine.id not in isolated]
         return found[0] if found else None
 
-    network.filter = lost
+    end = context.filter_messages(lost)
     try:
         for master in cluster.masters:
             master.kill()
-            context.later(0.1, context.start_machine, master)
-        if not _is_active(context) or not await cluster.until(new_master, 5 * timeout):
+            context.later(0.1, master.start)
+        if context.healed or not await cluster.until(new_master, 5 * timeout):
             return
         await asyncio.sleep(0.05)
         first = new_master()
-        if first is None or not _is_active(context):
+        if first is None or context.healed:
             return
         # The first master's followers must time out before the second runs for election. The
         # second missed the first ballot, so it picks the same number.
@@ -114,19 +109,16 @@ async def _elect_twice(context: FaultContext, second: Machine, rng: Random) -> N
         await asyncio.sleep(1.05 * timeout)
         isolated.discard(second.id)
         force_election(context, [second], timeout)
-        if not _is_active(context) or not await cluster.until(
-            lambda: cluster.leads(second), timeout
-        ):
+        if context.healed or not await cluster.until(lambda: cluster.leads(second), timeout):
             return
         await asyncio.sleep(timeout * rng.choice((0.05, 0.2)))
-        if not _is_active(context):
+        if context.healed:
             return
         cluster.did(f"{second} succeeded {first} as master and is killed")
         second.kill()
-        context.later(3 * timeout, context.start_machine, second)
+        context.later(3 * timeout, second.start)
         isolated.clear()
         may_stand = set(cluster.machines)
         force_election(context, [first], 2 * timeout)
     finally:
-        if network.filter is lost:
-            network.filter = None
+        end()

@@ -88,15 +88,10 @@ class FaultContext:
         """Pick a running machine at random."""
         return pick(rng, [m for m in self.cluster.machines.values() if m.runs])
 
-    @property
-    def wiped(self) -> bool:
-        """Whether any machine's disk has been wiped."""
-        return self.operators.wiped
-
     def restart_later(self, rng: Random, machine: Machine) -> None:
         """Restart a machine after a random delay."""
         seconds = rng.choice((0.0, 0.05, 0.5, 2.0, 5.0)) * (0.5 + rng.random())
-        self.later(seconds, self.start_machine, machine)
+        self.later(seconds, machine.start)
 
     def kill_all(self, rng: Random) -> None:
         """Kill every process, and restart each after a random delay."""
@@ -104,10 +99,16 @@ class FaultContext:
             machine.kill()
             self.restart_later(rng, machine)
 
-    def start_machine(self, machine: Machine) -> None:
-        """Start a machine, unless its disk is permanently lost."""
-        if not machine.is_lost:
-            machine.start()
+    def filter_messages(self, is_lost: Callable[[str, str, bytes], bool]) -> Callable[[], None]:
+        """Drop the messages that ``is_lost`` selects, and return a function that ends that."""
+        network = self.cluster.network
+        network.filter = is_lost
+
+        def end() -> None:
+            if network.filter is is_lost:  # a later fault may have replaced it
+                network.filter = None
+
+        return end
 
     def cut_link(self, source: str, target: str, seconds: float) -> None:
         """Cut one direction of a link for ``seconds``."""

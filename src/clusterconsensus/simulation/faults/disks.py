@@ -62,7 +62,7 @@ def rot(context: FaultContext, rng: Random) -> str:
         return ""
     if rng.random() < 0.7:
         machine.kill()
-        context.later(0.1, context.start_machine, machine)
+        context.later(0.1, machine.start)
     return f"{what} on {machine}"
 
 
@@ -107,7 +107,7 @@ def flip_snapshot(context: FaultContext, rng: Random) -> str:
     machine.note_damage(path)
     if rng.random() < 0.5:
         machine.kill()
-        context.later(0.1, context.start_machine, machine)
+        context.later(0.1, machine.start)
     return f"a bit flips in {path} on {machine}"
 
 
@@ -132,7 +132,7 @@ def rot_last(context: FaultContext, rng: Random) -> str:
         return ""
     machine.kill()
     found = damage_last_write(machine, rng)
-    context.later(0.1, context.start_machine, machine)
+    context.later(0.1, machine.start)
     if not found:
         return ""
     machine.is_paranoid = True
@@ -183,7 +183,7 @@ def _restart_when_down(context: FaultContext, machine: Machine, seconds: float) 
         if machine.runs:
             context.later(seconds, look)
         else:
-            context.start_machine(machine)
+            machine.start()
 
     context.later(seconds, look)
 

@@ -163,8 +163,7 @@ class Injector:
         for machine in cluster.machines.values():
             self._repair(machine)
             self._context.resume(machine)
-            if not machine.is_lost:
-                machine.start()
+            machine.start()
         if (actors := self._context.actors) is not None:
             for client in actors.clients.values():
                 client.loop.resume()

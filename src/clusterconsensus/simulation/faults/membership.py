@@ -113,7 +113,7 @@ def _operate(context: FaultContext, what: Coroutine[Any, Any, object]) -> None:
 def stranger(context: FaultContext, rng: Random) -> str:
     """Make a foreign cluster with the same name try to add one of the members (I1, I4)."""
     target = context.any_machine(rng, context.cluster.sound_voters())
-    if context.wiped:
+    if context.operators.wiped:
         return ""  # a member with an empty disk may join any cluster
     stranger = context.cluster.stranger()
     if stranger is None:

@@ -39,7 +39,7 @@ def power_in_operation(context: FaultContext, rng: Random) -> str:
     machine = context.any_running(rng)
     machine.lose_power_at(1 + rng.randrange(6))
     machine_restarts = 0.5 + rng.random() * 3.0
-    context.later(machine_restarts, context.start_machine, machine)
+    context.later(machine_restarts, machine.start)
     return f"{machine} will lose power in the middle of a write"
 
 

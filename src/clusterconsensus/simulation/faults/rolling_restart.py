@@ -44,7 +44,7 @@ def _restart_with(context: FaultContext, machine: Machine, settings: Settings) -
     machine.settings = settings
     if machine.runs:
         machine.kill()
-        context.start_machine(machine)
+        machine.start()
 
 
 def _restart_and_elect(context: FaultContext, machine: Machine, settings: Settings) -> None:

@@ -31,20 +31,14 @@ def configuration_then_cut(context: FaultContext, rng: Random) -> str:
             context.isolate(machine, seconds)
             if dies:
                 machine.kill()
-                context.later(seconds, context.start_machine, machine)
+                context.later(seconds, machine.start)
 
         def lost(source: str, target: str, content: bytes) -> bool:
             # The member that has the configuration must not be elected, so that another
             # candidate has to adopt it (E5, E6).
             return source == reached and kind_of(content) in ("Probe", "Prepare")
 
-        network = context.cluster.network
-        network.filter = lost
-
-        def end() -> None:
-            if network.filter is lost:
-                network.filter = None
-
+        end = context.filter_messages(lost)
         for other in others:
             if other != reached:
                 context.cut_link(machine.id, other, seconds)
@@ -77,14 +71,8 @@ def one_accept(context: FaultContext, rng: Random) -> str:
             passed += target == reached
             return target != reached or passed > 1
 
-        network = context.cluster.network
-        network.filter = lost
+        end = context.filter_messages(lost)
         context.cluster.did(f"{machine} is isolated after one more Accept reaches {reached}")
-
-        def end() -> None:
-            if network.filter is lost:
-                network.filter = None
-
         context.later(seconds, end)
 
     context.armed_accepts.append(inject)
@@ -105,16 +93,11 @@ def restart_relay(context: FaultContext, rng: Random) -> str:
 
     def again(machine: Machine) -> None:
         """Delay the commit of the new process's first relayed change, and restart again."""
-        network = context.cluster.network
 
         def lost(source: str, target: str, content: bytes) -> bool:
             return kind_of(content) == "Accepted"
 
-        def end() -> None:
-            if network.filter is lost:
-                network.filter = None
-
-        network.filter = lost
+        end = context.filter_messages(lost)
         context.later(after, restart, machine, lambda _: context.later(0.001, end))
         context.later(ends, end)
         context.cluster.sometimes["restarted with a client's change"] += 1
@@ -150,7 +133,6 @@ def start_election(context: FaultContext, machine: Machine) -> None:
 
 
 def duel(context: FaultContext, rng: Random) -> str:
-    network = context.cluster.network
     seconds = context.random_duration(rng)
     share = rng.choice((0.3, 0.7, 1.0))
     network_rng = Random(rng.getrandbits(32))
@@ -158,14 +140,9 @@ def duel(context: FaultContext, rng: Random) -> str:
     def lost(source: str, target: str, content: bytes) -> bool:
         return kind_of(content) not in ELECTIONS and network_rng.random() < share
 
-    network.filter = lost
+    end = context.filter_messages(lost)
     for machine in context.cluster.up:
         start_election(context, machine)
-
-    def end() -> None:
-        if network.filter is lost:
-            network.filter = None
-
     context.later(seconds, end)
     return (
         f"all members start elections, and {share:.0%} of other messages are lost for "
