@@ -1,11 +1,12 @@
 """Random schedules against the consensus core alone, with a fixed set of seeds.
 
-A failure names its seed; ``python -m clusterconsensus.verification.cores.fuzz SEED`` prints the
-full schedule. ``FUZZ_SEEDS=10000`` runs more seeds, and the module's arguments ``0 100000`` do so
-without pytest.
+A failure names its seed; ``python -m tests.verification.test_fuzz SEED`` prints the full schedule.
+``FUZZ_SEEDS=10000`` runs more seeds.
 """
 
 from __future__ import annotations
+
+import sys
 
 import pytest
 
@@ -25,7 +26,7 @@ def run(seed: int) -> Schedule:
         schedule.run()
     except Exception as error:
         raise AssertionError(
-            f"seed {seed} fails: {error}; python -m clusterconsensus.verification.cores.fuzz {seed}"
+            f"seed {seed} fails: {error}; python -m tests.verification.test_fuzz {seed}"
         ) from error
     return schedule
 
@@ -82,3 +83,11 @@ def test_random_schedules_reach_rare_events() -> None:
         for name, text in RARE.items():
             seen[name] += text in reported
     assert all(seen.values()), seen
+
+
+if __name__ == "__main__":
+    told = Schedule(int(sys.argv[1]), tells=True)
+    try:
+        told.run()
+    finally:
+        print("\n".join(told.cluster.told))

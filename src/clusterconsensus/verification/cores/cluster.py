@@ -102,7 +102,6 @@ class Cluster:
         self.tells_details = True
         """Whether the transcript includes messages and disk writes."""
         self.next_attempt = 1
-        self.turns = 0
 
     def say(self, text: str, *, detail: bool = False) -> None:
         if self.tells and (self.tells_details or not detail):
@@ -426,7 +425,6 @@ class Cluster:
         """Run one driver iteration of a member, on its inbox followed by these events."""
         if member.replica is None:
             return
-        self.turns += 1
         inbox = [*member.inbox, *happened]
         member.inbox.clear()
         now = self.now + member.clock_offset

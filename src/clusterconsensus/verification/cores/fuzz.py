@@ -7,20 +7,12 @@ remains pending.
 
 A disk is lost only if a majority of every active configuration keeps its data (``spares``), because
 the protocol does not tolerate more.
-
-To look for failures::
-
-    python -m clusterconsensus.verification.cores.fuzz 0 5000      # these seeds
-    python -m clusterconsensus.verification.cores.fuzz 1234        # one seed, told in full
 """
 
 from __future__ import annotations
 
 import math
-import os
 import random
-import sys
-import time
 from collections.abc import Callable
 
 import msgspec
@@ -107,7 +99,6 @@ class Schedule:
             (self.transfer, draw.choice((0.0, 0.0, 0.5, 1.0))),
         ]
         self.change = 0
-        self.waited = 0.0
 
     def run(self) -> None:
         """Take all steps, heal the faults, and check that the cluster recovers."""
@@ -153,7 +144,6 @@ class Schedule:
             cluster.run(0.1)
             for member in cluster.by_id.values():
                 cluster.send_calls(member)
-        self.waited = cluster.now - began
         for _ in range(100):
             cluster.run(0.1)
             for member in cluster.by_id.values():
@@ -634,41 +624,3 @@ class Schedule:
         if via is not None:
             target = self.random.choice(["", *sorted(self.cluster.by_id)])
             self.cluster.change(via, Action.TRANSFER, target)
-
-
-def main(arguments: list[str]) -> int:
-    """Run seeds and report those that fail."""
-    if len(arguments) == 1:
-        schedule = Schedule(int(arguments[0]), tells=True)
-        try:
-            schedule.run()
-        finally:
-            print("\n".join(schedule.cluster.told))
-        return 0
-    failed: list[int] = []
-    began = time.perf_counter()
-    turns = 0
-    waits: list[float] = []
-    for seed in range(int(arguments[0]), int(arguments[1])):
-        schedule = Schedule(seed)
-        try:
-            schedule.run()
-            waits.append(schedule.waited)
-        except Exception as error:
-            failed.append(seed)
-            print(f"seed {seed}: {type(error).__name__}: {error}", flush=True)
-            if len(failed) >= int(os.environ.get("FUZZ_STOP", "30")):
-                break
-        turns += schedule.cluster.turns
-    seconds = time.perf_counter() - began
-    waits.sort()
-    print(
-        f"{len(waits)} seeds passed, {len(failed)} failed, {turns} turns in {seconds:.1f} s "
-        f"({turns / seconds:.0f}/s); waited {waits[len(waits) // 2] if waits else 0:.2f} s "
-        f"(median), {waits[-1] if waits else 0:.2f} s (longest)"
-    )
-    return 1 if failed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
