@@ -14,9 +14,9 @@ from clusterconsensus.storage.files import LockHeldError, WritableFile
 from clusterconsensus.verification.journals.crash_states import (
     MOST_WRITES,
     crash_states,
-    every_cut,
     whole_writes,
 )
+from tests.verification.torn_writes import every_cut
 
 A = "/a"
 BROKEN = OSError(errno.EIO, "input/output error")
@@ -32,7 +32,7 @@ def made(data: bytes = b"0123456789") -> tuple[Disk, WritableFile]:
     return disk, file
 
 
-def found(disk: Disk, outcomes: Callable[[Content], list[bytes]] | None = None) -> set[bytes]:
+def found(disk: Disk, outcomes: Callable[[Content], list[bytes]] = every_cut) -> set[bytes]:
     """What a power failure could leave of the file; ``b"none"`` for no file."""
     return {image.files.get(A, b"none") for image in crash_states(disk, outcomes)}
 
@@ -354,7 +354,7 @@ def test_crash_states_cover_all_write_subsets_and_torn_writes() -> None:
     torn = {b"a...", b".b..", b".c..", b"..d.", b"ac..", b"abd.", b".cd."}
     assert found(disk) == whole | torn
     assert found(disk, whole_writes) == whole | {b"a...", b".c..", b"ac.."}
-    images = list(crash_states(disk))
+    images = list(crash_states(disk, every_cut))
     assert images[0].files[A] == b"....", "the first has nothing unsynced"
     assert len(images) == len(found(disk)), "each once"
 
@@ -410,7 +410,7 @@ def test_random_crash_states_are_among_enumerated_ones() -> None:
         disk.lock("/lock")
         return disk
 
-    possible = list(crash_states(write()))
+    possible = list(crash_states(write(), every_cut))
     drawn = []
     for seed in range(100):
         disk = write()
@@ -424,7 +424,7 @@ def test_rename_can_survive_crash_without_preceding_create() -> None:
     disk, _ = made(b"old")
     disk.create(A)
     disk.rename(A, "/b")
-    names = {tuple(image.files.items()) for image in crash_states(disk)}
+    names = {tuple(image.files.items()) for image in crash_states(disk, every_cut)}
     assert names == {
         ((A, b"old"),),
         ((A, b""),),
@@ -437,7 +437,7 @@ def test_crash_state_has_no_directory_without_its_parent() -> None:
     disk = Disk()
     disk.make_directory("/d")
     disk.make_directory("/d/e")
-    assert {image.directories for image in crash_states(disk)} == {
+    assert {image.directories for image in crash_states(disk, every_cut)} == {
         ("/",),
         ("/", "/d"),
         ("/", "/d", "/d/e"),

@@ -30,7 +30,6 @@ from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage.identity import IDENTITY, open_directory
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.storage.records import HEADER_BYTES
-from clusterconsensus.verification.journals.crash_states import every_cut
 from clusterconsensus.verification.journals.model import (
     DIRECTORY,
     DISK_ID,
@@ -42,6 +41,7 @@ from clusterconsensus.verification.journals.model import (
     read_all,
 )
 from clusterconsensus.verification.journals.scenarios import DisprovedError, JournalScenario, live
+from tests.verification.torn_writes import every_cut
 
 Progress = Callable[[int], None]
 """A callback that periodically receives the number of cases checked."""

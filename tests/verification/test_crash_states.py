@@ -21,7 +21,6 @@ from clusterconsensus.storage.records import HEADER_BYTES
 from clusterconsensus.storage.segments import segment_path
 from clusterconsensus.verification.journals.crash_states import (
     crash_states,
-    every_cut,
     whole_writes,
 )
 from clusterconsensus.verification.journals.scenarios import DisprovedError, JournalScenario, live
@@ -40,6 +39,7 @@ from tests.storage.model import (
 )
 from tests.verification import journal_checks as journals
 from tests.verification.journal_checks import check_crash_states
+from tests.verification.torn_writes import every_cut
 
 
 def some_cuts(content: Content) -> list[bytes]:

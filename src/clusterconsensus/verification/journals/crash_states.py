@@ -2,12 +2,8 @@
 
 ``Disk.after_power_failure`` picks one state at random; this module yields all of them. Directory
 creations, name changes and file writes can be unsynced. Any subset of them may survive, regardless
-of their order, and any surviving write may be torn. A torn write loses a prefix or a suffix of any
-length, loses any run of sectors, or keeps only that run.
-
-The enumeration is exhaustive for one torn write among up to eight, and is exponential in their
-number. The cheaper ``whole_writes`` keeps or loses each write entirely, and tears only the last
-one.
+of their order, and any surviving write may be torn. The enumeration is exponential in the number
+of writes. ``whole_writes`` keeps or loses each write entirely, and tears only the last one.
 """
 
 from __future__ import annotations
@@ -22,23 +18,19 @@ from clusterconsensus.storage.files import parent_of
 MOST_WRITES = 8
 """The maximum number of unsynced writes per file that can be enumerated."""
 
-SMALL_SECTOR_BYTES = 64
-"""Smaller than any real sector, so that small writes span several sectors."""
-
 Outcomes = Callable[[Content], list[bytes]]
 """Returns a file's possible contents after a power failure, first the one with no unsynced data."""
 
 
-def crash_states(disk: Disk, outcomes: Outcomes | None = None) -> Iterator[Image]:
+def crash_states(disk: Disk, outcomes: Outcomes) -> Iterator[Image]:
     """Yield every disk image that a power failure could leave now. The first has no unsynced data.
 
     Arguments:
-        outcomes: Enumerates one file's contents: ``every_cut`` (the default) or ``whole_writes``.
+        outcomes: Enumerates one file's contents, such as ``whole_writes``.
 
     Raises:
         ValueError: A file has more than ``MOST_WRITES`` unsynced writes.
     """
-    outcomes = outcomes or every_cut
     for directories, names in _names(disk):
         paths = sorted(names)
         for contents in product(*[outcomes(names[path]) for path in paths]):
@@ -68,39 +60,21 @@ def _names(disk: Disk) -> Iterator[tuple[tuple[str, ...], dict[str, Content]]]:
                 yield directories, names
 
 
-def every_cut(content: Content) -> list[bytes]:
-    """Return a file's contents for every subset of its unsynced writes, with at most one torn."""
-    found: dict[bytes, None] = {}
-    for kept in _subsets(content):
-        found[_after(content, [write for write in kept if write is not None])] = None
-    for index, (offset, data) in enumerate(content.writes):
-        tears = _tears(offset, data)
-        for kept in _subsets(content):
-            if kept[index] is None:
-                continue
-            before = [write for write in kept[:index] if write is not None]
-            after = [write for write in kept[index + 1 :] if write is not None]
-            for parts in tears:
-                torn = [(offset + start, data[start:end]) for start, end in parts]
-                found[_after(content, [*before, *torn, *after])] = None
-    return list(found)
-
-
 def whole_writes(content: Content) -> list[bytes]:
     """Return a file's contents for every subset of its unsynced writes, the last optionally
     halved.
     """
     found: dict[bytes, None] = {}
-    for kept in _subsets(content):
+    for kept in subsets_of_writes(content):
         writes = [write for write in kept if write is not None]
-        found[_after(content, writes)] = None
+        found[written(content, writes)] = None
         if writes:
             offset, data = writes[-1]
-            found[_after(content, [*writes[:-1], (offset, data[: len(data) // 2])])] = None
+            found[written(content, [*writes[:-1], (offset, data[: len(data) // 2])])] = None
     return list(found)
 
 
-def _subsets(content: Content) -> Iterator[list[tuple[int, bytes] | None]]:
+def subsets_of_writes(content: Content) -> Iterator[list[tuple[int, bytes] | None]]:
     """Yield each subset of the unsynced writes, with None for a lost write. The first loses all."""
     writes = content.writes
     if len(writes) > MOST_WRITES:
@@ -109,28 +83,8 @@ def _subsets(content: Content) -> Iterator[list[tuple[int, bytes] | None]]:
         yield [write if kept else None for write, kept in zip(writes, survived, strict=True)]
 
 
-def _tears(offset: int, data: bytes) -> list[tuple[tuple[int, int], ...]]:
-    """Return each combination of byte ranges of a torn write that may survive."""
-    size = len(data)
-    # Within a long run of zeros, the position of the tear affects only the file size.
-    step = 1 if size <= 1024 else 256 if data.strip(b"\0") else 2048
-    found: dict[tuple[tuple[int, int], ...], None] = {}
-    for cut in range(0, size, step):
-        found[((0, cut),)] = None
-        found[((cut, size),)] = None
-    first = offset - offset % SMALL_SECTOR_BYTES
-    sectors = [
-        (max(start - offset, 0), min(start - offset + SMALL_SECTOR_BYTES, size))
-        for start in range(first, offset + size, max(SMALL_SECTOR_BYTES, step))
-    ]
-    for index, (start, _) in enumerate(sectors):
-        for _, end in sectors[index:]:
-            found[((start, end),)] = None
-            found[((0, start), (end, size))] = None
-    return list(found)
-
-
-def _after(content: Content, writes: list[tuple[int, bytes]]) -> bytes:
+def written(content: Content, writes: list[tuple[int, bytes]]) -> bytes:
+    """Return a file's contents after these writes have reached the disk."""
     found = bytearray(content.durable)
     for offset, data in writes:
         # An empty write has no effect, not even on the file size.
