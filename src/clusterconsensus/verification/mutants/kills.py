@@ -7,6 +7,7 @@ kill. The rule is parsed from the failure message, which starts with it if the c
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import re
 import time
@@ -33,6 +34,9 @@ from clusterconsensus.verification.mutants.runtime_checks import RUNTIME_CHECKS
 from clusterconsensus.verification.mutants.table import EXPECT, Mutant
 from clusterconsensus.verification.mutants.transport_checks import TRANSPORT_CHECKS
 from clusterconsensus.verification.mutants.unit_checks import UNIT_CHECKS, quiet
+
+DRILLS = {**UNIT_CHECKS, **RUNTIME_CHECKS, **TRANSPORT_CHECKS, **CLUSTER_CHECKS, **DEPLOY_CHECKS}
+"""The targeted checks by name. Those that need an event loop are async functions."""
 
 ORDER = "K3"
 
@@ -129,14 +133,7 @@ def _run(mutant: Mutant, context: Callable[[], AbstractContextManager[None]]) ->
     if mutant.lives is not None:
         return _first(f"lives {mutant.lives}", mutant.lives, context, _live)
     if mutant.drill:
-        drill = {
-            **UNIT_CHECKS,
-            **RUNTIME_CHECKS,
-            **TRANSPORT_CHECKS,
-            **CLUSTER_CHECKS,
-            **DEPLOY_CHECKS,
-        }[mutant.drill]
-        return _first(f"drill {mutant.drill}", one, context, lambda _: drill())
+        return _first(f"drill {mutant.drill}", one, context, partial(_drill, DRILLS[mutant.drill]))
     if mutant.core_seeds is not None:
         return _first(f"core seeds {mutant.core_seeds}", mutant.core_seeds, context, _schedule)
     if mutant.cluster_seeds is not None:
@@ -144,6 +141,11 @@ def _run(mutant: Mutant, context: Callable[[], AbstractContextManager[None]]) ->
         cluster = partial(_cluster, workload=mutant.workload, faults=mutant.faults)
         return _first(f"cluster seeds {numbers}", numbers, context, cluster)
     raise ValueError(f"no check is known to catch {mutant.name}")
+
+
+def _drill(check: Callable[[], object], _: int) -> None:
+    if asyncio.iscoroutine(result := check()):
+        asyncio.run(result)
 
 
 def _cluster(seed: int, workload: str | None, faults: tuple[str, ...] | None) -> None:

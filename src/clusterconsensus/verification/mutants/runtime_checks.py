@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 from collections.abc import Callable
 from functools import partial
@@ -148,7 +147,8 @@ def _refuses(applier: Applier, entry: Entry, error: type[BaseException], rule: s
 # -- submits and reads
 
 
-async def _submits() -> None:
+async def submits() -> None:
+    """Time out a sent change, retry it, and then expire its session."""
     host = FakeHost(Settings(submit_timeout_seconds=5.0))
     submits = SubmitQueue(host, SendWindow(host))
     host.follow(B)
@@ -189,12 +189,8 @@ async def _submits() -> None:
     expect(None not in ends, "X2", "a request of an expired session is still pending")
 
 
-def submits() -> None:
-    """Time out a sent change, retry it, and then expire its session."""
-    asyncio.run(_submits())
-
-
-async def _pending_submits() -> None:
+async def pending_submits() -> None:
+    """Check that a change in flight is not acknowledged, and has an unknown outcome on close."""
     host = FakeHost()
     submits = SubmitQueue(host, SendWindow(host))
     host.follow(B)
@@ -210,12 +206,8 @@ async def _pending_submits() -> None:
     expect(isinstance(error, OutcomeUnknownError), "X4", f"a sent change failed with {error!r}")
 
 
-def pending_submits() -> None:
-    """Check that a change in flight is not acknowledged, and has an unknown outcome on close."""
-    asyncio.run(_pending_submits())
-
-
-async def _questions() -> None:
+async def questions() -> None:
+    """Check that a follower serves a read only after applying the sequence the master returned."""
     applier = SimpleNamespace(applied=3)
     replica = SimpleNamespace(read_question=lambda number, lease: ReadAsk(number, lease))
     host = FakeHost(applier=applier, replica=replica)
@@ -227,11 +219,6 @@ async def _questions() -> None:
     expect(not future.done, "L3", "a read that needs sequence 5 was served at 3")
     reads.on_applied(5)
     expect(future.done, "L3", "a read that needs sequence 5 was not served at 5")
-
-
-def questions() -> None:
-    """Check that a follower serves a read only after applying the sequence the master returned."""
-    asyncio.run(_questions())
 
 
 # -- writing
@@ -264,7 +251,8 @@ class SlowWorker:
         self.run_jobs()
 
 
-async def _writing() -> None:
+async def writing() -> None:
+    """Check the journal writer with a slow write, a full disk, a compaction and a failed sync."""
     disk, worker = Disk(), SlowWorker()
     open_directory(disk, DIRECTORY, "shop", "a", DISK_ID)
     journal = Journal.open(disk, DIRECTORY, disk_id=DISK_ID, segment_bytes=SEGMENT_BYTES)
@@ -306,11 +294,6 @@ async def _writing() -> None:
     expect(len(host.failures) == 1 and 10 not in durable, "W2", "a failed write counts as durable")
 
 
-def writing() -> None:
-    """Check the journal writer with a slow write, a full disk, a compaction and a failed sync."""
-    asyncio.run(_writing())
-
-
 # -- startup
 
 
@@ -347,7 +330,8 @@ async def _start(disk: Disk) -> OpenedMember:
     )
 
 
-async def _opening() -> None:
+async def opening() -> None:
+    """Start a member with an uncommitted log suffix, and stop it while that is being replaced."""
     disk = Disk()
     directory = open_directory(disk, DIRECTORY, "shop", "a", "d1")
     journal = Journal.open(disk, DIRECTORY, disk_id="d1", segment_bytes=SEGMENT_BYTES)
@@ -369,11 +353,6 @@ async def _opening() -> None:
     await opened.aclose()
     applied = (await _start(disk)).parts.applier.applied
     expect(applied == 2, "W7", f"the replaced entry {applied} was applied after a restart")
-
-
-def opening() -> None:
-    """Start a member with an uncommitted log suffix, and stop it while that is being replaced."""
-    asyncio.run(_opening())
 
 
 # -- the envelope
@@ -398,7 +377,7 @@ def gate() -> None:
     expect(taken is not None, "I1", "a member without a cluster rejected a master's accept")
 
 
-RUNTIME_CHECKS: dict[str, Callable[[], None]] = {
+RUNTIME_CHECKS: dict[str, Callable[[], object]] = {
     "appliers": appliers,
     "gate": gate,
     "opening": opening,

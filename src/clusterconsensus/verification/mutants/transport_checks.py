@@ -120,7 +120,8 @@ async def _member(
     return opened, driver
 
 
-async def _joining() -> None:
+async def joining() -> None:
+    """Check that a joining member with a slow disk waits until its cluster id is durable."""
     disk, worker, posted = Disk(), Held(), RecordingTransport()
     opened, driver = await _member(disk, worker, posted)
     master = EnvelopeValidator(Member("a", "a:1"), "d1", "k1")
@@ -137,11 +138,6 @@ async def _joining() -> None:
     found = read_identity(disk, DIRECTORY)
     joined = found is not None and found.cluster_id == opened.parts.envelopes.cluster_id == "k1"
     expect(joined, "D9", f"after joining k1, the stored identity is {found}")
-
-
-def joining() -> None:
-    """Check that a joining member with a slow disk waits until its cluster id is durable."""
-    asyncio.run(_joining())
 
 
 # -- retries
@@ -196,7 +192,8 @@ def asking_again() -> None:
 # -- the messenger
 
 
-async def _answers() -> None:
+async def answers() -> None:
+    """Check that a broadcast and a submit reply reach exactly their intended recipients."""
     posted = RecordingTransport()
     opened, driver = await _member(Disk(), Held(), posted)
     here = opened.parts.envelopes
@@ -223,12 +220,8 @@ async def _answers() -> None:
     driver.stop()
 
 
-def answers() -> None:
-    """Check that a broadcast and a submit reply reach exactly their intended recipients."""
-    asyncio.run(_answers())
-
-
-async def _replies() -> None:
+async def replies() -> None:
+    """Check a reply whose outcomes are split across several messages."""
     posted = RecordingTransport()
     here = EnvelopeValidator(Member("b", "b:1"), "d2", "k1")
     peer = EnvelopeValidator(Member("a", "a:1"), "d1", "k1")
@@ -252,11 +245,6 @@ async def _replies() -> None:
             submits.on_reply(reply.attempt, reply.refusal, reply.outcomes, reply.offset)
     found = [future.result() if future.done() else None for future in waiting]
     expect(found == outcomes, "X4", f"the outcomes {outcomes} arrived as {found}")
-
-
-def replies() -> None:
-    """Check a reply whose outcomes are split across several messages."""
-    asyncio.run(_replies())
 
 
 # -- reading
@@ -364,7 +352,8 @@ class Socket:
     write_eof = abort
 
 
-async def _channels() -> None:
+async def channels() -> None:
+    """Check two clusters that share a connection, which then breaks."""
     loop = asyncio.get_running_loop()
     endpoint = Endpoint(loop, "b:1", Settings(), Counters())
     receivers = {"shop": RecordingReceiver(), "bank": RecordingReceiver()}
@@ -387,12 +376,7 @@ async def _channels() -> None:
     expect(lost == [1, 1], "E13", f"two clusters were notified of a disconnection {lost} times")
 
 
-def channels() -> None:
-    """Check two clusters that share a connection, which then breaks."""
-    asyncio.run(_channels())
-
-
-TRANSPORT_CHECKS: dict[str, Callable[[], None]] = {
+TRANSPORT_CHECKS: dict[str, Callable[[], object]] = {
     "answers": answers,
     "asking again": asking_again,
     "channels": channels,
