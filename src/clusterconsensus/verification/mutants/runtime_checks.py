@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable
-from functools import partial
 from io import BytesIO
 from types import SimpleNamespace
 from typing import Any
@@ -32,12 +31,8 @@ from clusterconsensus.consensus.types import (
 from clusterconsensus.errors import BrokenInvariantError, NotAppliedError, OutcomeUnknownError
 from clusterconsensus.runtime.applier import Applier, NullListener
 from clusterconsensus.runtime.envelope import EnvelopeValidator, encode_message
-from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.journal_writer import JournalWriter
-from clusterconsensus.runtime.requests.flow_control import SendWindow
 from clusterconsensus.runtime.requests.reads import ReadRequests
-from clusterconsensus.runtime.requests.submits import SubmitQueue
-from clusterconsensus.runtime.startup import OpenedMember, open_member
 from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.state import Context, Readable, whole
@@ -45,14 +40,19 @@ from clusterconsensus.storage.identity import open_directory
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.verification.journals.model import (
     DIRECTORY,
-    DISK_ID,
     SEGMENT_BYTES,
     ballot,
     entries,
     read_all,
 )
+from clusterconsensus.verification.mutants.components import (
+    FakeWorker,
+    open_on,
+    open_session,
+    submits_to,
+)
 from clusterconsensus.verification.mutants.fake_host import FakeHost
-from clusterconsensus.verification.mutants.unit_checks import DrillError, expect
+from clusterconsensus.verification.mutants.unit_checks import DrillError, expect, new_journal
 
 A, B = Incarnation("a@d1"), Incarnation("b@d2")
 SESSION = 2
@@ -149,14 +149,9 @@ def _refuses(applier: Applier, entry: Entry, error: type[BaseException], rule: s
 
 async def submits() -> None:
     """Time out a sent change, retry it, and then expire its session."""
-    host = FakeHost(Settings(submit_timeout_seconds=5.0))
-    submits = SubmitQueue(host, SendWindow(host))
-    host.follow(B)
-    submits.on_leader()
+    host, submits = submits_to(B, Settings(submit_timeout_seconds=5.0))
     lost = submits.submit(b"one", 3, None)
-    submits.flush()
-    submits.on_session(submits.nonce, SESSION)
-    submits.flush()
+    open_session(submits, SESSION)
     number = host.groups[-1][2].first
     host.now += 6.0
     submits.on_tick(host.now)
@@ -179,9 +174,7 @@ async def submits() -> None:
     submits.flush()
     before = len(host.groups)
     submits.on_outcomes(number, [None])  # the session has expired
-    submits.flush()
-    submits.on_session(submits.nonce, SESSION + 7)
-    submits.flush()
+    open_session(submits, SESSION + 7)
     resent = [group.first for _, _, group in host.groups[before:]]
     # Retrieve the exceptions before a check can fail, or asyncio would log them.
     ends = [future.exception() if future.done() else None for future in (other, again, third)]
@@ -191,14 +184,9 @@ async def submits() -> None:
 
 async def pending_submits() -> None:
     """Check that a change in flight is not acknowledged, and has an unknown outcome on close."""
-    host = FakeHost()
-    submits = SubmitQueue(host, SendWindow(host))
-    host.follow(B)
-    submits.on_leader()
+    host, submits = submits_to(B)
     sent = submits.submit(b"one", 3, None)
-    submits.flush()
-    submits.on_session(submits.nonce, SESSION)
-    submits.flush()
+    open_session(submits, SESSION)
     group = host.groups[-1][2]
     submits.close(NotAppliedError("closed"), "closed")
     error = sent.exception()
@@ -224,38 +212,10 @@ async def questions() -> None:
 # -- writing
 
 
-class SlowWorker:
-    """A worker that defers its jobs until ``run_jobs``, which runs all before any callback."""
-
-    def __init__(self) -> None:
-        self.jobs: list[tuple[Callable[[], Any], Callable[[Any, Exception | None], None]]] = []
-
-    def call(
-        self, function: Callable[[], Any], done: Callable[[Any, Exception | None], None]
-    ) -> None:
-        self.jobs.append((function, done))
-
-    def run_jobs(self) -> None:
-        while self.jobs:
-            jobs, self.jobs = self.jobs, []
-            ended: list[Callable[[], None]] = []
-            for function, done in jobs:
-                try:
-                    ended.append(partial(done, function(), None))
-                except Exception as error:
-                    ended.append(partial(done, None, error))
-            for callback in ended:
-                callback()
-
-    async def aclose(self) -> None:
-        self.run_jobs()
-
-
 async def writing() -> None:
     """Check the journal writer with a slow write, a full disk, a compaction and a failed sync."""
-    disk, worker = Disk(), SlowWorker()
-    open_directory(disk, DIRECTORY, "shop", "a", DISK_ID)
-    journal = Journal.open(disk, DIRECTORY, disk_id=DISK_ID, segment_bytes=SEGMENT_BYTES)
+    disk, journal = new_journal()
+    worker = FakeWorker(is_held=True)
     durable: list[int] = []
     host = FakeHost(journal=journal, writer=worker)
     writing = JournalWriter(host, durable.append)
@@ -297,39 +257,6 @@ async def writing() -> None:
 # -- startup
 
 
-class QuickWorker:
-    """A worker that runs each job synchronously."""
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-
-    def call(
-        self, function: Callable[[], Any], done: Callable[[Any, Exception | None], None]
-    ) -> None:
-        try:
-            result = function()
-        except Exception as error:
-            done(None, error)
-        else:
-            done(result, None)
-
-    async def aclose(self) -> None:
-        return
-
-
-async def _start(disk: Disk) -> OpenedMember:
-    return await open_member(
-        cluster="shop",
-        member=Member("a", "a:1"),
-        state=Counter(),
-        codec=MsgpackCodec(),
-        directory=DIRECTORY,
-        settings=Settings(segment_bytes=SEGMENT_BYTES),
-        environment=Environment(files=disk, make_worker=QuickWorker),
-        transport=None,  # type: ignore[arg-type]  # nothing is sent before it takes part
-    )
-
-
 async def opening() -> None:
     """Start a member with an uncommitted log suffix, and stop it while that is being replaced."""
     disk = Disk()
@@ -339,7 +266,7 @@ async def opening() -> None:
     journal.append([Persist(1, ballot(1), None, noops, 2)])
     journal.close(2)
     directory.close()
-    opened = await _start(disk)
+    opened = await open_on(disk, "a", Counter(), FakeWorker())
     applied = opened.parts.applier.applied
     expect(applied == 2, "W7", f"startup applied up to {applied}, but the known commit is 2")
     # A new master's first accept replaces entries 3 and 4, and the member stops before writing
@@ -351,7 +278,7 @@ async def opening() -> None:
     replica.step(Received(B, accept), 0.0, 0.5)
     expect(replica.local.commit == 4, "R6", "the new master's entries were not committed")
     await opened.aclose()
-    applied = (await _start(disk)).parts.applier.applied
+    applied = (await open_on(disk, "a", Counter(), FakeWorker())).parts.applier.applied
     expect(applied == 2, "W7", f"the replaced entry {applied} was applied after a restart")
 
 

@@ -21,12 +21,10 @@ from clusterconsensus.errors import ConsensusError, NotAppliedError, OutcomeUnkn
 from clusterconsensus.participant import Participant
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.envelope import EnvelopeValidator, encode_message
-from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.events import EventPublisher
 from clusterconsensus.runtime.messenger import Messenger
-from clusterconsensus.runtime.requests.flow_control import SendWindow
 from clusterconsensus.runtime.requests.submits import SubmitQueue
-from clusterconsensus.runtime.startup import OpenedMember, open_member
+from clusterconsensus.runtime.startup import OpenedMember
 from clusterconsensus.runtime.status import EventHandler
 from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.checkers.models import MapState
@@ -46,8 +44,13 @@ from clusterconsensus.transport.frames import (
     preamble,
 )
 from clusterconsensus.transport.tcp.incoming import IncomingConnection, TcpServer
-from clusterconsensus.verification.journals.model import DIRECTORY, SEGMENT_BYTES
-from clusterconsensus.verification.mutants.fake_host import FakeHost
+from clusterconsensus.verification.journals.model import DIRECTORY
+from clusterconsensus.verification.mutants.components import (
+    FakeWorker,
+    open_on,
+    open_session,
+    submits_to,
+)
 from clusterconsensus.verification.mutants.unit_checks import expect
 
 A, B, C = Incarnation("a@d1"), Incarnation("b@d2"), Incarnation("c@d3")
@@ -57,35 +60,6 @@ HEARTBEAT = encode_message(Accept(Ballot(1, A), START, (), 0, 1))
 
 
 # -- joining
-
-
-class Held:
-    """A worker that runs each job synchronously, or queues it while ``held`` is set."""
-
-    def __init__(self) -> None:
-        self.held = False
-        self._jobs: list[Callable[[], None]] = []
-
-    def call(
-        self, function: Callable[[], Any], done: Callable[[Any, Exception | None], None]
-    ) -> None:
-        def job() -> None:
-            done(function(), None)
-
-        if self.held:
-            self._jobs.append(job)
-        else:
-            job()
-
-    def release(self) -> None:
-        """Clear ``held`` and run the queued jobs."""
-        self.held = False
-        jobs, self._jobs = self._jobs, []
-        for job in jobs:
-            job()
-
-    async def aclose(self) -> None:
-        return
 
 
 class RecordingTransport:
@@ -101,19 +75,10 @@ class RecordingTransport:
 
 
 async def _member(
-    disk: Disk, worker: Held, posted: RecordingTransport
+    disk: Disk, worker: FakeWorker, posted: RecordingTransport
 ) -> tuple[OpenedMember, Driver]:
     """Open member b, which belongs to no cluster yet."""
-    opened = await open_member(
-        cluster="shop",
-        member=Member("b", "b:1"),
-        state=MapState(),
-        codec=MsgpackCodec(),
-        directory=DIRECTORY,
-        settings=Settings(segment_bytes=SEGMENT_BYTES),
-        environment=Environment(files=disk, make_worker=lambda name: worker),
-        transport=cast(Transport, posted),  # only ``send`` is called
-    )
+    opened = await open_on(disk, "b", MapState(), worker, posted)
     publisher = EventPublisher(EventHandler(), lambda data: data, 1)
     driver = Driver(opened.parts, opened.replay, publisher, lambda error: None)
     opened.attach(driver)
@@ -122,17 +87,18 @@ async def _member(
 
 async def joining() -> None:
     """Check that a joining member with a slow disk waits until its cluster id is durable."""
-    disk, worker, posted = Disk(), Held(), RecordingTransport()
+    disk, worker, posted = Disk(), FakeWorker(), RecordingTransport()
     opened, driver = await _member(disk, worker, posted)
     master = EnvelopeValidator(Member("a", "a:1"), "d1", "k1")
     heartbeat = master.header("b", opened.directory.identity.disk_id) + HEARTBEAT
-    worker.held = True
+    worker.is_held = True
     for _ in range(2):
         driver.receive([heartbeat])
         driver._turn()
     early = opened.parts.envelopes.cluster_id or posted.sent
     expect(not early, "D9", "a member participated before its cluster id was durable")
-    worker.release()
+    worker.is_held = False
+    worker.run_jobs()
     driver.receive([heartbeat])
     driver.stop()
     found = read_identity(disk, DIRECTORY)
@@ -145,14 +111,9 @@ async def joining() -> None:
 
 async def _unknown(end: Callable[[SubmitQueue], None]) -> BaseException | None:
     """Return the error from retrying a change of unknown outcome while there is no master."""
-    host = FakeHost(Settings(submit_timeout_seconds=5.0))
-    submits = SubmitQueue(host, SendWindow(host))
-    host.follow(B)
-    submits.on_leader()
+    host, submits = submits_to(B, Settings(submit_timeout_seconds=5.0))
     first = submits.submit(b"one", 3, None)
-    submits.flush()
-    submits.on_session(submits.nonce, SESSION)
-    submits.flush()
+    open_session(submits, SESSION)
     host.now += 6.0
     submits.on_tick(host.now)
     error = first.exception()
@@ -195,7 +156,7 @@ def asking_again() -> None:
 async def answers() -> None:
     """Check that a broadcast and a submit reply reach exactly their intended recipients."""
     posted = RecordingTransport()
-    opened, driver = await _member(Disk(), Held(), posted)
+    opened, driver = await _member(Disk(), FakeWorker(), posted)
     here = opened.parts.envelopes
     here.cluster_id = "k1"
     peers = {
@@ -225,15 +186,10 @@ async def replies() -> None:
     posted = RecordingTransport()
     here = EnvelopeValidator(Member("b", "b:1"), "d2", "k1")
     peer = EnvelopeValidator(Member("a", "a:1"), "d1", "k1")
-    host = FakeHost()
-    submits = SubmitQueue(host, SendWindow(host))
-    host.follow(B)
-    submits.on_leader()
+    host, submits = submits_to(B)
     outcomes = [b"first", b"second", b"third"]
     waiting = [submits.submit(outcome, len(outcome), None) for outcome in outcomes]
-    submits.flush()
-    submits.on_session(submits.nonce, SESSION)
-    submits.flush()
+    open_session(submits, SESSION)
     here.admit(peer.header("b", "d2") + HEARTBEAT)
     messenger = Messenger("shop", cast(Transport, posted), here, Log(), max_reply_bytes=6)
     messenger.reply(A, host.groups[-1][1], outcomes)

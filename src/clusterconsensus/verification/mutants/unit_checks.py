@@ -62,11 +62,16 @@ def open_journal(disk: Disk) -> Journal:
     return Journal.open(disk, DIRECTORY, disk_id=DISK_ID, segment_bytes=SEGMENT_BYTES)
 
 
-def flips() -> None:
-    """Check that corruption before the last write is detected and truncates nothing (W3)."""
+def new_journal() -> tuple[Disk, Journal]:
+    """Return a new disk, and an empty journal on it."""
     disk = Disk()
     open_directory(disk, DIRECTORY, "shop", "a", DISK_ID)
-    journal = open_journal(disk)
+    return disk, open_journal(disk)
+
+
+def flips() -> None:
+    """Check that corruption before the last write is detected and truncates nothing (W3)."""
+    disk, journal = new_journal()
     journal.append([Persist(1, ballot(1), None, entries(1, 2))])
     end = journal.statistics()["segment_used_bytes"]
     journal.append([Persist(2, None, None, entries(3, 2), 1)])
@@ -92,9 +97,7 @@ def flips() -> None:
 
 def failing_sync() -> None:
     """Check that the journal neither retries a failed sync nor writes after it (W2)."""
-    disk = Disk()
-    open_directory(disk, DIRECTORY, "shop", "a", DISK_ID)
-    journal = open_journal(disk)
+    disk, journal = new_journal()
     journal.append([Persist(1, ballot(1), None, entries(1, 2))])
     disk.fail_next("datasync", OSError(errno.EIO, "input/output error"))
     for batch in (Persist(2, None, None, entries(3, 1)), Persist(3, None, None, entries(3, 1))):
