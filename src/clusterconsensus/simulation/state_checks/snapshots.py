@@ -13,6 +13,7 @@ from __future__ import annotations
 import io
 import threading
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 from clusterconsensus.simulation.state_checks.apply import (
@@ -26,6 +27,8 @@ from clusterconsensus.simulation.state_checks.result_checks import Trial
 from clusterconsensus.state import Readable, State
 
 ResultT = TypeVar("ResultT")
+
+THREAD = "clusterconsensus-states"
 
 EXACTLY = (
     "snapshot must save, and install must restore, every attribute that apply reads or writes."
@@ -45,21 +48,8 @@ OWN_COPY = (
 
 def elsewhere(function: Callable[[], ResultT]) -> ResultT:
     """Call a function in another thread, and return its result or raise its exception."""
-    results: list[ResultT] = []
-    errors: list[BaseException] = []
-
-    def run() -> None:
-        try:
-            results.append(function())
-        except BaseException as error:
-            errors.append(error)
-
-    thread = threading.Thread(target=run, name="clusterconsensus-states")
-    thread.start()
-    thread.join()
-    if errors:
-        raise errors[0]
-    return results[0]
+    with ThreadPoolExecutor(1, THREAD) as thread:
+        return thread.submit(function).result()
 
 
 class _Reader:
@@ -319,28 +309,15 @@ def _gather_late(
                 reached.set()
                 may_end.wait()
 
-    chunks: list[bytes] = []
-    errors: list[BaseException] = []
-
-    def run() -> None:
+    with ThreadPoolExecutor(1, THREAD) as thread:
+        gathered = thread.submit(gather, trial, halting(), moment)
+        gathered.add_done_callback(lambda _: reached.set())
         try:
-            chunks.append(gather(trial, halting(), moment))
-        except BaseException as error:
-            errors.append(error)
+            reached.wait()
+            answers = go_on()
         finally:
-            reached.set()
-
-    thread = threading.Thread(target=run, name="clusterconsensus-states")
-    thread.start()
-    try:
-        reached.wait()
-        answers = go_on()
-    finally:
-        may_end.set()
-        thread.join()
-    if errors:
-        raise errors[0]
-    return chunks[0], answers
+            may_end.set()
+    return gathered.result(), answers
 
 
 def _compare(
