@@ -15,7 +15,7 @@ from clusterconsensus.consensus.types import ZERO, Ballot, EntryKind, Incarnatio
 from clusterconsensus.simulation.checkers.invariants import rule_of
 from clusterconsensus.simulation.checkers.snapshots import read_snapshot
 from clusterconsensus.simulation.incarnation import DIRECTORY, MemberIncarnation
-from clusterconsensus.simulation.report.recording import Recorder, SpanKind
+from clusterconsensus.simulation.report.recording import Recorder
 
 if TYPE_CHECKING:
     from clusterconsensus.simulation.cluster import Cluster
@@ -195,18 +195,7 @@ class EffectObserver:
         if recorder is None:
             return
         machine_id = incarnation.machine.id
-        leads = effect.role in (Role.MASTER, Role.PENDING_MASTER)
         recorder.say(
             f"{now:11.6f}  {machine_id}  {effect.role} in {effect.ballot}: {effect.reason}"
         )
-        if effect.role is Role.MASTER:
-            recorder.mark(now, machine_id, "master", f"{effect.ballot}: {effect.reason}")
-        elif effect.role is Role.CANDIDATE:
-            recorder.mark(now, machine_id, "candidate", f"{effect.ballot}: {effect.reason}")
-        candidate = effect.role is Role.CANDIDATE
-        spans: tuple[tuple[SpanKind, bool], ...] = (("master", leads), ("candidate", candidate))
-        for kind, holds in spans:
-            if holds:
-                recorder.span_begins(now, machine_id, kind, str(effect.ballot))
-            else:
-                recorder.span_ends(now, machine_id, kind)
+        recorder.role_changed(now, machine_id, effect)

@@ -17,6 +17,9 @@ from typing import Any, Generic, Literal, TypeVar
 import msgspec
 from msgspec import structs
 
+from clusterconsensus.consensus.effects import RoleChanged
+from clusterconsensus.consensus.types import Role
+
 Axis = Literal["seconds", "steps"]
 FindingKind = Literal["safety", "liveness", "crash"]
 Fate = Literal["delivered", "lost", "cut", "garbled", "stale", "under way"]
@@ -312,6 +315,22 @@ class Recorder:
         span = self._open_spans.pop((member, kind), None)
         if span is not None:
             span.ends = at
+
+    def role_changed(self, at: float, member: str, effect: RoleChanged) -> None:
+        """Record a member's new role, as spans and a mark."""
+        spans: tuple[tuple[SpanKind, bool], ...] = (
+            ("master", effect.role in (Role.MASTER, Role.PENDING_MASTER)),
+            ("candidate", effect.role is Role.CANDIDATE),
+        )
+        for kind, holds in spans:
+            if holds:
+                self.span_begins(at, member, kind, str(effect.ballot))
+            else:
+                self.span_ends(at, member, kind)
+        if effect.role is Role.MASTER:
+            self.mark(at, member, "master", f"{effect.ballot}: {effect.reason}")
+        elif effect.role is Role.CANDIDATE:
+            self.mark(at, member, "candidate", f"{effect.ballot}: {effect.reason}")
 
     def cut(self, at: float, source: str, target: str) -> None:
         """Record that one direction of a link was cut."""

@@ -12,7 +12,7 @@ import msgspec
 
 from clusterconsensus.consensus import effects
 from clusterconsensus.consensus.messages import Accept, Message
-from clusterconsensus.consensus.types import Role, member_id_of
+from clusterconsensus.consensus.types import member_id_of
 from clusterconsensus.simulation.report.describe import describe
 from clusterconsensus.simulation.report.recording import Fate, MarkKind, Recorder, SpanKind
 
@@ -88,20 +88,7 @@ class Notes:
 
     def role(self, member: str, effect: effects.RoleChanged) -> None:
         """Record a member's new role."""
-        now = self.step()
-        spans: tuple[tuple[SpanKind, bool], ...] = (
-            ("master", effect.role in (Role.MASTER, Role.PENDING_MASTER)),
-            ("candidate", effect.role is Role.CANDIDATE),
-        )
-        for kind, holds in spans:
-            if holds:
-                self.recorder.span_begins(now, member, kind, str(effect.ballot))
-            else:
-                self.recorder.span_ends(now, member, kind)
-        if effect.role is Role.MASTER:
-            self.recorder.mark(now, member, "master", f"{effect.ballot}: {effect.reason}")
-        elif effect.role is Role.CANDIDATE:
-            self.recorder.mark(now, member, "candidate", f"{effect.ballot}: {effect.reason}")
+        self.recorder.role_changed(self.step(), member, effect)
 
     def cut(self, source: str, target: str) -> None:
         """Record that the link from ``source`` to ``target`` was cut."""
