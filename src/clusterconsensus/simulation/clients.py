@@ -286,6 +286,20 @@ class Clients:
                 f"{self._acknowledged[index][1]} were acknowledged before then",
             )
 
+    def draw_change(self, rng: Random) -> Any:
+        """Draw a call of the workload that is not a read."""
+        for _ in range(100):
+            call = self.workload.next(rng)
+            if not self.workload.is_read(call):
+                break
+        return call
+
+    async def last_change(self, machine: Machine, seconds: float, rng: Random) -> Operation:
+        """Submit one change without retries, to check that a member serves."""
+        operation = self.begin("last", machine, self.draw_change(rng))
+        await self.settle(operation, machine.ask(self.submit(operation, machine, seconds, False)))
+        return operation
+
     def begin(self, client: str, machine: Machine, call: Any) -> Operation:
         now = self.cluster.world.now
         operation = self.history.begin(client, call, now)

@@ -292,12 +292,18 @@ class Cluster:
             return True
         return any(at >= since and each == machine_id for at, each in self.watch.masterships)
 
+    def current(self, name: Incarnation) -> MemberIncarnation | None:
+        """Return an incarnation, unless it never ran or its disk has been wiped."""
+        incarnation = self.lives.get(name)
+        return incarnation if incarnation and incarnation.machine.life is incarnation else None
+
+    def is_lost(self, name: Incarnation) -> bool:
+        """Return whether a member's disk is wiped or permanently lost."""
+        return (incarnation := self.current(name)) is None or incarnation.machine.is_lost
+
     def is_sound(self, name: Incarnation) -> bool:
         """Return whether a member's disk is known to hold everything that it acknowledged."""
-        incarnation = self.lives.get(name)
-        if incarnation is None or incarnation.machine.life is not incarnation:
-            return False
-        return not incarnation.machine.is_lost and not incarnation.machine.in_doubt
+        return not self.is_lost(name) and not self.lives[name].machine.in_doubt
 
     def sound_voters(self) -> list[Machine]:
         """Return the running voters of the latest committed configuration with intact disks."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from random import Random
-from typing import Any
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.levels import FEATURE_LEVEL
@@ -108,11 +107,9 @@ class Minority:
         world = self._cluster.world
         ends = world.now + seconds
         while (left := ends - world.now) > 0:
-            operation = clients.begin("last", machine, self._change(clients))
-            answer = machine.ask(clients.submit(operation, machine, left, False))
-            await clients.settle(operation, answer)
+            operation = await clients.last_change(machine, left, self._rng)
             if operation.outcome == "ok":
-                return await _reads(machine, seconds)
+                return await serves_read(machine, seconds)
             await asyncio.sleep(0.1)
         return False
 
@@ -129,7 +126,7 @@ class Minority:
         for seconds in (failover_seconds, 2 * delay):
             for _ in range(ATTEMPTS):
                 at = cluster.machines[client.failover.address]
-                operation = clients.begin("last", at, self._change(clients))
+                operation = clients.begin("last", at, clients.draw_change(self._rng))
                 operation_asked.set(operation.number)
                 await clients.settle(operation, client.submit(operation.call, timeout=seconds))
                 if operation.outcome == "ok":
@@ -155,19 +152,13 @@ class Minority:
                 return f"{machine} is at feature level {status.feature_level}"
         return ""
 
-    def _change(self, clients: Clients) -> Any:
-        for _ in range(100):
-            call = clients.workload.next(self._rng)
-            if not clients.workload.is_read(call):
-                break
-        return call
-
     def _fail(self, text: str) -> None:
         down = " ".join(machine.id for machine in self.machines)
         raise LivenessError(f"{text} while a minority stayed down ({down})")
 
 
-async def _reads(machine: Machine, seconds: float) -> bool:
+async def serves_read(machine: Machine, seconds: float) -> bool:
+    """Return whether a linearizable read on a member succeeds."""
     try:
         await machine.ask(lambda participant: participant.read(lambda _: None, timeout=seconds))
     except (GoneError, ConsensusError):

@@ -17,7 +17,6 @@ from clusterconsensus.simulation.checkers.replay import memory_of
 from clusterconsensus.simulation.checkers.snapshots import read_snapshot
 from clusterconsensus.simulation.clients import Clients
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.incarnation import MemberIncarnation
 from clusterconsensus.simulation.machine import WALL_START
 from clusterconsensus.state import whole
 
@@ -74,7 +73,7 @@ class FinalChecks:
         floor = checker.history.floor
         if floor:
             held = checker.history.holders(voters, floor, checker.chosen[floor].ballot)
-            lost = [name for name in voters if _is_lost(cluster.lives.get(name))]
+            lost = [name for name in voters if cluster.is_lost(name)]
             if len(held) + len(lost) < len(voters) // 2 + 1:
                 raise BrokenError(
                     "I-21", f"{floor} was acknowledged, but is durable only on {held}"
@@ -163,14 +162,6 @@ class FinalChecks:
                 wrong = against_model(operations, model, self.cluster.ghost.places)
         if wrong is not None:
             raise BrokenError("I-16", wrong)
-
-
-def _is_lost(incarnation: MemberIncarnation | None) -> bool:
-    return (
-        incarnation is None
-        or incarnation.machine.is_lost
-        or incarnation.machine.life is not incarnation
-    )
 
 
 def place_all(history: History, places: dict[int, int]) -> None:

@@ -20,7 +20,6 @@ from typing import Any, Literal
 import msgspec
 
 from clusterconsensus.consensus.types import Incarnation, Role
-from clusterconsensus.errors import ConsensusError
 from clusterconsensus.simulation.checkers.history import Operation
 from clusterconsensus.simulation.checkers.invariants import BrokenError
 from clusterconsensus.simulation.checkers.quiescence import lagging_follower, left_over
@@ -28,11 +27,11 @@ from clusterconsensus.simulation.clients import ClientProfile, Clients
 from clusterconsensus.simulation.cluster import Cluster, LivenessError
 from clusterconsensus.simulation.faults.injector import Injector
 from clusterconsensus.simulation.faults.plan import Plan
-from clusterconsensus.simulation.machine import GoneError, Machine
+from clusterconsensus.simulation.machine import Machine
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.recipes.workload import RECIPES, StoreWorkload
 from clusterconsensus.simulation.report.recording import Recorder, Recording
-from clusterconsensus.simulation.runner.degraded import Minority
+from clusterconsensus.simulation.runner.degraded import Minority, serves_read
 from clusterconsensus.simulation.runner.final_checks import FinalChecks
 from clusterconsensus.simulation.runner.restore_scenario import RestoreScenario
 from clusterconsensus.simulation.workloads import PLAIN, OwnWorkload, Workload, built_in
@@ -247,7 +246,7 @@ class Trial:
             if machines:
                 machine = machines[rng.randrange(len(machines))]
                 operation = await self._last_call(machine, ends - world.now, rng)
-                if operation.outcome == "ok" and await self._reads(machine):
+                if operation.outcome == "ok" and await serves_read(machine, timeout):
                     break
             if world.now >= ends and not is_served and (seconds := self._served_seconds()):
                 # The majority may depend on a member that is still receiving a rate-limited
@@ -300,27 +299,8 @@ class Trial:
         return max(rest, default=0) / self.plan.settings.catch_up_bytes_per_second
 
     async def _last_call(self, machine: Machine, seconds: float, rng: Any) -> Operation:
-        clients, workload = self.clients, self.workload
-        for _ in range(100):
-            call = workload.next(rng)
-            if not workload.is_read(call):
-                break
-        operation = clients.begin("last", machine, call)
         timeout_seconds = max(0.05, min(seconds, self._election_timeout()))
-        answer = machine.ask(clients.submit(operation, machine, timeout_seconds, False))
-        await clients.settle(operation, answer)
-        return operation
-
-    async def _reads(self, machine: Machine) -> bool:
-        """Return whether a linearizable read on this member succeeds."""
-        seconds = self._election_timeout()
-        try:
-            await machine.ask(
-                lambda participant: participant.read(lambda state: None, timeout=seconds)
-            )
-        except (GoneError, ConsensusError):
-            return False
-        return True
+        return await self.clients.last_change(machine, timeout_seconds, rng)
 
     def _why(self) -> str:
         """Describe the state of each member, for an error message."""
@@ -390,13 +370,9 @@ class Trial:
             return f"masters are {[machine.id for machine in masters]}"
         master = masters[0].life.local
         for seat in master.log.configuration.seats:
-            incarnation = cluster.lives.get(seat.incarnation)
-            if (
-                incarnation is None
-                or incarnation.machine.is_lost
-                or incarnation.machine.life is not incarnation
-            ):
+            if cluster.is_lost(seat.incarnation):
                 continue
+            incarnation = cluster.lives[seat.incarnation]
             if not incarnation.is_up:
                 return f"{incarnation} is down: {incarnation.machine.reason}"
             local = incarnation.local
@@ -418,12 +394,8 @@ class Trial:
         """Describe a removed member that is unaware of it, although it can reach a peer (M8)."""
         cluster = self.cluster
         for name in cluster.ghost.removed:
-            incarnation = cluster.lives.get(name)
-            if (
-                incarnation is None
-                or incarnation.machine.life is not incarnation
-                or not incarnation.is_up
-            ):
+            incarnation = cluster.current(name)
+            if incarnation is None or not incarnation.is_up:
                 continue
             local = incarnation.local
             known = (*local.log.configuration.everyone, *local.acquaintances)
@@ -435,12 +407,8 @@ class Trial:
 
     def _knows_of_removals(self, name: Incarnation) -> bool:
         """Return whether a member is running and in the configuration, so it knows of removals."""
-        incarnation = self.cluster.lives.get(name)
-        if (
-            incarnation is None
-            or incarnation.machine.life is not incarnation
-            or not incarnation.is_up
-        ):
+        incarnation = self.cluster.current(name)
+        if incarnation is None or not incarnation.is_up:
             return False
         return name in incarnation.local.log.configuration.everyone
 
