@@ -15,8 +15,13 @@ import sys
 from dataclasses import replace
 from typing import Any
 
-from clusterconsensus.verification.mutants import MUTANTS, Mutant, kill, spare
+from clusterconsensus.verification.mutants import MUTANTS, Kill, Mutant, kill
 from clusterconsensus.verification.mutants.table import TEXT
+
+
+def spare(mutant: Mutant) -> Kill:
+    """Run a mutant's check on the unmodified code, where it must pass."""
+    return kill(replace(mutant, hunks=()))
 
 
 def kind_of(mutant: Mutant) -> str:

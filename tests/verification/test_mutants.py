@@ -30,8 +30,6 @@ from clusterconsensus.verification.mutants import (
     StaleMutantError,
     apply,
     kill,
-    kill_by_seeds,
-    spare,
 )
 from clusterconsensus.verification.mutants.kills import rule_of
 from clusterconsensus.verification.mutants.table import EXPECT, TEXT, read
@@ -99,7 +97,7 @@ CLEAN = Mutant("no-bug", "no bug", ("I-1",), (), "I-1")
 
 
 def passes(mutant: Mutant) -> None:
-    found = spare(mutant)
+    found = reseed.spare(mutant)
     assert not found.is_dead, f"{found.how}: {found.text}"
 
 
@@ -108,7 +106,7 @@ def passes(mutant: Mutant) -> None:
     "name", [name for name in CHOSEN if named(name).core_seeds is not None and named(name).story]
 )
 def test_random_schedules_catch_mutant(name: str) -> None:
-    found = kill_by_seeds(named(name))
+    found = kill(replace(named(name), story="", lives=None, drill=""))
     assert found.is_dead, found.how
 
 

@@ -1,8 +1,7 @@
 """Deliberate bugs (mutants), and the checks that catch them.
 
 ``mutants.txt`` defines the bugs as diffs, and ``MUTANTS`` holds them by name. ``apply`` temporarily
-patches one into the running program. ``kill`` runs the cheapest check known to catch it, and
-``spare`` runs the same check without the bug.
+patches one into the running program. ``kill`` runs the cheapest check known to catch it.
 
 Reading order: ``table`` (the file format), ``simulation.runner.patching`` (applying a diff),
 ``unit_checks``, ``runtime_checks`` and ``transport_checks`` (targeted checks of components),
@@ -14,13 +13,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager, nullcontext
 
 from clusterconsensus.simulation.runner.patching import StaleMutantError
-from clusterconsensus.verification.mutants.kills import (
-    Kill,
-    kill,
-    kill_by_seeds,
-    order_digest,
-    spare,
-)
+from clusterconsensus.verification.mutants.kills import Kill, kill, order_digest
 from clusterconsensus.verification.mutants.table import MUTANTS, Mutant
 
 __all__ = [
@@ -30,9 +23,7 @@ __all__ = [
     "StaleMutantError",
     "apply",
     "kill",
-    "kill_by_seeds",
     "order_under",
-    "spare",
 ]
 
 

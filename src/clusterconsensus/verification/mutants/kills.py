@@ -12,7 +12,6 @@ import hashlib
 import re
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -104,42 +103,22 @@ def kill(mutant: Mutant) -> Kill:
         StaleMutantError: The mutant's diff no longer matches the source.
         ValueError: The mutant names no check.
     """
-    return _run(mutant, mutant.patch)
-
-
-def spare(mutant: Mutant) -> Kill:
-    """Run the mutant's check on the unmodified code, where it must pass."""
-    return _run(mutant, nullcontext)
-
-
-def kill_by_seeds(mutant: Mutant) -> Kill:
-    """Apply the mutant and run the random core schedules known to catch it.
-
-    Raises:
-        ValueError: The mutant has no core seeds.
-    """
-    if mutant.core_seeds is None:
-        raise ValueError(f"the mutant {mutant.name} has no core seeds")
-    return _first(f"core seeds {mutant.core_seeds}", mutant.core_seeds, mutant.patch, _schedule)
-
-
-def _run(mutant: Mutant, context: Callable[[], AbstractContextManager[None]]) -> Kill:
     one = range(1)
     if mutant.is_order:
-        return _kill_by_order("" if context is nullcontext else mutant.name)
+        return _kill_by_order(mutant.name if mutant.hunks else "")
     if mutant.story:
         text = (Path(stories.__file__).parent / f"{mutant.story}.txt").read_text()
-        return _first(f"story {mutant.story}", one, context, lambda _: tell(text))
+        return _first(mutant, f"story {mutant.story}", one, lambda _: tell(text))
     if mutant.lives is not None:
-        return _first(f"lives {mutant.lives}", mutant.lives, context, _live)
+        return _first(mutant, f"lives {mutant.lives}", mutant.lives, _live)
     if mutant.drill:
-        return _first(f"drill {mutant.drill}", one, context, partial(_drill, DRILLS[mutant.drill]))
+        return _first(mutant, f"drill {mutant.drill}", one, partial(_drill, DRILLS[mutant.drill]))
     if mutant.core_seeds is not None:
-        return _first(f"core seeds {mutant.core_seeds}", mutant.core_seeds, context, _schedule)
+        return _first(mutant, f"core seeds {mutant.core_seeds}", mutant.core_seeds, _schedule)
     if mutant.cluster_seeds is not None:
         numbers = mutant.cluster_seeds
         cluster = partial(_cluster, workload=mutant.workload, faults=mutant.faults)
-        return _first(f"cluster seeds {numbers}", numbers, context, cluster)
+        return _first(mutant, f"cluster seeds {numbers}", numbers, cluster)
     raise ValueError(f"no check is known to catch {mutant.name}")
 
 
@@ -162,17 +141,12 @@ def _live(number: int) -> None:
     live(JournalScenario(whole_writes), number)
 
 
-def _first(
-    how: str,
-    numbers: range,
-    context: Callable[[], AbstractContextManager[None]],
-    attempt: Callable[[int], object],
-) -> Kill:
+def _first(mutant: Mutant, how: str, numbers: range, attempt: Callable[[int], object]) -> Kill:
     """Call ``attempt`` with each number until one call fails."""
     began = time.perf_counter()
     for count, number in enumerate(numbers, 1):
         try:
-            with quiet(), context():
+            with quiet(), mutant.patch():
                 attempt(number)
         except Exception as error:
             seconds = time.perf_counter() - began
