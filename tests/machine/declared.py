@@ -9,7 +9,7 @@ from clusterconsensus.machine import sample
 from clusterconsensus.verification.deploys.deployment import expect
 from clusterconsensus.verification.deploys.scenarios import traffic
 from clusterconsensus.verification.deploys.versions import FIRST, Ledger, deployed
-from tests.machine.random_deploys import SETTLE_SECONDS
+from tests.machine.random_deploys import SETTLE_SECONDS, check_running
 
 OUTDATED = "deploy a class that supports version"
 
@@ -102,7 +102,7 @@ class Rollouts:
             for version in range(2, rng.randrange(3, 6)):
                 await self.roll_out(version)
         cluster.network.heal()
-        cluster.check_running()
+        check_running(cluster)
         await cluster.book("a")
         await cluster.check()
         found = charges(cluster, "a")

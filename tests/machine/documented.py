@@ -13,7 +13,7 @@ from clusterconsensus.verification.deploys.deployment import Deployment, expect
 from clusterconsensus.verification.deploys.scenarios import traffic
 from clusterconsensus.verification.deploys.versions import Booking, Ledger, Switched, deployed
 from tests.machine.declared import in_force, treat_as_large, wait_for
-from tests.machine.random_deploys import SETTLE_SECONDS
+from tests.machine.random_deploys import SETTLE_SECONDS, check_running
 
 SIZES = ("abc", "abc", "abc", "abc", "abcde", "ab", "a")
 LARGE_ITEMS = 9_000
@@ -240,7 +240,7 @@ class Operator:
     async def check_service(self):
         """Check that every member serves reads with all data, and acknowledges a change."""
         cluster = self.cluster
-        cluster.check_running()
+        check_running(cluster)
         await cluster.states()
         for name in self.names:
             before = len(cluster.acknowledged)

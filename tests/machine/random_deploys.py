@@ -88,7 +88,7 @@ async def random_deploys(cluster: Deployment) -> None:
             history.append(rng.choice(versions))
             await _roll_out(cluster, rng.sample(present, len(present)), history[-1])
     cluster.network.heal()
-    cluster.check_running()
+    check_running(cluster)
     await _converge(cluster, history)
 
 
@@ -107,12 +107,12 @@ async def _roll_out(cluster: Deployment, names: list[str], version: type[Ledger]
     rng, before = cluster.rng, dict(cluster.last_started)
     for index, name in enumerate(names):
         await _take_down(cluster, name)
-        is_started = await cluster.start_or_roll_back(name, version)
+        is_started = await start_or_roll_back(cluster, name, version)
         await asyncio.sleep(rng.choice((0.05, 1, 3)) * rng.random())
         if not is_started or rng.random() < 0.15:
             for done in reversed(names[: index + 1]):
                 await _take_down(cluster, done)
-                await cluster.start_or_roll_back(done, before[done])
+                await start_or_roll_back(cluster, done, before[done])
                 await asyncio.sleep(rng.random())
             return
 
@@ -121,15 +121,32 @@ async def _converge(cluster: Deployment, history: list[type[Ledger]]) -> None:
     """Bring all members to one version, the newest that works, as an operator would."""
     for name, process in cluster.processes.items():
         if process.ended.done():
-            await cluster.start_or_roll_back(name, cluster.last_started[name])
+            await start_or_roll_back(cluster, name, cluster.last_started[name])
     for version in dict.fromkeys(reversed(history)):
         await asyncio.sleep(SETTLE_SECONDS)
         for name, process in cluster.processes.items():
             if process.version is not version:
                 await cluster.stop(name)
-                await cluster.start_or_roll_back(name, version)
+                await start_or_roll_back(cluster, name, version)
         await asyncio.sleep(SETTLE_SECONDS)
         is_uniform = all(process.version is version for process in cluster.processes.values())
         if is_uniform and len(await cluster.states()) == len(cluster.processes):
             return
     expect(False, "V6", "no version that was deployed brings all members back")
+
+
+async def start_or_roll_back(cluster: Deployment, name: str, version: type[Ledger]) -> bool:
+    """Start a version, or else the one that last ran. Return whether it was the first."""
+    if await cluster.start(name, version) is None:
+        return True
+    error = await cluster.start(name, cluster.last_started[name])
+    expect(error is None, "V6", f"{name} refuses the version that it ran last: {error}")
+    return False
+
+
+def check_running(cluster: Deployment) -> None:
+    """Check that no member has stopped by itcluster."""
+    for name, process in cluster.processes.items():
+        if not process.ended.done():
+            stopped = cluster.status(name).stopped
+            expect(not stopped, "V2", f"{name} has stopped: {stopped}")

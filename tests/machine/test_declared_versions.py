@@ -28,7 +28,7 @@ from clusterconsensus.verification.deploys.versions import (
     deployed,
 )
 from tests.machine.declared import DECLARED, OUTDATED, WithoutFirst, charges, in_force
-from tests.machine.random_deploys import Unloadable
+from tests.machine.random_deploys import Unloadable, start_or_roll_back
 from tests.participant.helpers import Book, cluster, run
 from tests.patience import eventually
 
@@ -172,7 +172,7 @@ def test_last_member_whose_start_fails_can_be_rolled_back():
         await cluster.deploy("ab", DECLARED[2])
         await cluster.stop("c")
         cluster.network.blocked_kinds = {"StartParticipation"}  # prolongs its repair
-        start = asyncio.create_task(cluster.start_or_roll_back("c", deployed(Broken)))
+        start = asyncio.create_task(start_or_roll_back(cluster, "c", deployed(Broken)))
         await asyncio.sleep(2)
         cluster.network.blocked_kinds = set()
         assert not await start

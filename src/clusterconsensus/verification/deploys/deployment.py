@@ -128,14 +128,6 @@ class Deployment(logging.Handler):
         error = await self.processes[name].run(lambda member: member.transfer_master(name))
         expect(error is None, "E11", f"{name} did not become master: {error}")
 
-    async def start_or_roll_back(self, name: str, version: type[Ledger]) -> bool:
-        """Start a version, or else the one that last ran. Return whether it was the first."""
-        if await self.start(name, version) is None:
-            return True
-        error = await self.start(name, self.last_started[name])
-        expect(error is None, "V6", f"{name} refuses the version that it ran last: {error}")
-        return False
-
     # -- callers
 
     async def book(self, name: str, *, is_checked: bool = True) -> None:
@@ -191,13 +183,6 @@ class Deployment(logging.Handler):
             expect(tokens == sorted(set(tokens)), "R11", "tokens do not increase")
             first = next(iter(states.values()))
             expect(vars(state) == vars(first) or _is_mixed(states), "V3", f"{name} differs")
-
-    def check_running(self) -> None:
-        """Check that no member has stopped by itself."""
-        for name, process in self.processes.items():
-            if not process.ended.done():
-                stopped = self.status(name).stopped
-                expect(not stopped, "V2", f"{name} has stopped: {stopped}")
 
 
 def _outcomes(ledger: Ledger) -> dict[int, Outcome]:
