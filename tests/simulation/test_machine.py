@@ -480,15 +480,16 @@ def test_durable_view_matches_journal_state() -> None:
     cluster.run(main())
     for life in cluster.lives.values():
         log = life.local.log
-        assert life.durable_last == log.durable_seq == log.last_seq
+        assert life.durable_log.last_seq == log.durable_seq == log.last_seq
         assert life.durable_promise == life.local.promised_durable
         assert all(
-            life.durable_ballot(seq) == log.ballot_at(seq) for seq in range(1, log.last_seq + 1)
+            life.durable_log.ballot_at(seq) == log.ballot_at(seq)
+            for seq in range(1, log.last_seq + 1)
         )
         again = DurableView("/data", life.name.partition("@")[2])
         again.read(life.machine.disk)
-        assert again.entries == life.durable_view.entries
-        assert again.promised == life.durable_view.promised
+        assert again.entries == life.durable_log.entries
+        assert again.promised == life.durable_log.promised
 
 
 def test_checker_detects_disk_that_ignores_syncs() -> None:

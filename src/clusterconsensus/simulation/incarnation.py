@@ -12,10 +12,8 @@ from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import (
     Ballot,
     Configuration,
-    Entry,
     EntryKind,
     Incarnation,
-    Position,
 )
 from clusterconsensus.simulation.checkers.durable_view import DurableView
 from clusterconsensus.simulation.checkers.invariants import decode_configuration
@@ -43,7 +41,7 @@ class MemberIncarnation:
         self.machine = machine
         self.name = name
         self.replica: Replica | None = None
-        self.durable_view = DurableView(DIRECTORY, name.partition("@")[2])
+        self.durable_log = DurableView(DIRECTORY, name.partition("@")[2])
         self.belongs = False
         """Whether it has acknowledged an entry, so that its cluster id must be durable (D9)."""
 
@@ -65,15 +63,7 @@ class MemberIncarnation:
 
     @property
     def durable_promise(self) -> Ballot:
-        return self.durable_view.promised
-
-    @property
-    def durable_base(self) -> Position:
-        return self.durable_view.base
-
-    @property
-    def durable_last(self) -> int:
-        return self.durable_view.last_seq
+        return self.durable_log.promised
 
     @property
     def durable_snapshot(self) -> int:
@@ -81,19 +71,13 @@ class MemberIncarnation:
 
     @property
     def recovering(self) -> bool:
-        return self.durable_view.recovering
-
-    def durable_ballot(self, seq: int) -> Ballot | None:
-        return self.durable_view.ballot_at(seq)
-
-    def durable_entry(self, seq: int) -> Entry:
-        return self.durable_view.entry(seq)
+        return self.durable_log.recovering
 
     def configuration(self) -> Configuration:
         """Return the latest configuration in the log, committed or not, or an empty one."""
         if self.replica is not None:
             return self.replica.local.log.configuration
-        for entry in reversed(self.durable_view.entries):
+        for entry in reversed(self.durable_log.entries):
             if entry.kind == EntryKind.CONFIG:
                 return decode_configuration(entry.payload)
         return Configuration()

@@ -119,7 +119,7 @@ class GlobalHistory:
     def holds(self, member: Observed, seq: int, ballot: Ballot) -> bool:
         if seq <= member.durable_snapshot and self.is_chosen(Position(ballot, seq)):
             return True
-        return member.durable_ballot(seq) == ballot
+        return member.durable_log.ballot_at(seq) == ballot
 
     # -- applied entries, responses and leases
 

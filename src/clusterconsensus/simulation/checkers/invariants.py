@@ -255,14 +255,18 @@ class InvariantChecker:
         base = log.base
         # If the log does not lead to the snapshot, startup begins a new log after the snapshot
         # (S4). The old log's later entries belong to a different history.
-        switched = base.seq > 0 and member.durable_ballot(base.seq) not in (None, base.ballot, ZERO)
+        switched = base.seq > 0 and member.durable_log.ballot_at(base.seq) not in (
+            None,
+            base.ballot,
+            ZERO,
+        )
         # An unsynced truncation may have survived the crash.
         cut = min((seq for _, seq in earlier.cuts), default=None) if earlier else None
         if switched:
             cut = base.seq + 1 if cut is None else min(cut, base.seq + 1)
-        first = max(base.seq, member.durable_base.seq) + 1
-        for seq in range(first, member.durable_last + 1):
-            ballot = member.durable_ballot(seq)
+        first = max(base.seq, member.durable_log.base.seq) + 1
+        for seq in range(first, member.durable_log.last_seq + 1):
+            ballot = member.durable_log.ballot_at(seq)
             if log.ballot_at(seq) != ballot:
                 chosen = self.chosen.get(seq)
                 if cut is None or seq < cut or (chosen is not None and chosen.ballot == ballot):
@@ -334,7 +338,7 @@ class InvariantChecker:
         own vote and applying all depend on it (D3 to D5).
         """
         if seq and (ballot is None or not self.history.holds(member, seq, ballot)):
-            held = f"{seq}@{member.durable_ballot(seq)}"
+            held = f"{seq}@{member.durable_log.ballot_at(seq)}"
             self.fail("D3", f"{member} considers {seq}@{ballot} durable, but its disk holds {held}")
 
     def _on_snapshot(self, member: Observed, seen: Seen) -> None:
@@ -416,7 +420,9 @@ class InvariantChecker:
 
     def _entry(self, member: Observed, seq: int) -> Entry:
         log = member.local.log
-        return log.entry(seq) if log.is_cached(seq) else member.durable_entry(seq)
+        entry = log.entry(seq) if log.is_cached(seq) else member.durable_log.entry(seq)
+        assert entry is not None
+        return entry
 
     def _on_configuration(self, entry: Entry, ballot: Ballot) -> None:
         after = decode_configuration(entry.payload)

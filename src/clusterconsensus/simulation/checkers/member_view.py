@@ -22,12 +22,12 @@ from clusterconsensus.consensus.types import (
     ZERO,
     Ballot,
     Configuration,
-    Entry,
     EntryKind,
     Incarnation,
-    Position,
     Role,
 )
+from clusterconsensus.simulation.checkers.durable_log import DurableLog
+from clusterconsensus.simulation.checkers.durable_view import DurableView
 
 Voters = tuple[int, tuple[Incarnation, ...]]
 """The sequence of a configuration, and its voters."""
@@ -77,15 +77,8 @@ class Observed(Protocol):
         ...
 
     @property
-    def durable_base(self) -> Position:
-        """The position after which the durable log starts. Its ballot is ZERO if the disk does not
-        record it.
-        """
-        ...
-
-    @property
-    def durable_last(self) -> int:
-        """The last sequence of the durable log, or its base if it is empty."""
+    def durable_log(self) -> DurableLog | DurableView:
+        """The log that would survive a power failure now. The ballot of its base may be unknown."""
         ...
 
     @property
@@ -96,16 +89,6 @@ class Observed(Protocol):
     @property
     def recovering(self) -> bool:
         """Whether the disk marks the member as recovering, and so without a vote (W4)."""
-        ...
-
-    def durable_ballot(self, seq: int) -> Ballot | None:
-        """Return the ballot of a durable entry, or None if there is no such entry. At or below the
-        base, the ballot may be unknown.
-        """
-        ...
-
-    def durable_entry(self, seq: int) -> Entry:
-        """Return a durable entry after the base."""
         ...
 
 

@@ -108,7 +108,7 @@ class MessageChecker:
         self._accepting.add(message.ballot)
         log = member.local.log
         first = log.run_start(log.last_seq)
-        if member.durable_ballot(first) != message.ballot:
+        if member.durable_log.ballot_at(first) != message.ballot:
             self.rules.fail(
                 "D6", f"{member} sent Accept in {message.ballot} before entry {first} was durable"
             )
@@ -135,8 +135,8 @@ class MessageChecker:
         match = message.match
         if not match:
             return
-        self.rules.has_durably(member, match, member.durable_last, member.durable_snapshot)
-        held = member.durable_ballot(match)
+        self.rules.has_durably(member, match, member.durable_log.last_seq, member.durable_snapshot)
+        held = member.durable_log.ballot_at(match)
         if match <= member.durable_snapshot and match in self.history.chosen:
             held = self.history.chosen[match].ballot
         acknowledged = self.history.acknowledged.setdefault(member.name, {})

@@ -21,8 +21,8 @@ def damage(machine: Machine, rng: Random, *, bits: bool = False) -> str:
     for path in disk.paths():
         if path.endswith(".log") and "/journal-" in path:
             end = len(bytes(disk.content(path).durable).rstrip(b"\0"))
-            if path == incarnation.durable_view.path:
-                end = min(end, incarnation.durable_view.last_write)
+            if path == incarnation.durable_log.path:
+                end = min(end, incarnation.durable_log.last_write)
             if end > HEADER_BYTES:
                 places.append((path, end))
     if not places:
@@ -45,14 +45,14 @@ def damage(machine: Machine, rng: Random, *, bits: bool = False) -> str:
 def damage_last_write(machine: Machine, rng: Random) -> bool:
     """Flip a bit in the last durable write. Return False if there is none."""
     incarnation, disk = machine.life, machine.disk
-    if incarnation is None or incarnation.durable_view.path not in disk.paths():
+    if incarnation is None or incarnation.durable_log.path not in disk.paths():
         return False
     begins, data = (
-        incarnation.durable_view.last_write,
-        disk.content(incarnation.durable_view.path).durable,
+        incarnation.durable_log.last_write,
+        disk.content(incarnation.durable_log.path).durable,
     )
     ends = len(bytes(data).rstrip(b"\0"))
     if ends <= begins:
         return False
-    machine.note_damage(incarnation.durable_view.path)
-    return disk.flip(incarnation.durable_view.path, begins + rng.randrange(ends - begins), 0)
+    machine.note_damage(incarnation.durable_log.path)
+    return disk.flip(incarnation.durable_log.path, begins + rng.randrange(ends - begins), 0)

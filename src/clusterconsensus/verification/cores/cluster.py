@@ -37,6 +37,7 @@ from clusterconsensus.consensus.types import (
 )
 from clusterconsensus.consensus.types import Member as Peer
 from clusterconsensus.settings import Settings
+from clusterconsensus.simulation.checkers.durable_log import DurableLog
 from clusterconsensus.simulation.checkers.invariants import BrokenError, rule_of
 from clusterconsensus.simulation.report.describe import (
     describe,
@@ -49,7 +50,6 @@ from clusterconsensus.verification.cores.checker import CoreChecker
 from clusterconsensus.verification.cores.machine import Done, Opened
 from clusterconsensus.verification.cores.member import Call, Member, ReadCall
 from clusterconsensus.verification.cores.recorder import UNNUMBERED, Notes
-from clusterconsensus.verification.durable_log import DurableLog
 
 encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(Message).decode

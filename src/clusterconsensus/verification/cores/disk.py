@@ -27,8 +27,8 @@ from clusterconsensus.consensus.types import (
     Position,
     SnapshotId,
 )
+from clusterconsensus.simulation.checkers.durable_log import DurableLog
 from clusterconsensus.util.checksum import crc32
-from clusterconsensus.verification.durable_log import DurableLog
 
 KEPT_SNAPSHOTS = 2
 

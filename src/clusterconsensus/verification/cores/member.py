@@ -20,14 +20,13 @@ from clusterconsensus.consensus.types import (
     NO_MEMBER,
     Ballot,
     Configuration,
-    Entry,
     Incarnation,
-    Position,
     Role,
     SnapshotId,
     incarnation,
 )
 from clusterconsensus.settings import Settings
+from clusterconsensus.simulation.checkers.durable_log import DurableLog
 from clusterconsensus.verification.cores.disk import ModelDisk, Snapshot
 from clusterconsensus.verification.cores.machine import Machine
 
@@ -152,12 +151,8 @@ class Member:
         return self.store.promised
 
     @property
-    def durable_base(self) -> Position:
-        return self.store.log.base
-
-    @property
-    def durable_last(self) -> int:
-        return self.store.log.last_seq
+    def durable_log(self) -> DurableLog:
+        return self.store.log
 
     @property
     def durable_snapshot(self) -> int:
@@ -166,14 +161,6 @@ class Member:
     @property
     def recovering(self) -> bool:
         return self.store.recovering
-
-    def durable_ballot(self, seq: int) -> Ballot | None:
-        return self.store.log.ballot_at(seq)
-
-    def durable_entry(self, seq: int) -> Entry:
-        entry = self.store.log.entry(seq)
-        assert entry is not None
-        return entry
 
     @property
     def leader(self) -> Incarnation | None:

@@ -36,9 +36,9 @@ from clusterconsensus.consensus.types import (
     Position,
     Role,
 )
+from clusterconsensus.simulation.checkers.durable_log import DurableLog
 from clusterconsensus.simulation.checkers.member_view import BrokenError
 from clusterconsensus.simulation.checkers.rules import Rules
-from clusterconsensus.verification.durable_log import DurableLog
 from clusterconsensus.verification.explorer.disks import Disk
 
 if TYPE_CHECKING:

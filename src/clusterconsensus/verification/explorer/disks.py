@@ -13,7 +13,7 @@ from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.consensus.events import SnapshotStored
 from clusterconsensus.consensus.restart import known_commit
 from clusterconsensus.consensus.types import NOWHERE, Ballot
-from clusterconsensus.verification.durable_log import DurableLog
+from clusterconsensus.simulation.checkers.durable_log import DurableLog
 
 
 class Disk(msgspec.Struct, frozen=True):

@@ -43,9 +43,9 @@ from clusterconsensus.consensus.types import (
     member_id_of,
 )
 from clusterconsensus.settings import Settings
+from clusterconsensus.simulation.checkers.durable_log import DurableLog
 from clusterconsensus.simulation.checkers.invariants import rule_of
 from clusterconsensus.util.checksum import crc32
-from clusterconsensus.verification.durable_log import DurableLog
 from clusterconsensus.verification.explorer import checks
 from clusterconsensus.verification.explorer.checks import Observation
 from clusterconsensus.verification.explorer.disks import Disk

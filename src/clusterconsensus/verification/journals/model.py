@@ -24,8 +24,8 @@ from clusterconsensus.consensus.types import (
     Standing,
     incarnation,
 )
+from clusterconsensus.simulation.checkers.durable_log import DurableLog
 from clusterconsensus.storage.journal import Journal
-from clusterconsensus.verification.durable_log import DurableLog
 
 DISK_ID = "0123456789abcdef0123456789abcdef"
 DIRECTORY = "/var/member"
