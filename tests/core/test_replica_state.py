@@ -138,7 +138,7 @@ def test_initial_role_follows_configuration(
 ) -> None:
     local = made(name)
     assert local.standing is standing
-    assert local.is_voter is (standing is Standing.VOTER)
+    assert (local.name in local.log.voters) is (standing is Standing.VOTER)
     assert local.role is role
 
 

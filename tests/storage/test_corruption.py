@@ -401,27 +401,6 @@ def test_first_segment_must_start_at_batch_zero(
         assert open_journal(forged).recovered.promised == ballot(1)
 
 
-def test_scan_reports_each_complete_batch() -> None:
-    reported: list[tuple[str, int, int, int]] = []
-    files = made()
-    Scan(
-        files,
-        PATH,
-        DISK,
-        on_trailer=lambda segment, record, trailer: reported.append(
-            (segment.path, trailer.number, record.seq, trailer.commit)
-        ),
-    ).run()
-    assert reported == [
-        (FIRST, 1, 0, 0),
-        (FIRST, 2, 4, 1),
-        (FIRST, 3, 5, 3),
-        (SECOND, 4, 9, 5),
-        (SECOND, 5, 12, 9),
-        (SECOND, 6, 12, 12),
-    ]
-
-
 def test_bit_flip_in_compacted_journal_never_yields_wrong_data() -> None:
     files = Disk()
     make_directory(files)

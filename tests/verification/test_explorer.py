@@ -138,16 +138,9 @@ def test_move_cost_changes_only_search_order() -> None:
     assert by_moves.depth <= by_price.depth
 
 
-def test_depth_bound_limits_search() -> None:
-    shallow = explore(msgspec.structs.replace(TINY, depth=4))
-    assert shallow.depth == 4
-    assert not shallow.exhausted
-    assert shallow.states < explore(TINY).states
-
-
 @pytest.mark.parametrize(
     "wrong",
-    [{"members": 0}, {"members": 8}, {"ballots": -1}, {"losses": 16}, {"states": 0}, {"depth": -1}],
+    [{"members": 0}, {"members": 8}, {"ballots": -1}, {"losses": 16}, {"states": 0}],
 )
 def test_invalid_bounds_are_rejected(wrong: dict[str, int]) -> None:
     (name,) = wrong

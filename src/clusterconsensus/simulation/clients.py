@@ -69,17 +69,13 @@ class Clients:
         cluster: The cluster to call.
         workload: The source of calls.
         profile: The clients' behaviour.
-        rng: The random generator.
     """
 
-    def __init__(
-        self, cluster: Cluster, workload: Workload, profile: ClientProfile, rng: Random
-    ) -> None:
+    def __init__(self, cluster: Cluster, workload: Workload, profile: ClientProfile) -> None:
         self.cluster = cluster
         self.workload = workload
         self.profile = profile
         self.history = History()
-        self._rng = rng
         self._stopped = False
         self._tasks: list[asyncio.Task[None]] = []
         self._shown: dict[int, int] = {}

@@ -29,8 +29,6 @@ it removes anything.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import msgspec
 
 from clusterconsensus.consensus.types import ZERO, Ballot, Entry, EntryKind, Position
@@ -122,7 +120,6 @@ class Scan:
     Arguments:
         disk_id: The expected disk id, or None to accept that of the first segment.
         paranoid: Treat a torn final write as corruption.
-        on_trailer: Called with the segment, trailer record and decoded trailer of each valid batch.
 
     After ``run`` returns or raises ``DamagedError``, the attributes describe the part that was
     read.
@@ -135,12 +132,10 @@ class Scan:
         disk_id: str | None,
         *,
         paranoid: bool = False,
-        on_trailer: Callable[[Segment, Record, Trailer], None] | None = None,
     ) -> None:
         self._files = files
         self._directory = directory
         self._paranoid = paranoid
-        self._on_trailer = on_trailer
         self.disk_id = disk_id
         self.segments: list[Segment] = []
         self.unfinished: list[str] = []
@@ -468,8 +463,6 @@ class Scan:
         self.number = trailer.number
         self.chain = chain
         self.group = record.group
-        if self._on_trailer is not None:
-            self._on_trailer(segment, record, trailer)
 
     def _rebase(self, base: Position) -> None:
         """Empty the log; it now starts after ``base``."""

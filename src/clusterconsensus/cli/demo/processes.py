@@ -137,11 +137,6 @@ class Child:
         elif number == signal.SIGCONT:
             self.state = ProcessState.UP
 
-    async def kill(self) -> None:
-        """Send SIGKILL and wait for the process to exit."""
-        self.send_signal(signal.SIGKILL)
-        await self.wait()
-
     async def wait(self) -> None:
         """Wait for the process to exit, if it is running."""
         if self._watch is not None:

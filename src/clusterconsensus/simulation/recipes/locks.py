@@ -13,7 +13,7 @@ from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.recipes.processes import Process
 from clusterconsensus.store.api import BaseStore
 from clusterconsensus.store.caller.lease import Lease
-from clusterconsensus.store.recipes.lock import BaseLock, ReadLock
+from clusterconsensus.store.recipes.lock import BaseLock
 
 TTLS = (1, 2, 5, 10)
 SEMAPHORE_LIMIT = 2
@@ -26,7 +26,6 @@ class Holder:
     process: Process
     token: int
     lease: Lease
-    is_reader: bool
 
     def __str__(self) -> str:
         return f"{self.process} (token {self.token})"
@@ -75,7 +74,7 @@ class LockActors(RecipeActors):
             self.count(process, "lock wait timed out")
 
     async def _hold(self, process: Process, lock: BaseLock, rng: Random) -> None:
-        holder = Holder(process, lock.token, lock.lease, isinstance(lock, ReadLock))
+        holder = Holder(process, lock.token, lock.lease)
         self.count(process, "lock acquired")
         if holder.token in self._used_tokens:
             self.broken("T1", f"{holder} has the token of an earlier holder")

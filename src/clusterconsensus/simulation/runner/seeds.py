@@ -182,7 +182,7 @@ class Trial:
             patience_seconds=plan.patience_seconds,
             burst=plan.burst,
         )
-        self.clients = Clients(cluster, workload, profile, world.chance("clients"))
+        self.clients = Clients(cluster, workload, profile)
         self.clients.clocks_may_stop = "freeze" in plan.faults
         self.clients.outlive = "restore" in plan.faults
         clocks_agree = not {"drift", "lease-clock", "freeze"} & set(plan.faults)

@@ -102,9 +102,9 @@ class Client:
 class Member:
     """One member of a simulated cluster, running or crashed."""
 
-    def __init__(self, member_id: str, place: int, settings: Settings, disk_id: str = "") -> None:
+    def __init__(self, member_id: str, place: int, settings: Settings) -> None:
         self.id = member_id
-        self.disk_id = disk_id or f"d{place}"
+        self.disk_id = f"d{place}"
         self.name = incarnation(member_id, self.disk_id)
         self.settings = settings
         self.clock_offset = 1_000.0 * place

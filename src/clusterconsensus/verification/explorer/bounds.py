@@ -77,7 +77,6 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
     The search visits the cheapest states first. The price keeps short paths with many faults from
     crowding out long paths with few. With 0, the search is breadth-first.
     """
-    depth: int | None = None
     """The maximum number of moves from the initial state, or None for no limit."""
 
     def __post_init__(self) -> None:
@@ -90,5 +89,3 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError(f"price must not be negative, got {self.price}")
         if self.states < 1:
             raise ValueError(f"states must be at least 1, not {self.states}")
-        if self.depth is not None and self.depth < 0:
-            raise ValueError(f"depth must not be negative, got {self.depth}")

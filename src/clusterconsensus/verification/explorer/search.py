@@ -95,22 +95,18 @@ class _Search:
         self.sometimes: Counter[str] = Counter()
 
     def run(self) -> Exploration:
-        complete = True
         while self.waiting:
             cost = min(self.waiting)
             for state in self.waiting.pop(cost):
                 number = self.numbers[state]
                 if self.costs[number] != cost:
                     continue  # a cheaper path to this state has been found since
-                if self.moves[number] == self.bounds.depth:
-                    complete = False
-                    continue
                 violation = self._expand(state, number)
                 if violation is not None:
                     return self._result(exhausted=False, violation=violation)
                 if self._is_full():
                     return self._result(exhausted=False, violation=None)
-        return self._result(exhausted=complete, violation=None)
+        return self._result(exhausted=True, violation=None)
 
     def _is_full(self) -> bool:
         return len(self.numbers) >= self.bounds.states
