@@ -23,28 +23,16 @@ from typing import Any
 
 import msgspec
 
-from clusterconsensus.consensus.acceptor import Acceptor
-from clusterconsensus.consensus.batching import Batching
-from clusterconsensus.consensus.catchup import SnapshotReceiver, SnapshotSender, SnapshotTransfer
-from clusterconsensus.consensus.commit_notices import CommitNotices
-from clusterconsensus.consensus.divergence import DivergenceDetector
-from clusterconsensus.consensus.election import Candidacy, Election
-from clusterconsensus.consensus.handover import Handover
+from clusterconsensus.consensus.catchup import SnapshotTransfer
+from clusterconsensus.consensus.election import Candidacy
 from clusterconsensus.consensus.log import Log
-from clusterconsensus.consensus.master import Master
-from clusterconsensus.consensus.membership import Membership, Request
+from clusterconsensus.consensus.membership import Request
 from clusterconsensus.consensus.progress import Progress
-from clusterconsensus.consensus.promotion import CatchUpRound, Promotion
-from clusterconsensus.consensus.reads import Reads
-from clusterconsensus.consensus.recovery import Recovery
-from clusterconsensus.consensus.removal_notices import Departure, RemovalNotices
-from clusterconsensus.consensus.repair import Repairs
+from clusterconsensus.consensus.promotion import CatchUpRound
+from clusterconsensus.consensus.removal_notices import Departure
 from clusterconsensus.consensus.replica import Replica
 from clusterconsensus.consensus.replica_state import ReplicaState
-from clusterconsensus.consensus.replicated_time import ReplicatedTime
-from clusterconsensus.consensus.trust import Trust
 from clusterconsensus.consensus.types import NO_MEMBER
-from clusterconsensus.consensus.wall_clocks import WallClocks
 from clusterconsensus.settings import Settings
 
 Frozen = tuple[Any, ...]
@@ -74,30 +62,6 @@ PLACES = (
 )
 """The attribute paths of a replica's permanent components."""
 
-_PERMANENT = frozenset(
-    {
-        ReplicaState,
-        Log,
-        ReplicatedTime,
-        WallClocks,
-        Trust,
-        Repairs,
-        Acceptor,
-        Election,
-        Master,
-        Reads,
-        DivergenceDetector,
-        SnapshotSender,
-        CommitNotices,
-        Batching,
-        Membership,
-        Promotion,
-        Handover,
-        RemovalNotices,
-        SnapshotReceiver,
-        Recovery,
-    }
-)
 _TRANSIENT = frozenset({Candidacy, Progress, CatchUpRound, Request, Departure, SnapshotTransfer})
 """Transient components. They do not refer to other components."""
 
@@ -106,6 +70,13 @@ _OWN = ("_attempts_seen", "_halted", "settled")
 _TABLES = ("_events", "_messages")
 
 _parts_of = attrgetter(*PLACES)
+
+
+def _blank() -> Replica:
+    return Replica(ReplicaState(NO_MEMBER, Settings(), Log()))
+
+
+_PERMANENT = frozenset(map(type, _parts_of(_blank())))
 _ATOMS: frozenset[type] = frozenset({int, float, str, bytes, bool, type(None)})
 
 # -- freezing
@@ -228,7 +199,7 @@ def thaw(frozen: Frozen, into: Replica | None = None) -> Replica:
         into: The replica to overwrite, or None to create one. The result shares no mutable state
             with other replicas.
     """
-    replica = Replica(ReplicaState(NO_MEMBER, Settings(), Log())) if into is None else into
+    replica = _blank() if into is None else into
     for part, values in zip(_parts_of(replica), frozen, strict=False):
         _refill(part, values)
     for name, value in zip(_OWN, frozen[-1], strict=True):
