@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from random import Random
 from typing import Any, Literal
 
@@ -31,6 +30,7 @@ from clusterconsensus.simulation.checkers.history import History, Operation
 from clusterconsensus.simulation.checkers.state_invariants import InstrumentedState
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.external_clients import ExternalClient, operation_asked
+from clusterconsensus.simulation.faults.plan import Plan
 from clusterconsensus.simulation.machine import GoneError, Machine
 from clusterconsensus.simulation.workloads import Workload
 
@@ -42,24 +42,11 @@ CLOCK_NOISE_SECONDS = 1e-6
 OUTSIDE_BURST = 5
 """The maximum number of concurrent calls of an external client."""
 
+SWITCHES_MEMBER = 0.3
+"""The probability of picking a new member for the next call."""
 
-@dataclass
-class ClientProfile:
-    """The behaviour of a client.
-
-    Attributes:
-        pause_seconds: The average pause between calls.
-        patience_seconds: The average timeout of a call. Short timeouts produce unknown outcomes.
-        wanders: The probability of picking a new member for the next call.
-        asks_again: The probability of retrying after an unknown outcome.
-        burst: The number of concurrent calls in a burst.
-    """
-
-    pause_seconds: float = 0.2
-    patience_seconds: float = 5.0
-    switches_member: float = 0.3
-    retries: float = 0.5
-    burst: int = 1
+RETRIES = 0.5
+"""The probability of retrying after an unknown outcome."""
 
 
 class Clients:
@@ -68,23 +55,23 @@ class Clients:
     Arguments:
         cluster: The cluster to call.
         workload: The source of calls.
-        profile: The clients' behaviour.
+        plan: The run's plan, which has the clients' pauses, timeouts and bursts.
     """
 
-    def __init__(self, cluster: Cluster, workload: Workload, profile: ClientProfile) -> None:
+    def __init__(self, cluster: Cluster, workload: Workload, plan: Plan) -> None:
         self.cluster = cluster
         self.workload = workload
-        self.profile = profile
+        self.plan = plan
         self.history = History()
         self._stopped = False
         self._tasks: list[asyncio.Task[None]] = []
         self._shown: dict[int, int] = {}
         self._acknowledged: list[tuple[float, int]] = []
         """Each increase in the number of acknowledged changes, as time and count."""
-        self.clocks_may_stop = False
+        self.clocks_may_stop = "freeze" in plan.faults
         """Whether clocks may stop, in which case members cannot bound their staleness."""
 
-        self.outlive = False
+        self.outlive = "restore" in plan.faults
         """Whether external clients stay open after the run, for the restore scenario."""
         self.left: list[ExternalClient] = []
         """The external clients that stayed open."""
@@ -109,14 +96,14 @@ class Clients:
             await task
 
     async def _live(self, name: str, rng: Random) -> None:
-        profile, generation = self.profile, 1
+        plan, generation = self.plan, 1
         home = None
-        await asyncio.sleep(rng.random() * profile.pause_seconds)
+        await asyncio.sleep(rng.random() * plan.pause_seconds)
         while not self._stopped:
             machines = list(self.cluster.machines.values())
-            if home is None or rng.random() < profile.switches_member:
+            if home is None or rng.random() < SWITCHES_MEMBER:
                 home = machines[rng.randrange(len(machines))]
-            count = 1 if rng.random() < 0.7 else profile.burst
+            count = 1 if rng.random() < 0.7 else plan.burst
             calls = [
                 self.call(f"{name}.{generation}" if generation > 1 else name, home, rng, index)
                 for index in range(count)
@@ -133,15 +120,15 @@ class Clients:
             if any(operation.outcome == "unknown" for operation in outcomes):
                 generation += 1
                 home = None
-            await asyncio.sleep(rng.random() * 2 * profile.pause_seconds)
+            await asyncio.sleep(rng.random() * 2 * plan.pause_seconds)
 
     async def _live_outside(self, name: str, rng: Random) -> None:
         """Run an external program, which occasionally restarts with a new client."""
-        profile, generation = self.profile, 1
+        plan, generation = self.plan, 1
         client = ExternalClient(self.cluster, name, rng)
-        await asyncio.sleep(rng.random() * profile.pause_seconds)
+        await asyncio.sleep(rng.random() * plan.pause_seconds)
         while not self._stopped:
-            count = 1 if rng.random() < 0.7 else min(profile.burst, OUTSIDE_BURST)
+            count = 1 if rng.random() < 0.7 else min(plan.burst, OUTSIDE_BURST)
             shown = f"{name}.{generation}" if generation > 1 else name
             calls = [self.call_outside(shown, client, rng, index) for index in range(count)]
             await asyncio.gather(*calls)
@@ -150,7 +137,7 @@ class Clients:
                 if rng.random() < 0.5:
                     await client.aclose()
                 client = ExternalClient(self.cluster, name, rng)
-            await asyncio.sleep(rng.random() * 2 * profile.pause_seconds)
+            await asyncio.sleep(rng.random() * 2 * plan.pause_seconds)
         if self.outlive:
             self.left.append(client)
         else:
@@ -161,8 +148,8 @@ class Clients:
     ) -> Operation:
         """Make one call through an external client, and record the outcome."""
         call = self.workload.next(rng)
-        timeout_seconds = self.profile.patience_seconds * (0.2 + 1.6 * rng.random())
-        retries = rng.random() < self.profile.retries
+        timeout_seconds = self.plan.patience_seconds * (0.2 + 1.6 * rng.random())
+        retries = rng.random() < RETRIES
         lease = rng.random() < 0.5 and self.cluster.uses_leases
         shown = name if index == 0 else f"{name}/{index}"
         operation = self.begin(shown, self.cluster.machines[client.failover.address], call)
@@ -199,8 +186,8 @@ class Clients:
         call = workload.next(rng) if again is None else again
         reads = workload.is_read(call)
         mode = self._mode(rng) if reads else "linearizable"
-        timeout_seconds = self.profile.patience_seconds * (0.2 + 1.6 * rng.random())
-        retries = rng.random() < self.profile.retries
+        timeout_seconds = self.plan.patience_seconds * (0.2 + 1.6 * rng.random())
+        retries = rng.random() < RETRIES
         client = name if index == 0 else f"{name}/{index}"
         if mode == "local":
             return await self._read_locally(client, machine, call, timeout_seconds, rng)

@@ -23,7 +23,7 @@ from clusterconsensus.consensus.types import Incarnation, Role
 from clusterconsensus.simulation.checkers.history import Operation
 from clusterconsensus.simulation.checkers.invariants import BrokenError
 from clusterconsensus.simulation.checkers.quiescence import lagging_follower, left_over
-from clusterconsensus.simulation.clients import ClientProfile, Clients
+from clusterconsensus.simulation.clients import Clients
 from clusterconsensus.simulation.cluster import Cluster, LivenessError
 from clusterconsensus.simulation.faults.injector import Injector
 from clusterconsensus.simulation.faults.plan import Plan
@@ -177,14 +177,7 @@ class Trial:
         self.cluster = cluster
         self.plan = plan
         self.workload = workload
-        profile = ClientProfile(
-            pause_seconds=plan.pause_seconds,
-            patience_seconds=plan.patience_seconds,
-            burst=plan.burst,
-        )
-        self.clients = Clients(cluster, workload, profile)
-        self.clients.clocks_may_stop = "freeze" in plan.faults
-        self.clients.outlive = "restore" in plan.faults
+        self.clients = Clients(cluster, workload, plan)
         clocks_agree = not {"drift", "lease-clock", "freeze"} & set(plan.faults)
         self.actors: RecipeActors | None = None
         if isinstance(workload, StoreWorkload):
