@@ -18,12 +18,14 @@ from clusterconsensus.consensus.sessions import (
     SessionTable,
 )
 from clusterconsensus.consensus.tokens import NO_TOKENS, Tokens
+from clusterconsensus.consensus.types import SnapshotId
 from clusterconsensus.errors import BrokenInvariantError, ReplayError, SnapshotError, StorageError
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.base import snapshot_steps
 from clusterconsensus.machine.ownership import Ownership
 from clusterconsensus.runtime.sliced_steps import SlicedSteps
 from clusterconsensus.state import Readable, State, versions_of
+from clusterconsensus.storage.snapshot_store import SnapshotStore
 
 CHECKSUMS_KEPT = 4_096
 """The number of entries for which ``checksum_at`` knows the checksum."""
@@ -225,6 +227,12 @@ class ReplicatedData:
         """Suspend applying until ``end_install``. Runs in the event loop."""
         self.installing = True
         self._sliced = None
+
+    def install_from(self, store: SnapshotStore, snapshot: SnapshotId) -> Installed:
+        """Verify a stored snapshot, and ``install`` it."""
+        head, sessions, state = store.load(snapshot)
+        rest = head.level, head.tokens, head.version
+        return self.install(snapshot.seq, head.checksum, head.time, sessions, state, *rest)
 
     def install(
         self,

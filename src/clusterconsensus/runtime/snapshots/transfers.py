@@ -123,19 +123,6 @@ class SnapshotTransfers:
         self._installs += 1
         self._snapshotter.abandon()
 
-        def install() -> Installed:
-            head, sessions, state = store.load(effect.snapshot)
-            return applier.install(
-                head.position.seq,
-                head.checksum,
-                head.time,
-                sessions,
-                state,
-                head.level,
-                head.tokens,
-                head.version,
-            )
-
         def done(installed: Installed | None, error: Exception | None) -> None:
             self._installs -= 1
             if self._stopped:
@@ -146,7 +133,7 @@ class SnapshotTransfers:
                 # Resume only after the last installation: the log after earlier ones is gone.
                 self._end_install(effect.snapshot, installed, error)
 
-        self._worker.call(install, done)
+        self._worker.call(lambda: applier.install_from(store, effect.snapshot), done)
 
     def _end_install(
         self, snapshot: SnapshotId, installed: Installed | None, error: ReplayError | None
