@@ -173,12 +173,6 @@ def _describe_request(message: Message, show: Show) -> str:
                 "no session" if outcome is None else show(outcome) for outcome in message.outcomes
             )
             return f"SubmitReply {_verdict(message.refusal)} {outcomes}".rstrip()
-        case OpenSession():
-            return "OpenSession"
-        case MachineInterface():
-            return "MachineInterface"
-        case FormAsk():
-            return "FormAsk"
         case FormTell():
             return f"FormTell {message.cluster_id or 'no cluster'}"
         case OpenClientSession():
@@ -199,10 +193,6 @@ def _describe_request(message: Message, show: Show) -> str:
             return f"JoinAsk {message.id}"
         case MembershipReply():
             return f"MembershipReply {message.refusal or 'ok'}"
-        case Identify():
-            return "Identify"
-        case Identity():
-            return "Identity"
         case Quarantine():
             return f"Quarantine at {message.seq}"
         case Regressed():
@@ -230,15 +220,15 @@ def _describe_care(message: Message) -> str:
                 f"SnapshotAck {message.ballot} snapshot {message.snapshot.position} wants "
                 f"{message.next_offset}, commit {message.installed}"
             )
-        case RecoverAsk():
-            return "RecoverAsk"
         case RecoverTell():
             return f"RecoverTell {message.ballot} up to {message.last_seq}"
         case TransferMaster():
             return f"TransferMaster {message.ballot} up to {message.last_seq}"
         case CompareState() | StateMatched():
             return f"{type(message).__name__} {message.ballot} at {message.seq}"
-        case StateReport() | CheckCalls() | CallsChecked():
+        case OpenSession() | MachineInterface() | FormAsk() | Identify():
+            return type(message).__name__
+        case Identity() | RecoverAsk() | StateReport() | CheckCalls() | CallsChecked():
             return type(message).__name__
         case _:
             raise AssertionError(f"unknown message {message!r}")
