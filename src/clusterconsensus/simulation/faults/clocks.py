@@ -38,9 +38,13 @@ def wrong_clock(context: FaultContext, rng: Random) -> str:
 
 
 def drift(context: FaultContext, rng: Random) -> str:
+    return _set_rates(context, rng, (-0.3, -0.05, 0.0, 0.05, 0.3))
+
+
+def _set_rates(context: FaultContext, rng: Random, errors: tuple[float, ...]) -> str:
     description = []
     for machine in context.cluster.machines.values():
-        machine.set_clock(rate=1.0 + rng.choice((-0.3, -0.05, 0.0, 0.05, 0.3)))
+        machine.set_clock(rate=1.0 + rng.choice(errors))
         description.append(f"{machine} {machine.clock.rate:g}")
     return f"clock rates are {', '.join(description)}"
 
@@ -51,11 +55,7 @@ def lease_clock(context: FaultContext, rng: Random) -> str:
     """
     settings = context.plan.settings
     if "drift" not in context.plan.faults and rng.random() < 0.5:
-        description = []
-        for machine in context.cluster.machines.values():
-            machine.set_clock(rate=1.0 + rng.choice((-0.02, 0.0, 0.02)))
-            description.append(f"{machine} {machine.clock.rate:g}")
-        return f"clock rates are {', '.join(description)}"
+        return _set_rates(context, rng, (-0.02, 0.0, 0.02))
     target = context.any_machine(rng)
     now, timeout = context.cluster.world.now, settings.election_timeout_seconds
     if now < context.clock_jumped_at + 3 * timeout:

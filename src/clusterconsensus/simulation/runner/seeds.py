@@ -14,6 +14,7 @@ import gc
 import logging
 import math
 import time
+import traceback
 from collections.abc import Container, Iterator
 from typing import Any, Literal
 
@@ -159,14 +160,9 @@ def run(
 
 
 def _describe(error: BaseException) -> str:
-    place = ""
-    frame = error.__traceback__
-    while frame is not None and frame.tb_next is not None:
-        frame = frame.tb_next
-    if frame is not None:
-        code = frame.tb_frame.f_code
-        place = f" ({code.co_filename.rpartition('clusterconsensus/')[2]}:{frame.tb_lineno})"
-    return f"{type(error).__name__}: {error}{place}"
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    place = f"{frame.filename.rpartition('clusterconsensus/')[2]}:{frame.lineno}"
+    return f"{type(error).__name__}: {error} ({place})"
 
 
 class Trial:
