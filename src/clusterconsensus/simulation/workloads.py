@@ -10,7 +10,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, Protocol
 
-from clusterconsensus.simulation import codec_workload
+from clusterconsensus.simulation import codec_workload as shapes
 from clusterconsensus.simulation.checkers.models import (
     BankModel,
     BankState,
@@ -55,23 +55,14 @@ class _Built:
 
     codec: Codec | None = None
 
-    def __init__(
-        self,
-        name: str,
-        model: Model,
-        make_state: Callable[[], Any],
-        draw: Callable[[Random, int], Any],
-    ) -> None:
+    def __init__(self, name: str) -> None:
         self.name = name
-        self.model: Model | None = model
-        self._model = model
-        self._make_state = make_state
-        self._draw = draw
+        self._model, self._make_state, self._draw = _PARTS[name]
+        self.model: Model | None = self._model
         self._count = 0
 
     def make_state(self) -> State:
-        state: State = self._make_state()
-        return state
+        return self._make_state()
 
     def next(self, chance: Random) -> Any:
         self._count += 1
@@ -116,26 +107,26 @@ def _queue(rng: Random, count: int) -> Any:
     return ("push", count) if rng.random() < 0.55 else ("pop",)
 
 
+_PARTS: dict[str, tuple[Model, Callable[[], State], Callable[[Random, int], Any]]] = {
+    "map": (MapModel(), MapState, _map),
+    "counter": (CounterModel(), CounterState, _counter),
+    "bank": (BankModel(), BankState, _bank),
+    "queue": (QueueModel(), QueueState, _queue),
+    shapes.NAME: (shapes.ShapesModel(), shapes.ShapesState, shapes.draw),
+}
+"""The model, the state and the generator of calls of each built-in workload."""
+
+
 def built_in(name: str) -> Workload:
     """Create a built-in workload: ``map``, ``counter``, ``bank``, ``queue`` or ``shapes``."""
-    if name == "map":
-        return _Built(name, MapModel(), MapState, _map)
-    if name == "counter":
-        return _Built(name, CounterModel(), CounterState, _counter)
-    if name == "bank":
-        return _Built(name, BankModel(), BankState, _bank)
-    if name == "queue":
-        return _Built(name, QueueModel(), QueueState, _queue)
-    if name == codec_workload.NAME:
-        return _Built(
-            name, codec_workload.ShapesModel(), codec_workload.ShapesState, codec_workload.draw
-        )
-    raise ValueError(f"unknown workload {name!r}; choose from {', '.join(BUILT_IN)}")
+    if name not in _PARTS:
+        raise ValueError(f"unknown workload {name!r}; choose from {', '.join(BUILT_IN)}")
+    return _Built(name)
 
 
 PLAIN = ("map", "counter", "bank", "queue")
 """The workloads whose calls are valid JSON, which external clients require."""
-BUILT_IN = (*PLAIN, codec_workload.NAME)
+BUILT_IN = tuple(_PARTS)
 
 
 class OwnWorkload:
