@@ -2,7 +2,7 @@
 
 The caller triggers every step: it delivers, drops or duplicates the messages queued on each link,
 runs a member's driver iteration (``turn``), and advances time. ``settle`` and ``run`` do all of
-this without faults. ``CoreChecker`` verifies the invariants after every iteration.
+this without faults. ``InvariantChecker`` verifies the invariants after every iteration.
 
 Every message is encoded and decoded, so a message that cannot be serialized fails here.
 
@@ -33,12 +33,13 @@ from clusterconsensus.consensus.types import (
     Seat,
     SnapshotId,
     Standing,
+    incarnation,
     member_id_of,
 )
 from clusterconsensus.consensus.types import Member as Peer
 from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.checkers.durable_log import DurableLog
-from clusterconsensus.simulation.checkers.invariants import BrokenError, rule_of
+from clusterconsensus.simulation.checkers.invariants import BrokenError, InvariantChecker, rule_of
 from clusterconsensus.simulation.report.describe import (
     describe,
     describe_change,
@@ -46,8 +47,7 @@ from clusterconsensus.simulation.report.describe import (
     describe_seats,
 )
 from clusterconsensus.simulation.report.recording import Fate
-from clusterconsensus.verification.cores.checker import CoreChecker
-from clusterconsensus.verification.cores.machine import Done, Opened
+from clusterconsensus.verification.cores.machine import Done, Machine, Opened
 from clusterconsensus.verification.cores.member import Call, Member, ReadCall
 from clusterconsensus.verification.cores.recorder import UNNUMBERED, Notes
 
@@ -74,6 +74,13 @@ class Packet:
     """The recipient. A member with another disk at the same address does not receive it (I4)."""
 
 
+def founding_entry(voters: Sequence[tuple[str, str]]) -> Entry:
+    """Return a cluster's first entry, for the id and disk id of each voter. The first wrote it."""
+    seats = sorted(Seat(id, disk_id, id, Standing.VOTER) for id, disk_id in voters)
+    payload = encode_configuration(Configuration(tuple(seats), 0, None))
+    return Entry.make(1, Ballot(1, incarnation(*voters[0])), EntryKind.CONFIG, WALL_START, payload)
+
+
 class Cluster:
     """Members with their clients, the network between them, and one clock.
 
@@ -94,7 +101,7 @@ class Cluster:
         self.by_id: dict[str, Member] = {}
         self.links: dict[tuple[str, str], list[Packet]] = {}
         self.cuts: set[tuple[str, str]] = set()
-        self.ghost = CoreChecker(self.members)
+        self.ghost = InvariantChecker(self.members)
         self.notes: Notes | None = None
         """Records the run for a diagram, if set."""
         self.told: list[str] = []
@@ -366,14 +373,11 @@ class Cluster:
     def found(self, ids: Sequence[str]) -> None:
         """Start a cluster of these voters, as if the first had created it and added the others."""
         made = [self.add_machine(member_id) for member_id in ids]
-        seats = tuple(Seat(m.id, m.disk_id, m.id, Standing.VOTER) for m in made)
-        ballot = Ballot(1, made[0].name)
-        payload = encode_configuration(Configuration(tuple(sorted(seats)), 0, None))
-        entry = Entry.make(1, ballot, EntryKind.CONFIG, WALL_START, payload)
+        entry = founding_entry([(member.id, member.disk_id) for member in made])
         self.ghost.history.found(entry)
         for member in made:
             member.store.cluster_id = CLUSTER_ID
-            member.store.promised = ballot
+            member.store.promised = entry.ballot
             member.store.log = DurableLog(entries=(entry,))
             member.store.commit_hint = 1
             self.start(member)
@@ -392,7 +396,7 @@ class Cluster:
             self.notes.started(member.id)
         member.start(self.now, self.chance(), time_stands=self.time_stands)
         self.ghost.on_start(member)
-        self.ghost.on_machine(member.machine, 0)
+        self._report_executed(member.machine, 0)
         if member.machine.applied:
             self._report_applied(member)
 
@@ -589,7 +593,7 @@ class Cluster:
             entry = member.local.log.entry(machine.applied + 1)
             done = len(machine.executed)
             told = machine.apply(entry)
-            self.ghost.on_machine(machine, done)
+            self._report_executed(machine, done)
             self._report_applied(member)
             for item in told:
                 if isinstance(item, Done):
@@ -613,11 +617,16 @@ class Cluster:
         machine = member.machine
         machine.restore(snapshot)
         member.asked_apply = max(member.asked_apply, machine.applied)
-        self.ghost.on_machine(machine, 0)
+        self._report_executed(machine, 0)
         self._report_applied(member)
         if self.notes is not None:
             self.notes.mark(member.id, "apply", f"snapshot of {wanted.position}")
         self.say(f"{member} installs the snapshot of {wanted.position}")
+
+    def _report_executed(self, machine: Machine, first: int) -> None:
+        """Tell the checker of the requests in ``machine.executed`` from index ``first`` on."""
+        for executed in machine.executed[first:]:
+            self.ghost.history.on_executed(*executed)
 
     def _report_applied(self, member: Member) -> None:
         machine = member.machine

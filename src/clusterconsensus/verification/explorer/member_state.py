@@ -27,7 +27,7 @@ from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.election import IMMEDIATE_PROBES, Phase
 from clusterconsensus.consensus.log import Log, LogError
 from clusterconsensus.consensus.lost_log import LostLog
-from clusterconsensus.consensus.messages import Accepted, Message, Promise, PromisePart
+from clusterconsensus.consensus.messages import Accepted, Promise, PromisePart
 from clusterconsensus.consensus.replica import Replica
 from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.replicated_time import ReplicatedTime
@@ -46,6 +46,7 @@ from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.checkers.durable_log import DurableLog
 from clusterconsensus.simulation.checkers.invariants import rule_of
 from clusterconsensus.util.checksum import crc32
+from clusterconsensus.verification.cores.cluster import WALL_START, encode
 from clusterconsensus.verification.explorer import checks
 from clusterconsensus.verification.explorer.checks import Observation
 from clusterconsensus.verification.explorer.disks import Disk
@@ -64,7 +65,6 @@ master loses its quorum at the first tick after its clock advances. There are no
 (E11): any eligible member may start an election at any point.
 """
 
-WALL_START = 1_700_000_000.0
 CHANCE = 0.5
 
 TICK = events.Tick()
@@ -125,8 +125,6 @@ class Step(msgspec.Struct, frozen=True):
     """The coverage points that the step reached."""
 
 
-encode = msgspec.msgpack.Encoder().encode
-decode = msgspec.msgpack.Decoder(Message).decode
 _decode_head = msgspec.msgpack.Decoder(tuple[int, Configuration]).decode
 
 

@@ -17,27 +17,19 @@ from enum import Enum, auto
 import msgspec
 
 from clusterconsensus.consensus import events
-from clusterconsensus.consensus.log import encode_configuration
 from clusterconsensus.consensus.messages import Group, Message
 from clusterconsensus.consensus.sessions import encode_requests
 from clusterconsensus.consensus.types import (
-    Ballot,
-    Configuration,
-    Entry,
-    EntryKind,
-    Seat,
-    Standing,
     incarnation,
 )
+from clusterconsensus.verification.cores.cluster import decode, founding_entry
 from clusterconsensus.verification.explorer.bounds import COUNTED, Bounds
 from clusterconsensus.verification.explorer.checks import Observation, Truth, View
 from clusterconsensus.verification.explorer.member_state import (
     BEAT,
     TICK,
-    WALL_START,
     Members,
     Step,
-    decode,
 )
 
 State = tuple[int, ...]
@@ -106,14 +98,9 @@ class Space:
         self.bounds = bounds
         count = self.count = bounds.members
         self.ids = [chr(ord("a") + place) for place in range(count)]
-        names = self.names = [incarnation(i, f"d{n}") for n, i in enumerate(self.ids, 1)]
-        ballot = Ballot(1, names[0])
-        seats = tuple(
-            Seat(member_id, f"d{number}", member_id, Standing.VOTER)
-            for number, member_id in enumerate(self.ids, 1)
-        )
-        payload = encode_configuration(Configuration(seats, 0, None))
-        founding = Entry.make(1, ballot, EntryKind.CONFIG, WALL_START, payload)
+        voters = [(member_id, f"d{number}") for number, member_id in enumerate(self.ids, 1)]
+        names = self.names = [incarnation(*voter) for voter in voters]
+        founding = founding_entry(voters)
         self.members = Members(names, (founding,))
         self.messages: list[Message] = []
         self.truths: list[Truth] = []
@@ -129,7 +116,7 @@ class Space:
         self._used = self._late + 1
         self._truth = self._late + 2
         chosen = ((founding.ballot, founding.crc),)
-        truth = self._truth_number(Truth(chosen, ((ballot, 1),)))
+        truth = self._truth_number(Truth(chosen, ((founding.ballot, 1),)))
         links = [0] * (count * count)
         self.start: State = (*self.members.first, *links, 0, 0, truth)
 
