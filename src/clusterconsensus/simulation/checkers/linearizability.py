@@ -93,8 +93,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
         return "\n".join(lines)
 
     def _objection(self, operation: Operation) -> str:
-        _, result = self.model.step(self.state, _frozen(operation.call))
-        if result == _frozen(operation.result):
+        _, result = self.model.step(self.state, frozen(operation.call))
+        if result == frozen(operation.result):
             return f"{describe(operation)}: it matches, but the search ended before trying it"
         return f"{describe(operation)}: here it would return {result!r}"
 
@@ -219,8 +219,8 @@ class _Search:
         self.best: tuple[list[int], Any, list[int]] = ([], model.initial(), [])
         """The longest order found in any pass, the state after it, and the next candidates."""
         self._best_rank = (-1, 0)
-        self._calls = [_frozen(operation.call) for operation in self.operations]
-        self._results = [_frozen(operation.result) for operation in self.operations]
+        self._calls = [frozen(operation.call) for operation in self.operations]
+        self._results = [frozen(operation.result) for operation in self.operations]
         self._reads = [model.is_read(operation.call) for operation in self.operations]
         self._hinted = [places[operation.number] is not None for operation in self.operations]
         self._duplicates = self._find_duplicates()
@@ -371,7 +371,7 @@ def _places(operations: Sequence[Operation]) -> dict[int, float | None]:
 
 def _key(call: Any) -> Any:
     """Return a dictionary key for a call. An unhashable call equals only itself."""
-    key = _frozen(call)
+    key = frozen(call)
     try:
         hash(key)
     except TypeError:
@@ -390,10 +390,10 @@ def _rank(operation: Operation, model: Model, place: float | None) -> tuple[int,
     return 3, 0.0, operation.invoked_step
 
 
-def _frozen(value: Any) -> Any:
+def frozen(value: Any) -> Any:
     """Convert lists to tuples recursively: decoded results contain lists, and models use tuples."""
     if isinstance(value, (list, tuple)):
-        return tuple(_frozen(part) for part in value)
+        return tuple(frozen(part) for part in value)
     return value
 
 

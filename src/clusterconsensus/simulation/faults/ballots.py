@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from clusterconsensus.simulation.faults.base import FaultContext, reraise
+from clusterconsensus.simulation.faults.base import FaultContext
 from clusterconsensus.simulation.faults.targeted import start_election
 from clusterconsensus.simulation.machine import Machine
 from clusterconsensus.simulation.world.network import kind_of
@@ -72,8 +72,7 @@ def twins(context: FaultContext, rng: Random) -> str:
     )
     if len(voters) < 3 or context.cluster.network.filter is not None:
         return ""
-    task = context.cluster.world.outside.create_task(_elect_twice(context, rest[-1], rng))
-    task.add_done_callback(reraise)
+    context.spawn(_elect_twice(context, rest[-1], rng))
     return f"{rest[-1]} will be elected with the same ballot number as another master"
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from random import Random
 from typing import Any, TypeVar
 
@@ -72,6 +72,10 @@ class FaultContext:
 
         world = self.cluster.world
         world.call_at(world.now + seconds, act)
+
+    def spawn(self, work: Coroutine[Any, Any, object]) -> None:
+        """Run a fault's coroutine in the background. Its exception fails the simulation."""
+        self.cluster.world.outside.create_task(work).add_done_callback(_reraise)
 
     def attempt(self, fault: Callable[[FaultContext, Random], str], rng: Random) -> str:
         """Inject a fault and return its description, which is empty if it did not apply."""
@@ -167,7 +171,7 @@ class FaultContext:
             recorder.span_ends(self.cluster.world.now, machine.id, "frozen")
 
 
-def reraise(task: asyncio.Task[Any]) -> None:
+def _reraise(task: asyncio.Task[Any]) -> None:
     """Re-raise the exception of a background task, which fails the simulation."""
     if not task.cancelled() and (error := task.exception()) is not None:
         raise error

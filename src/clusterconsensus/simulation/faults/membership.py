@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
 from random import Random
 from typing import Any
 
 from clusterconsensus.consensus.messages import Action
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.simulation.checkers.invariants import BrokenError
-from clusterconsensus.simulation.faults.base import FaultContext, ignore, reraise
+from clusterconsensus.simulation.faults.base import FaultContext, ignore
 
 
 def members(context: FaultContext, rng: Random) -> str:
@@ -30,8 +29,7 @@ def members(context: FaultContext, rng: Random) -> str:
 
 def membership(context: FaultContext, rng: Random) -> str:
     """Change the membership continuously, using the spare machines of ``Plan.machines``."""
-    task = context.cluster.world.outside.create_task(context.operators.run(rng))
-    task.add_done_callback(reraise)
+    context.spawn(context.operators.run(rng))
     return "the membership changes continuously"
 
 
@@ -45,7 +43,7 @@ def remove_member(context: FaultContext, rng: Random) -> str:
         return ""
     if rng.random() < 0.3:
         context.isolate(target, context.random_duration(rng))
-    _operate(context, operators.ask(via, Action.REMOVE, target))
+    context.spawn(operators.ask(via, Action.REMOVE, target))
     return f"the removal of {target} is requested through {via}"
 
 
@@ -64,7 +62,7 @@ def replace_wiped(context: FaultContext, rng: Random) -> str:
         operators.wiped = True
         target.crash()
         target.wipe()
-    _operate(context, operators.replace(via, target))
+    context.spawn(operators.replace(via, target))
     return f"the disk of {target} is wiped, and its replacement is requested through {via}"
 
 
@@ -74,7 +72,7 @@ def transfer(context: FaultContext, rng: Random) -> str:
     target = context.any_machine(rng, operators.in_configuration())
     if via is None:
         return ""
-    _operate(context, operators.ask(via, Action.TRANSFER, target))
+    context.spawn(operators.ask(via, Action.TRANSFER, target))
     return f"a handover to {target} is requested through {via}"
 
 
@@ -104,10 +102,6 @@ def move(context: FaultContext, rng: Random) -> str:
 
     context.later(context.random_duration(rng), change)
     return f"the new addresses are {', '.join(str(machine.member) for machine in machines)}"
-
-
-def _operate(context: FaultContext, what: Coroutine[Any, Any, object]) -> None:
-    context.cluster.world.outside.create_task(what).add_done_callback(reraise)
 
 
 def stranger(context: FaultContext, rng: Random) -> str:

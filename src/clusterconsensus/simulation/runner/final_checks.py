@@ -11,7 +11,7 @@ from typing import Any
 
 from clusterconsensus.simulation.checkers.history import NEVER, History, Operation, describe
 from clusterconsensus.simulation.checkers.invariants import BrokenError
-from clusterconsensus.simulation.checkers.linearizability import check
+from clusterconsensus.simulation.checkers.linearizability import check, frozen
 from clusterconsensus.simulation.checkers.models import Model
 from clusterconsensus.simulation.checkers.replay import memory_of
 from clusterconsensus.simulation.checkers.snapshots import read_snapshot
@@ -215,10 +215,6 @@ def against_model(operations: list[Operation], model: Model, places: dict[int, i
         after, expected = model.step(before, operation.call)
         states[key] = after
         found = operation.result
-        if operation.outcome == "ok" and _plain(found) != _plain(expected):
+        if operation.outcome == "ok" and frozen(found) != frozen(expected):
             return f"{describe(operation)}: in log order it returns {expected!r}"
     return None
-
-
-def _plain(value: Any) -> Any:
-    return tuple(map(_plain, value)) if isinstance(value, list | tuple) else value

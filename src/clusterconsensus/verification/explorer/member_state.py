@@ -161,12 +161,10 @@ class Members:
             number: The number of the member's state.
             happened: An event, or ``BEAT``.
         """
-        member_state = self.moments[number]
-        replica = thaw(member_state.frozen, self._replicas[member_state.place])
-        turn = _Turn(member_state.place, member_state, replica)
+        turn = self._thaw(number)
         if happened is BEAT:
             turn.run((), LIMITS.heartbeat_seconds)
-        elif happened is TICK and member_state.leads:
+        elif happened is TICK and self.moments[number].leads:
             turn.run((TICK,), LIMITS.heartbeat_seconds)
         else:
             turn.run((happened,), 0.0)
@@ -174,19 +172,15 @@ class Members:
 
     def sync(self, number: int) -> Step:
         """Make all pending writes of a member durable."""
-        member_state = self.moments[number]
-        replica = thaw(member_state.frozen, self._replicas[member_state.place])
-        turn = _Turn(member_state.place, member_state, replica)
-        turn.disk = member_state.disk.sync(len(member_state.disk.pending))
-        turn.run((events.Persisted(replica.local.tickets[-1].number),), 0.0)
+        turn = self._thaw(number)
+        turn.disk = turn.disk.sync(len(turn.disk.pending))
+        turn.run((events.Persisted(turn.replica.local.tickets[-1].number),), 0.0)
         return self._end(turn)
 
     def keep(self, number: int) -> Step:
         """Take a snapshot of a member's applied state, and compact its log up to it."""
-        member_state = self.moments[number]
-        replica = thaw(member_state.frozen, self._replicas[member_state.place])
-        turn = _Turn(member_state.place, member_state, replica)
-        local = replica.local
+        turn = self._thaw(number)
+        local = turn.replica.local
         head = local.log.committed_configuration(local.applied)
         data = encode(head)
         taken = SnapshotId(local.log.position(local.applied), len(data), crc32(data))
@@ -210,6 +204,11 @@ class Members:
         step = self._begin(member_state.place, member_state.disk.sync(kept), member_state.said)
         marks = ("restarts", "restarts that lost writes") if lost else ("restarts",)
         return msgspec.structs.replace(step, marks=marks)
+
+    def _thaw(self, number: int) -> _Turn:
+        member_state = self.moments[number]
+        replica = thaw(member_state.frozen, self._replicas[member_state.place])
+        return _Turn(member_state.place, member_state, replica)
 
     def _begin(self, place: int, disk: Disk, said: Ballot) -> Step:
         """Start from a disk, as a participant does (W7)."""
