@@ -76,6 +76,10 @@ def twins(context: FaultContext, rng: Random) -> str:
     return f"{rest[-1]} will be elected with the same ballot number as another master"
 
 
+def _is_active(context: FaultContext) -> bool:
+    return not context.healed  # as a call, so that mypy does not assume it across an await
+
+
 async def _elect_twice(context: FaultContext, second: Machine, rng: Random) -> None:
     cluster, timeout = context.cluster, context.plan.settings.election_timeout_seconds
     isolated = {second.id}
@@ -95,11 +99,11 @@ async def _elect_twice(context: FaultContext, second: Machine, rng: Random) -> N
         for master in cluster.masters:
             master.kill()
             context.later(0.1, master.start)
-        if context.healed or not await cluster.until(new_master, 5 * timeout):
+        if not _is_active(context) or not await cluster.until(new_master, 5 * timeout):
             return
         await asyncio.sleep(0.05)
         first = new_master()
-        if first is None or context.healed:
+        if first is None or not _is_active(context):
             return
         # The first master's followers must time out before the second runs for election. The
         # second missed the first ballot, so it picks the same number.
@@ -108,10 +112,12 @@ async def _elect_twice(context: FaultContext, second: Machine, rng: Random) -> N
         await asyncio.sleep(1.05 * timeout)
         isolated.discard(second.id)
         force_election(context, [second], timeout)
-        if context.healed or not await cluster.until(lambda: cluster.leads(second), timeout):
+        if not _is_active(context) or not await cluster.until(
+            lambda: cluster.leads(second), timeout
+        ):
             return
         await asyncio.sleep(timeout * rng.choice((0.05, 0.2)))
-        if context.healed:
+        if not _is_active(context):
             return
         cluster.did(f"{second} succeeded {first} as master and is killed")
         second.kill()
