@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import signal
 from pathlib import Path
 
 import pytest
@@ -65,7 +66,8 @@ def test_page_shows_failover_live(tmp_path: Path) -> None:
                 await until_shown(page, "#members", "master", "follower")
                 old = await another_leads(cluster, shown_by)
                 await until_shown(page, "#summary", f"{old.id} has been master", "3 voters")
-                await old.process.kill()
+                old.process.send_signal(signal.SIGKILL)
+                await old.process.wait()
                 await until_shown(
                     page, "#summary", "has been master", without=f"{old.id} has been master"
                 )
@@ -79,7 +81,8 @@ def test_page_shows_failover_live(tmp_path: Path) -> None:
                 assert not refused, "the page works without errors"
         finally:
             for member in cluster.members:
-                await member.process.kill()
+                member.process.send_signal(signal.SIGKILL)
+                await member.process.wait()
 
     asyncio.run(asyncio.wait_for(main(), 140))
 
