@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from clusterconsensus.simulation.faults.base import FaultContext, reraise
+from clusterconsensus.simulation.faults.base import FaultContext
 from clusterconsensus.simulation.faults.targeted import start_election
 from clusterconsensus.simulation.machine import Machine
 from clusterconsensus.simulation.world.network import kind_of
@@ -24,8 +24,6 @@ def lease_edge(context: FaultContext, rng: Random) -> str:
     """
     cluster, timeout = context.cluster, context.plan.settings.election_timeout_seconds
     master = context.any_machine(rng, cluster.masters)
-    if master is None:
-        return ""
     others = [machine for machine in cluster.machines.values() if machine is not master]
     slow = timeout * rng.choice((0.0, 0.3, 0.6))
     restarted = min(len(others), rng.choice((0, 0, 1, 9)))
@@ -74,18 +72,16 @@ def twins(context: FaultContext, rng: Random) -> str:
     )
     if len(voters) < 3 or context.cluster.network.filter is not None:
         return ""
-    task = context.cluster.world.outside.create_task(_elect_twice(context, rest[-1], rng))
-    task.add_done_callback(reraise)
+    context.spawn(_elect_twice(context, rest[-1], rng))
     return f"{rest[-1]} will be elected with the same ballot number as another master"
 
 
 def _is_active(context: FaultContext) -> bool:
-    return not context.healed
+    return not context.healed  # as a call, so that mypy does not assume it across an await
 
 
 async def _elect_twice(context: FaultContext, second: Machine, rng: Random) -> None:
     cluster, timeout = context.cluster, context.plan.settings.election_timeout_seconds
-    network = cluster.network
     isolated = {second.id}
     may_stand = set(cluster.machines)
 
@@ -98,11 +94,11 @@ async def _elect_twice(context: FaultContext, second: Machine, rng: Random) -> N
         found = [machine for machine in cluster.masters if machine.id not in isolated]
         return found[0] if found else None
 
-    network.filter = lost
+    end = context.filter_messages(lost)
     try:
         for master in cluster.masters:
             master.kill()
-            context.later(0.1, context.start_machine, master)
+            context.later(0.1, master.start)
         if not _is_active(context) or not await cluster.until(new_master, 5 * timeout):
             return
         await asyncio.sleep(0.05)
@@ -125,10 +121,9 @@ async def _elect_twice(context: FaultContext, second: Machine, rng: Random) -> N
             return
         cluster.did(f"{second} succeeded {first} as master and is killed")
         second.kill()
-        context.later(3 * timeout, context.start_machine, second)
+        context.later(3 * timeout, second.start)
         isolated.clear()
         may_stand = set(cluster.machines)
         force_election(context, [first], 2 * timeout)
     finally:
-        if network.filter is lost:
-            network.filter = None
+        end()

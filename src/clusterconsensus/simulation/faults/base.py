@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from random import Random
-from typing import Any
+from typing import Any, TypeVar
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.simulation.cluster import Cluster
@@ -15,6 +15,19 @@ from clusterconsensus.simulation.machine import GoneError, Machine
 from clusterconsensus.simulation.operators import Operators
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.report.recording import SpanKind
+
+TargetT = TypeVar("TargetT")
+
+
+class NoTargetError(Exception):
+    """The cluster has nothing that the fault could affect now, so the action is skipped."""
+
+
+def pick(rng: Random, candidates: Sequence[TargetT]) -> TargetT:
+    """Pick a fault's target at random, or raise ``NoTargetError`` if there is none."""
+    if not candidates:
+        raise NoTargetError
+    return rng.choice(candidates)
 
 
 class FaultContext:
@@ -60,24 +73,29 @@ class FaultContext:
         world = self.cluster.world
         world.call_at(world.now + seconds, act)
 
-    def any_machine(self, rng: Random, machines: Sequence[Machine] | None = None) -> Machine | None:
-        """Pick one of ``machines`` (default: all) at random, or return None if there are none."""
-        choice = list(self.cluster.machines.values() if machines is None else machines)
-        return choice[rng.randrange(len(choice))] if choice else None
+    def spawn(self, work: Coroutine[Any, Any, object]) -> None:
+        """Run a fault's coroutine in the background. Its exception fails the simulation."""
+        self.cluster.world.outside.create_task(work).add_done_callback(_reraise)
 
-    def any_running(self, rng: Random) -> Machine | None:
+    def attempt(self, fault: Callable[[FaultContext, Random], str], rng: Random) -> str:
+        """Inject a fault and return its description, which is empty if it did not apply."""
+        try:
+            return fault(self, rng)
+        except NoTargetError:
+            return ""
+
+    def any_machine(self, rng: Random, machines: Sequence[Machine] | None = None) -> Machine:
+        """Pick one of ``machines`` (default: all) at random."""
+        return pick(rng, list(self.cluster.machines.values() if machines is None else machines))
+
+    def any_running(self, rng: Random) -> Machine:
         """Pick a running machine at random."""
-        return self.any_machine(rng, [m for m in self.cluster.machines.values() if m.runs])
-
-    @property
-    def wiped(self) -> bool:
-        """Whether any machine's disk has been wiped."""
-        return self.operators.wiped
+        return pick(rng, [m for m in self.cluster.machines.values() if m.runs])
 
     def restart_later(self, rng: Random, machine: Machine) -> None:
         """Restart a machine after a random delay."""
         seconds = rng.choice((0.0, 0.05, 0.5, 2.0, 5.0)) * (0.5 + rng.random())
-        self.later(seconds, self.start_machine, machine)
+        self.later(seconds, machine.start)
 
     def kill_all(self, rng: Random) -> None:
         """Kill every process, and restart each after a random delay."""
@@ -85,10 +103,16 @@ class FaultContext:
             machine.kill()
             self.restart_later(rng, machine)
 
-    def start_machine(self, machine: Machine) -> None:
-        """Start a machine, unless its disk is permanently lost."""
-        if not machine.is_lost:
-            machine.start()
+    def filter_messages(self, is_lost: Callable[[str, str, bytes], bool]) -> Callable[[], None]:
+        """Drop the messages that ``is_lost`` selects, and return a function that ends that."""
+        network = self.cluster.network
+        network.filter = is_lost
+
+        def end() -> None:
+            if network.filter is is_lost:  # a later fault may have replaced it
+                network.filter = None
+
+        return end
 
     def cut_link(self, source: str, target: str, seconds: float) -> None:
         """Cut one direction of a link for ``seconds``."""
@@ -124,11 +148,11 @@ class FaultContext:
         timeout = self.plan.settings.election_timeout_seconds
         return timeout * rng.choice((0.1, 0.5, 1.5, 3.0, 6.0)) * (0.5 + rng.random())
 
-    def two_ids(self, rng: Random) -> tuple[str, str] | None:
-        """Pick the ids of two different machines, or return None if there is only one."""
+    def two_ids(self, rng: Random) -> tuple[str, str]:
+        """Pick the ids of two different machines."""
         ids = list(self.cluster.machines)
         if len(ids) < 2:
-            return None
+            raise NoTargetError
         one, other = rng.sample(ids, 2)
         return one, other
 
@@ -147,7 +171,7 @@ class FaultContext:
             recorder.span_ends(self.cluster.world.now, machine.id, "frozen")
 
 
-def reraise(task: asyncio.Task[Any]) -> None:
+def _reraise(task: asyncio.Task[Any]) -> None:
     """Re-raise the exception of a background task, which fails the simulation."""
     if not task.cancelled() and (error := task.exception()) is not None:
         raise error

@@ -24,86 +24,28 @@ from clusterconsensus.simulation.faults import (
     targeted,
 )
 from clusterconsensus.simulation.faults.base import FaultContext
-from clusterconsensus.simulation.faults.plan import Action, Plan
+from clusterconsensus.simulation.faults.plan import BY_NAME, Action, Plan
 from clusterconsensus.simulation.machine import Machine
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 
+_MODULES = (
+    application,
+    ballots,
+    clocks,
+    disks,
+    membership,
+    network,
+    processes,
+    rolling_restart,
+    store,
+    targeted,
+)
+
 INJECT: dict[str, Callable[[FaultContext, Random], str]] = {
-    "kill": processes.kill,
-    "close": processes.close,
-    "power": processes.power,
-    "power-in-operation": processes.power_in_operation,
-    "restart-all": processes.restart_all,
-    "power-all": processes.power_all,
-    "kill-master": processes.kill_master,
-    "pause": processes.pause,
-    "freeze": processes.freeze,
-    "slow-member": processes.slow_member,
-    "minority-down": processes.minority_down,
-    "slow-disk": disks.slow_disk,
-    "hung-disk": disks.hung_disk,
-    "failed-sync": disks.failed_sync,
-    "failed-write": disks.failed_write,
-    "full-disk": disks.full_disk,
-    "rot": disks.rot,
-    "rot-last": disks.rot_last,
-    "wipe": disks.wipe,
-    "flip-journal": disks.flip_journal,
-    "flip-snapshot": disks.flip_snapshot,
-    "snapshot-now": disks.snapshot_now,
-    "slow-snapshot": disks.slow_snapshot,
-    "power-in-snapshot": disks.power_in_snapshot,
-    "power-in-install": disks.power_in_install,
-    "loss": network.loss,
-    "delay": network.delay,
-    "repeat": network.repeat,
-    "overtake": network.overtake,
-    "garble": network.garble,
-    "replay": network.replay,
-    "misdeliver": network.misdeliver,
-    "cut": network.cut,
-    "one-way": network.one_way,
-    "split": network.split,
-    "bridge": network.bridge,
-    "isolate": network.isolate,
-    "isolate-master": network.isolate_master,
-    "disconnect": network.disconnect,
-    "block": network.block,
-    "configuration-then-cut": targeted.configuration_then_cut,
-    "one-accept": targeted.one_accept,
-    "restart-relay": targeted.restart_relay,
-    "lost-answer": targeted.lost_answer,
-    "elections": targeted.elections,
-    "duel": targeted.duel,
-    "twins": ballots.twins,
-    "lease-edge": ballots.lease_edge,
-    "slow-apply": application.slow_apply,
-    "elsewhere": application.elsewhere,
-    "outside": application.outside,
-    "restore": application.restore,
-    "stranger": membership.stranger,
-    "wall-clock": clocks.wall_clock,
-    "drift": clocks.drift,
-    "lease-clock": clocks.lease_clock,
-    "clock-ahead": clocks.clock_ahead,
-    "wrong-clock": clocks.wrong_clock,
-    "settings": rolling_restart.settings,
-    "members": membership.members,
-    "membership": membership.membership,
-    "remove-member": membership.remove_member,
-    "replace-wiped": membership.replace_wiped,
-    "transfer": membership.transfer,
-    "move": membership.move,
-    "client-cut": store.client_cut,
-    "client-late-response": store.client_late_response,
-    "client-pause": store.client_pause,
-    "client-restart": store.client_restart,
-    "stale-member": store.stale_member,
-    "revoke": store.revoke,
-    "compact": store.compact,
-    "old-image": disks.old_image,
-    "lying-disk": disks.lying_disk,
-    "lost-majority": disks.lost_majority,
+    name: getattr(module, function)
+    for name in BY_NAME
+    for module in _MODULES
+    if hasattr(module, function := name.replace("-", "_"))
 }
 """The function that injects each fault of ``plan.FAULTS``."""
 
@@ -143,8 +85,7 @@ class Injector:
     def _act(self, action: Action) -> None:
         if not self._context.healed:
             rng = Random(f"{self._seed}/{action.number}/{action.fault}")
-            description = INJECT[action.fault](self._context, rng)
-            if description:
+            if description := self._context.attempt(INJECT[action.fault], rng):
                 self.cluster.did(f"action {action.number}, {action.fault}: {description}")
                 self.cluster.sometimes[f"fault {action.fault}"] += 1
 
@@ -164,8 +105,7 @@ class Injector:
         for machine in cluster.machines.values():
             self._repair(machine)
             self._context.resume(machine)
-            if not machine.is_lost:
-                machine.start()
+            machine.start()
         if (actors := self._context.actors) is not None:
             for client in actors.clients.values():
                 client.loop.resume()

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
 from random import Random
 from typing import Any
 
 from clusterconsensus.consensus.messages import Action
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.simulation.checkers.invariants import BrokenError
-from clusterconsensus.simulation.faults.base import FaultContext, ignore, reraise
+from clusterconsensus.simulation.faults.base import FaultContext, ignore
 
 
 def members(context: FaultContext, rng: Random) -> str:
@@ -23,8 +22,6 @@ def members(context: FaultContext, rng: Random) -> str:
     sensible = rng.random() < 0.8
     target = context.any_machine(rng, fresh if fresh and sensible else None)
     via = context.any_machine(rng, cluster.sound_voters() if sensible else cluster.up)
-    if target is None or via is None:
-        return ""
     future = via.ask(lambda participant: participant.add_participant(target.member, timeout=5.0))
     future.add_done_callback(ignore)
     return f"the addition of {target} is requested through {via}"
@@ -32,8 +29,7 @@ def members(context: FaultContext, rng: Random) -> str:
 
 def membership(context: FaultContext, rng: Random) -> str:
     """Change the membership continuously, using the spare machines of ``Plan.machines``."""
-    task = context.cluster.world.outside.create_task(context.operators.run(rng))
-    task.add_done_callback(reraise)
+    context.spawn(context.operators.run(rng))
     return "the membership changes continuously"
 
 
@@ -43,30 +39,30 @@ def remove_member(context: FaultContext, rng: Random) -> str:
     if cluster.masters and rng.random() < 0.3:
         voters = [machine for machine in cluster.masters if machine in voters]
     target, via = context.any_machine(rng, voters), operators.pick_member(rng)
-    if target is None or via is None:
+    if via is None:
         return ""
     if rng.random() < 0.3:
         context.isolate(target, context.random_duration(rng))
-    _operate(context, operators.ask(via, Action.REMOVE, target))
+    context.spawn(operators.ask(via, Action.REMOVE, target))
     return f"the removal of {target} is requested through {via}"
 
 
 def replace_wiped(context: FaultContext, rng: Random) -> str:
     cluster, operators = context.cluster, context.operators
     via = operators.pick_member(rng)
-    target = context.any_machine(rng, operators.absent())
     if via is None:
         return ""
-    if target is None:
-        target = context.any_machine(rng, operators.in_configuration())
-        if target is None or target.life is None or cluster.has_stranger:
+    absent = operators.absent()
+    target = context.any_machine(rng, absent or operators.in_configuration())
+    if not absent:
+        if target.life is None or cluster.has_stranger:
             return ""
         if not target.in_doubt and not cluster.may_lose_another():
             return ""
         operators.wiped = True
         target.crash()
         target.wipe()
-    _operate(context, operators.replace(via, target))
+    context.spawn(operators.replace(via, target))
     return f"the disk of {target} is wiped, and its replacement is requested through {via}"
 
 
@@ -74,9 +70,9 @@ def transfer(context: FaultContext, rng: Random) -> str:
     operators = context.operators
     via = operators.pick_member(rng)
     target = context.any_machine(rng, operators.in_configuration())
-    if via is None or target is None:
+    if via is None:
         return ""
-    _operate(context, operators.ask(via, Action.TRANSFER, target))
+    context.spawn(operators.ask(via, Action.TRANSFER, target))
     return f"a handover to {target} is requested through {via}"
 
 
@@ -101,21 +97,17 @@ def move(context: FaultContext, rng: Random) -> str:
     then = rng.choice((members, members, remove_member, replace_wiped, transfer))
 
     def change() -> None:
-        if description := then(context, rng):
+        if description := context.attempt(then, rng):
             cluster.did(description)
 
     context.later(context.random_duration(rng), change)
     return f"the new addresses are {', '.join(str(machine.member) for machine in machines)}"
 
 
-def _operate(context: FaultContext, what: Coroutine[Any, Any, object]) -> None:
-    context.cluster.world.outside.create_task(what).add_done_callback(reraise)
-
-
 def stranger(context: FaultContext, rng: Random) -> str:
     """Make a foreign cluster with the same name try to add one of the members (I1, I4)."""
     target = context.any_machine(rng, context.cluster.sound_voters())
-    if target is None or context.wiped:
+    if context.operators.wiped:
         return ""  # a member with an empty disk may join any cluster
     stranger = context.cluster.stranger()
     if stranger is None:

@@ -11,13 +11,12 @@ from typing import Any
 
 from clusterconsensus.simulation.checkers.history import NEVER, History, Operation, describe
 from clusterconsensus.simulation.checkers.invariants import BrokenError
-from clusterconsensus.simulation.checkers.linearizability import check
+from clusterconsensus.simulation.checkers.linearizability import check, frozen
 from clusterconsensus.simulation.checkers.models import Model
 from clusterconsensus.simulation.checkers.replay import memory_of
 from clusterconsensus.simulation.checkers.snapshots import read_snapshot
 from clusterconsensus.simulation.clients import Clients
 from clusterconsensus.simulation.cluster import Cluster
-from clusterconsensus.simulation.incarnation import MemberIncarnation
 from clusterconsensus.simulation.machine import WALL_START
 from clusterconsensus.state import whole
 
@@ -74,7 +73,7 @@ class FinalChecks:
         floor = checker.history.floor
         if floor:
             held = checker.history.holders(voters, floor, checker.chosen[floor].ballot)
-            lost = [name for name in voters if _is_lost(cluster.lives.get(name))]
+            lost = [name for name in voters if cluster.is_lost(name)]
             if len(held) + len(lost) < len(voters) // 2 + 1:
                 raise BrokenError(
                     "I-21", f"{floor} was acknowledged, but is durable only on {held}"
@@ -165,14 +164,6 @@ class FinalChecks:
             raise BrokenError("I-16", wrong)
 
 
-def _is_lost(incarnation: MemberIncarnation | None) -> bool:
-    return (
-        incarnation is None
-        or incarnation.machine.is_lost
-        or incarnation.machine.life is not incarnation
-    )
-
-
 def place_all(history: History, places: dict[int, int]) -> None:
     """Set the log position of every committed operation, including unacknowledged ones."""
     for operation in history.operations:
@@ -224,10 +215,6 @@ def against_model(operations: list[Operation], model: Model, places: dict[int, i
         after, expected = model.step(before, operation.call)
         states[key] = after
         found = operation.result
-        if operation.outcome == "ok" and _plain(found) != _plain(expected):
+        if operation.outcome == "ok" and frozen(found) != frozen(expected):
             return f"{describe(operation)}: in log order it returns {expected!r}"
     return None
-
-
-def _plain(value: Any) -> Any:
-    return tuple(map(_plain, value)) if isinstance(value, list | tuple) else value

@@ -27,7 +27,7 @@ from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.election import IMMEDIATE_PROBES, Phase
 from clusterconsensus.consensus.log import Log, LogError
 from clusterconsensus.consensus.lost_log import LostLog
-from clusterconsensus.consensus.messages import Accepted, Message, Promise, PromisePart
+from clusterconsensus.consensus.messages import Accepted, Promise, PromisePart
 from clusterconsensus.consensus.replica import Replica
 from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.replicated_time import ReplicatedTime
@@ -43,9 +43,10 @@ from clusterconsensus.consensus.types import (
     member_id_of,
 )
 from clusterconsensus.settings import Settings
+from clusterconsensus.simulation.checkers.durable_log import DurableLog
 from clusterconsensus.simulation.checkers.invariants import rule_of
 from clusterconsensus.util.checksum import crc32
-from clusterconsensus.verification.durable_log import DurableLog
+from clusterconsensus.verification.cores.cluster import WALL_START, encode
 from clusterconsensus.verification.explorer import checks
 from clusterconsensus.verification.explorer.checks import Observation
 from clusterconsensus.verification.explorer.disks import Disk
@@ -64,7 +65,6 @@ master loses its quorum at the first tick after its clock advances. There are no
 (E11): any eligible member may start an election at any point.
 """
 
-WALL_START = 1_700_000_000.0
 CHANCE = 0.5
 
 TICK = events.Tick()
@@ -125,8 +125,6 @@ class Step(msgspec.Struct, frozen=True):
     """The coverage points that the step reached."""
 
 
-encode = msgspec.msgpack.Encoder().encode
-decode = msgspec.msgpack.Decoder(Message).decode
 _decode_head = msgspec.msgpack.Decoder(tuple[int, Configuration]).decode
 
 
@@ -163,12 +161,10 @@ class Members:
             number: The number of the member's state.
             happened: An event, or ``BEAT``.
         """
-        member_state = self.moments[number]
-        replica = thaw(member_state.frozen, self._replicas[member_state.place])
-        turn = _Turn(member_state.place, member_state, replica)
+        turn = self._thaw(number)
         if happened is BEAT:
             turn.run((), LIMITS.heartbeat_seconds)
-        elif happened is TICK and member_state.leads:
+        elif happened is TICK and self.moments[number].leads:
             turn.run((TICK,), LIMITS.heartbeat_seconds)
         else:
             turn.run((happened,), 0.0)
@@ -176,19 +172,15 @@ class Members:
 
     def sync(self, number: int) -> Step:
         """Make all pending writes of a member durable."""
-        member_state = self.moments[number]
-        replica = thaw(member_state.frozen, self._replicas[member_state.place])
-        turn = _Turn(member_state.place, member_state, replica)
-        turn.disk = member_state.disk.sync(len(member_state.disk.pending))
-        turn.run((events.Persisted(replica.local.tickets[-1].number),), 0.0)
+        turn = self._thaw(number)
+        turn.disk = turn.disk.sync(len(turn.disk.pending))
+        turn.run((events.Persisted(turn.replica.local.tickets[-1].number),), 0.0)
         return self._end(turn)
 
     def keep(self, number: int) -> Step:
         """Take a snapshot of a member's applied state, and compact its log up to it."""
-        member_state = self.moments[number]
-        replica = thaw(member_state.frozen, self._replicas[member_state.place])
-        turn = _Turn(member_state.place, member_state, replica)
-        local = replica.local
+        turn = self._thaw(number)
+        local = turn.replica.local
         head = local.log.committed_configuration(local.applied)
         data = encode(head)
         taken = SnapshotId(local.log.position(local.applied), len(data), crc32(data))
@@ -212,6 +204,11 @@ class Members:
         step = self._begin(member_state.place, member_state.disk.sync(kept), member_state.said)
         marks = ("restarts", "restarts that lost writes") if lost else ("restarts",)
         return msgspec.structs.replace(step, marks=marks)
+
+    def _thaw(self, number: int) -> _Turn:
+        member_state = self.moments[number]
+        replica = thaw(member_state.frozen, self._replicas[member_state.place])
+        return _Turn(member_state.place, member_state, replica)
 
     def _begin(self, place: int, disk: Disk, said: Ballot) -> Step:
         """Start from a disk, as a participant does (W7)."""

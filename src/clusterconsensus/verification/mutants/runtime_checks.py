@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 from collections.abc import Callable
-from functools import partial
 from io import BytesIO
 from types import SimpleNamespace
 from typing import Any
@@ -33,12 +31,8 @@ from clusterconsensus.consensus.types import (
 from clusterconsensus.errors import BrokenInvariantError, NotAppliedError, OutcomeUnknownError
 from clusterconsensus.runtime.applier import Applier, NullListener
 from clusterconsensus.runtime.envelope import EnvelopeValidator, encode_message
-from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.journal_writer import JournalWriter
-from clusterconsensus.runtime.requests.flow_control import SendWindow
 from clusterconsensus.runtime.requests.reads import ReadRequests
-from clusterconsensus.runtime.requests.submits import SubmitQueue
-from clusterconsensus.runtime.startup import OpenedMember, open_member
 from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.state import Context, Readable, whole
@@ -46,14 +40,19 @@ from clusterconsensus.storage.identity import open_directory
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.verification.journals.model import (
     DIRECTORY,
-    DISK_ID,
     SEGMENT_BYTES,
     ballot,
     entries,
     read_all,
 )
+from clusterconsensus.verification.mutants.components import (
+    FakeWorker,
+    open_on,
+    open_session,
+    submits_to,
+)
 from clusterconsensus.verification.mutants.fake_host import FakeHost
-from clusterconsensus.verification.mutants.unit_checks import DrillError, expect
+from clusterconsensus.verification.mutants.unit_checks import DrillError, expect, new_journal
 
 A, B = Incarnation("a@d1"), Incarnation("b@d2")
 SESSION = 2
@@ -148,15 +147,11 @@ def _refuses(applier: Applier, entry: Entry, error: type[BaseException], rule: s
 # -- submits and reads
 
 
-async def _submits() -> None:
-    host = FakeHost(Settings(submit_timeout_seconds=5.0))
-    submits = SubmitQueue(host, SendWindow(host))
-    host.follow(B)
-    submits.on_leader()
+async def submits() -> None:
+    """Time out a sent change, retry it, and then expire its session."""
+    host, submits = submits_to(B, Settings(submit_timeout_seconds=5.0))
     lost = submits.submit(b"one", 3, None)
-    submits.flush()
-    submits.on_session(submits.nonce, SESSION)
-    submits.flush()
+    open_session(submits, SESSION)
     number = host.groups[-1][2].first
     host.now += 6.0
     submits.on_tick(host.now)
@@ -179,9 +174,7 @@ async def _submits() -> None:
     submits.flush()
     before = len(host.groups)
     submits.on_outcomes(number, [None])  # the session has expired
-    submits.flush()
-    submits.on_session(submits.nonce, SESSION + 7)
-    submits.flush()
+    open_session(submits, SESSION + 7)
     resent = [group.first for _, _, group in host.groups[before:]]
     # Retrieve the exceptions before a check can fail, or asyncio would log them.
     ends = [future.exception() if future.done() else None for future in (other, again, third)]
@@ -189,20 +182,11 @@ async def _submits() -> None:
     expect(None not in ends, "X2", "a request of an expired session is still pending")
 
 
-def submits() -> None:
-    """Time out a sent change, retry it, and then expire its session."""
-    asyncio.run(_submits())
-
-
-async def _pending_submits() -> None:
-    host = FakeHost()
-    submits = SubmitQueue(host, SendWindow(host))
-    host.follow(B)
-    submits.on_leader()
+async def pending_submits() -> None:
+    """Check that a change in flight is not acknowledged, and has an unknown outcome on close."""
+    host, submits = submits_to(B)
     sent = submits.submit(b"one", 3, None)
-    submits.flush()
-    submits.on_session(submits.nonce, SESSION)
-    submits.flush()
+    open_session(submits, SESSION)
     group = host.groups[-1][2]
     submits.close(NotAppliedError("closed"), "closed")
     error = sent.exception()
@@ -210,12 +194,8 @@ async def _pending_submits() -> None:
     expect(isinstance(error, OutcomeUnknownError), "X4", f"a sent change failed with {error!r}")
 
 
-def pending_submits() -> None:
-    """Check that a change in flight is not acknowledged, and has an unknown outcome on close."""
-    asyncio.run(_pending_submits())
-
-
-async def _questions() -> None:
+async def questions() -> None:
+    """Check that a follower serves a read only after applying the sequence the master returned."""
     applier = SimpleNamespace(applied=3)
     replica = SimpleNamespace(read_question=lambda number, lease: ReadAsk(number, lease))
     host = FakeHost(applier=applier, replica=replica)
@@ -229,45 +209,13 @@ async def _questions() -> None:
     expect(future.done, "L3", "a read that needs sequence 5 was not served at 5")
 
 
-def questions() -> None:
-    """Check that a follower serves a read only after applying the sequence the master returned."""
-    asyncio.run(_questions())
-
-
 # -- writing
 
 
-class SlowWorker:
-    """A worker that defers its jobs until ``run_jobs``, which runs all before any callback."""
-
-    def __init__(self) -> None:
-        self.jobs: list[tuple[Callable[[], Any], Callable[[Any, Exception | None], None]]] = []
-
-    def call(
-        self, function: Callable[[], Any], done: Callable[[Any, Exception | None], None]
-    ) -> None:
-        self.jobs.append((function, done))
-
-    def run_jobs(self) -> None:
-        while self.jobs:
-            jobs, self.jobs = self.jobs, []
-            ended: list[Callable[[], None]] = []
-            for function, done in jobs:
-                try:
-                    ended.append(partial(done, function(), None))
-                except Exception as error:
-                    ended.append(partial(done, None, error))
-            for callback in ended:
-                callback()
-
-    async def aclose(self) -> None:
-        self.run_jobs()
-
-
-async def _writing() -> None:
-    disk, worker = Disk(), SlowWorker()
-    open_directory(disk, DIRECTORY, "shop", "a", DISK_ID)
-    journal = Journal.open(disk, DIRECTORY, disk_id=DISK_ID, segment_bytes=SEGMENT_BYTES)
+async def writing() -> None:
+    """Check the journal writer with a slow write, a full disk, a compaction and a failed sync."""
+    disk, journal = new_journal()
+    worker = FakeWorker(is_held=True)
     durable: list[int] = []
     host = FakeHost(journal=journal, writer=worker)
     writing = JournalWriter(host, durable.append)
@@ -306,48 +254,11 @@ async def _writing() -> None:
     expect(len(host.failures) == 1 and 10 not in durable, "W2", "a failed write counts as durable")
 
 
-def writing() -> None:
-    """Check the journal writer with a slow write, a full disk, a compaction and a failed sync."""
-    asyncio.run(_writing())
-
-
 # -- startup
 
 
-class QuickWorker:
-    """A worker that runs each job synchronously."""
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-
-    def call(
-        self, function: Callable[[], Any], done: Callable[[Any, Exception | None], None]
-    ) -> None:
-        try:
-            result = function()
-        except Exception as error:
-            done(None, error)
-        else:
-            done(result, None)
-
-    async def aclose(self) -> None:
-        return
-
-
-async def _start(disk: Disk) -> OpenedMember:
-    return await open_member(
-        cluster="shop",
-        member=Member("a", "a:1"),
-        state=Counter(),
-        codec=MsgpackCodec(),
-        directory=DIRECTORY,
-        settings=Settings(segment_bytes=SEGMENT_BYTES),
-        environment=Environment(files=disk, make_worker=QuickWorker),
-        transport=None,  # type: ignore[arg-type]  # nothing is sent before it takes part
-    )
-
-
-async def _opening() -> None:
+async def opening() -> None:
+    """Start a member with an uncommitted log suffix, and stop it while that is being replaced."""
     disk = Disk()
     directory = open_directory(disk, DIRECTORY, "shop", "a", "d1")
     journal = Journal.open(disk, DIRECTORY, disk_id="d1", segment_bytes=SEGMENT_BYTES)
@@ -355,7 +266,7 @@ async def _opening() -> None:
     journal.append([Persist(1, ballot(1), None, noops, 2)])
     journal.close(2)
     directory.close()
-    opened = await _start(disk)
+    opened = await open_on(disk, "a", Counter(), FakeWorker())
     applied = opened.parts.applier.applied
     expect(applied == 2, "W7", f"startup applied up to {applied}, but the known commit is 2")
     # A new master's first accept replaces entries 3 and 4, and the member stops before writing
@@ -367,13 +278,8 @@ async def _opening() -> None:
     replica.step(Received(B, accept), 0.0, 0.5)
     expect(replica.local.commit == 4, "R6", "the new master's entries were not committed")
     await opened.aclose()
-    applied = (await _start(disk)).parts.applier.applied
+    applied = (await open_on(disk, "a", Counter(), FakeWorker())).parts.applier.applied
     expect(applied == 2, "W7", f"the replaced entry {applied} was applied after a restart")
-
-
-def opening() -> None:
-    """Start a member with an uncommitted log suffix, and stop it while that is being replaced."""
-    asyncio.run(_opening())
 
 
 # -- the envelope
@@ -398,7 +304,7 @@ def gate() -> None:
     expect(taken is not None, "I1", "a member without a cluster rejected a master's accept")
 
 
-RUNTIME_CHECKS: dict[str, Callable[[], None]] = {
+RUNTIME_CHECKS: dict[str, Callable[[], object]] = {
     "appliers": appliers,
     "gate": gate,
     "opening": opening,
