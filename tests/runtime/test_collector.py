@@ -188,3 +188,14 @@ def test_count_does_not_break_a_tuple_that_another_thread_is_building():
         thread.join()
         assert not errors
     """)
+
+
+def test_proxy_of_a_dead_object_does_not_prevent_collections():
+    """``isinstance`` raises for such a proxy. The pure Python build of protobuf creates them."""
+    run_alone("""
+        proxy = weakref.proxy(set())
+        for _ in range(3):
+            garbage = [weakref.ref(Cycle()) for _ in range(1000)]
+            await tick()
+            assert not any(each() for each in garbage)
+    """)

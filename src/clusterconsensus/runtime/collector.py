@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import sysconfig
+from contextlib import suppress
 from itertools import chain
 from operator import call
 
@@ -74,11 +75,16 @@ class Collector:
 
 
 def _collect_young() -> None:
-    # As in ``_count_tracked``, no Python code runs while the list of objects exists.
+    with suppress(ReferenceError):  # ``isinstance`` raises it for the proxy of a dead object
+        if _count_young_items() > MAX_YOUNG_ITEMS and promote():
+            return
+    gc.collect(0)
+
+
+def _count_young_items() -> int:
+    """As in ``_count_tracked``, no Python code runs while the list of objects exists."""
     young = chain.from_iterable(map(gc.get_objects, [0]))
-    items = sum(map(len, filter(list.__instancecheck__, young)))
-    if items <= MAX_YOUNG_ITEMS or not promote():
-        gc.collect(0)
+    return sum(map(len, filter(list.__instancecheck__, young)))
 
 
 def _count_tracked() -> int:
