@@ -13,7 +13,8 @@ from clusterconsensus.transport.asgi import connection, listener
 from clusterconsensus.transport.http import outgoing
 from clusterconsensus.transport.http.bodies import CHECKSUM_HEADER, checksum
 from tests.http.helpers import listening, raw
-from tests.patience import until
+from tests.patience import PATIENCE, until
+from tests.transport.certificates import names_of, write
 from tests.transport.helpers import run
 
 either = pytest.mark.parametrize("stalls", [False, True], ids=["slow", "stalled"])
@@ -145,6 +146,37 @@ def test_response_is_kept_while_its_client_reads(
     address = f"unix:{tmp_path_factory.mktemp('s')}/s" if family == "unix" else "127.0.0.1:0"
     server = listener.Listener(app, address, lifespan=False)
     run(serve())
+
+
+def test_deadlines_outlive_a_blocked_tls_connection_that_is_closed_twice(tmp_path, monkeypatch):
+    """uvicorn closes again if the application fails after its response."""
+    monkeypatch.setattr(listener, "TICK_SECONDS", 0.01)
+    tls, has_failed = write(tmp_path, names_of("a")), asyncio.Event()
+    context = tls.client_context()
+    context.check_hostname = False
+
+    async def app(scope, receive, send):
+        await send({"type": "http.response.start", "status": 200, "headers": []})
+        await send({"type": "http.response.body", "body": bytes(16 * MIB), "more_body": True})
+        await send({"type": "http.response.body", "body": bytes(MIB)})
+        has_failed.set()
+        raise ValueError("a background task failed")
+
+    async def main():
+        errors = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, error: errors.append(error))
+        async with (
+            listening(app, lifespan=False, tls=tls) as server,
+            raw(server.address, context) as stalled,
+        ):
+            await stalled.say(b"GET / HTTP/1.1\r\nConnection: close\r\n\r\n")
+            await has_failed.wait()
+            monkeypatch.setattr(connection, "HEAD_SECONDS", 0.05)
+            async with raw(server.address, context) as silent, asyncio.timeout(PATIENCE):
+                assert "408 Request Timeout" in await silent.head()
+        assert not errors
+
+    run(main())
 
 
 @either

@@ -335,6 +335,8 @@ class HttpConnection(HttpToolsProtocol):
         """
         if (
             self._unread_bytes
+            # With asyncio's TLS, a second close breaks the next call.
+            and not (self.scheme == "https" and self.transport.is_closing())
             and (size := self.transport.get_write_buffer_size()) < self._unread_bytes
         ):
             self._unread_since, self._unread_bytes = now, size  # a large response is being read
