@@ -39,6 +39,8 @@ class Kubernetes(Platform):
         for each in (self.node.add_disk("/volumes"), self.small_disk):
             os.chown(each, FIRST_UID, FIRST_UID)
         self._volumes = 0
+        self._service = None
+        """The name of the Service for clients."""
 
     def start(self):
         self.node.start()
@@ -50,13 +52,14 @@ class Kubernetes(Platform):
         objects[-1]["spec"]["template"]["spec"]["volumes"] = yaml.safe_load("\n".join(snippet))
         self.node.write("/root/kubernetes.yaml", yaml.safe_dump_all(objects))
         self._type("")
-        (service,) = (
+        (self._service,) = (
             each["metadata"]["name"]
             for each in objects
             if each["kind"] == "Service" and any(p["port"] == 7200 for p in each["spec"]["ports"])
         )
         names = [f"{each}.client.clusterconsensus.internal" for each in ("submit", "read")]
-        self.node.apply(self.issuer.secret("shop", names), *(_shop(n, service) for n in "ab"))
+        shops = [_shop(name, self._service) for name in "ab"]
+        self.node.apply(self.issuer.secret("shop", names), *shops)
         self.node.shell("kubectl wait --for=condition=Ready pod shop-a shop-b --timeout=3m")
         self.servers.update({n: self._pod(f"shop-{n}")["status"]["podIP"] for n in "ab"})
 
@@ -150,6 +153,9 @@ class Kubernetes(Platform):
         """New clients avoid the pod that is not ready, and the documented deploy does not start."""
         script = "clusterconsensus status || true"
         wait(lambda: "unjoined" in self.shell(member, script), f"{member} listens")
+        lookup = f"kubectl exec shop-a -c web -- getent ahosts {self._service}"
+        address = self._pod(member)["status"]["podIP"]
+        assert address not in self.node.shell(lookup).split(), f"clients are sent to {member}"
         self.node.shell("kubectl exec -i shop-a -c web -- python -", input=NEW_CLIENTS)
         generation = "kubectl get statefulset store -o jsonpath={.metadata.generation}"
         before = self.node.shell(generation)
