@@ -10,8 +10,8 @@ from pathlib import Path
 from rehearsal.commands import StepError, run
 from tests.harness.processes import ROOT
 
-FIRST_RELEASE = "1c0359d"  # 0.5.0
-FIRST_LEVEL = 5
+FIRST_RELEASE = "1d1296a3"  # 0.6.0
+FIRST_LEVEL = 6
 
 
 class Installation:
