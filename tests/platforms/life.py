@@ -153,9 +153,8 @@ class Life:
         self.platform.resize_small_disk(is_full=True)
 
         def is_reported():
-            write = "head -c 900000 /dev/urandom | clusterconsensus kv put large -"
-            status = self.platform.shell(self.a, f"{write}; clusterconsensus status || true")
-            return "full" in status
+            post(next(iter(self.load.addresses.values())), "/fill")
+            return "full" in self.platform.shell(self.a, "clusterconsensus status || true")
 
         wait(is_reported, "status reports the full disk")
         steps.step("a healthy host", self.a)

@@ -56,6 +56,14 @@ def video(seconds):
     return [convert.put(seconds)]
 
 
+@app.post("/fill")
+def fill():
+    """Add a few megabytes to the journal."""
+    for _ in range(5):
+        store.put("large", os.urandom(900_000))
+    return []
+
+
 @app.post("/counts/<int:first>/<int:end>")
 def counts(first, end):
     with ThreadPoolExecutor(16) as pool:
