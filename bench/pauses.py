@@ -185,7 +185,7 @@ class Scenario:
         await _repeat(put_result, tasks, 256)
 
     async def catch_up(self) -> None:
-        """Start that follower, after two snapshots have replaced the log that it has missed."""
+        """Start that follower, after the others have taken two snapshots."""
         for _ in range(2):
             await self._work(10)
             await asyncio.to_thread(self._cluster.snapshot)
