@@ -43,10 +43,15 @@ def parse():
         default=[],
         help="a file to test instead of the one with its name in examples/deploy",
     )
-    parser.add_argument("--from", dest="step", help="the step to skip to, such as disk_is_full")
+    part = parser.add_mutually_exclusive_group()
+    part.add_argument("--from", dest="step", help="the step to skip to, such as disk_is_full")
+    part.add_argument(
+        "--short", action="store_true", help="end after the rolling deploy, except under systemd"
+    )
+    part.add_argument("--build", action="store_true", help="only build the hosts and images")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    options.platforms = options.platforms or [*PLATFORMS]
+    options.platforms = [] if options.build else options.platforms or [*PLATFORMS]
     if unknown := [each for each in options.platforms if each not in PLATFORMS]:
         parser.error(f"unknown platform: {unknown[0]}")
     for file in options.file:
@@ -56,7 +61,7 @@ def parse():
     return options
 
 
-def run_inside(workspace, step):
+def run_inside(workspace, step, is_short):
     """Run the build or a platform, whichever the workspace is named after."""
     create_network()
     if workspace.name == BUILD:
@@ -64,7 +69,7 @@ def run_inside(workspace, step):
         return
     platform = PLATFORMS[workspace.name](workspace)
     try:
-        Life(platform).run(step)
+        Life(platform).run(step, is_short=is_short and platform.name != Systemd.name)
     except AssertionError as error:
         log = LOGS / f"{platform.name}.log"
         print(f"{platform.name}: FAILED: {error}\n{platform.name}: logs in {log}", flush=True)
@@ -111,7 +116,7 @@ def run_all(options, top):
 def main():
     options = parse()
     if options.inside:
-        return run_inside(options.inside, options.step)
+        return run_inside(options.inside, options.step, options.short)
     if sys.platform != "linux" or os.geteuid() != 0:
         return "the test hosts need Linux and root"
     needed = PROGRAMS + node.PROGRAMS * (Kubernetes.name in options.platforms)
@@ -127,7 +132,8 @@ def main():
             remove_control_groups(Path(name).name)
     now = kernel_settings()
     failed += [f"{file} has changed" for file in settings if now.get(file) != settings[file]]
-    verdict = f"failed: {', '.join(failed)}" if failed else f"{len(options.platforms)} passed"
+    success = "built" if options.build else f"{len(options.platforms)} passed"
+    verdict = f"failed: {', '.join(failed)}" if failed else success
     print(f"hosts: {verdict} in {time.monotonic() - began:.0f} s")
     return bool(failed)
 

@@ -43,8 +43,8 @@ class Life:
         self.load = None
         self._first_after_backup = None
 
-    def run(self, beginning=None):
-        """Take all steps, or the first and those from the one that is named ``beginning``."""
+    def run(self, beginning=None, *, is_short=False):
+        """Start, and take the steps from the one named ``beginning``; in a short run, only one."""
         steps = [
             (self.rolling_deploy, True),
             (self.repeated_kills, False),
@@ -60,7 +60,8 @@ class Life:
         ]
         names = [step.__name__ for step, _ in steps]
         assert beginning in (None, *names), f"--from must be one of {', '.join(names)}"
-        steps = steps[names.index(beginning) if beginning else 0 :]
+        first = names.index(beginning) if beginning else 0
+        steps = steps[first : first + 1] if is_short else steps[first:]
         for step, is_planned in [(self.first_start, True), *steps]:
             began, name = time.monotonic(), step.__name__.replace("_", " ")
             try:
