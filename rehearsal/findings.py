@@ -61,7 +61,7 @@ def check_level(statuses: list[dict[str, Any]], level: int) -> None:
 _NOT_ADDED = "error: {} is on the member list, but not in the cluster"
 
 ONE_HOST = Report(0, "a")
-TWO_HOSTS = Report(0, "ab")  # the first release does not warn of too few voters
+TWO_HOSTS = Report(0, "ab", ("warning: the cluster has only 2 voters",))
 HEALTHY = Report(0, "abc")
 HELD_BACK = Report(
     0, "abc", till_findings=("warning: c holds the state at version 1: it declares version 1",)
