@@ -3,12 +3,12 @@
 import ast
 import copy
 import gc
-import importlib
+import sys
 from dataclasses import dataclass
+from importlib.machinery import PathFinder, SourceFileLoader
 from pathlib import Path
 from types import CodeType, FunctionType
 
-SOURCE_ROOT = Path(__file__).resolve().parents[2] / "src"
 _PAIRS = [
     (ast.Lt, ast.LtE),
     (ast.Gt, ast.GtE),
@@ -47,15 +47,16 @@ class Mutant:
         return f"{where}: {ast.unparse(self.old)[:120]}  ->  {ast.unparse(self.new)[:120]}"
 
     def activate(self):
-        """Replace the code of the imported function; return False if that is impossible."""
+        """Replace the function's code, now or at its import; return False if that is impossible."""
         tree = copy.deepcopy(self.tree, {id(self.old): ast.copy_location(self.new, self.old)})
         module = compile(ast.fix_missing_locations(tree), str(self.path), "exec")
         first_line = min(node.lineno for node in (self.function, *self.function.decorator_list))
         key = (str(self.path), self.function.name, first_line)
         code = next(code for code in _nested_code(module) if _key(code) == key)
-        if self.path.is_relative_to(SOURCE_ROOT):  # some modules are imported only on first use
-            parts = self.path.relative_to(SOURCE_ROOT).with_suffix("").parts
-            importlib.import_module(".".join(parts).removesuffix(".__init__"))
+        files = {vars(each).get("__file__") for each in [*sys.modules.values()] if each}
+        if str(self.path) not in files:  # some modules cannot be imported before their test runs
+            sys.meta_path.insert(0, _LaterImport(str(self.path), module))
+            return True
         gc.unfreeze()
         functions = [
             each
@@ -68,6 +69,24 @@ class Mutant:
         for function in functions:
             function.__code__ = code
         return bool(functions)
+
+
+class _LaterImport(SourceFileLoader):
+    """Finds the module of one file, and loads other code for it."""
+
+    def __init__(self, path, code):
+        super().__init__("", path)
+        self._code = code
+
+    def find_spec(self, name, path, target=None):
+        spec = PathFinder.find_spec(name, path)
+        if spec is None or spec.origin != self.path:
+            return None
+        self.name, spec.loader = name, self
+        return spec
+
+    def get_code(self, name):
+        return self._code
 
 
 def mutants_of(path):

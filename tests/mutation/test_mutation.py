@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.mutation.kinds import KINDS
 from tests.mutation.mutants import mutants_of
 from tests.patience import PATIENCE
@@ -13,11 +15,13 @@ from tests.patience import PATIENCE
 SOURCE = "def is_less(a, b):\n    return a < b\n\n\ndef add(a, b):\n    return a + b\n"
 UNUSED = "\n\ndef unused():\n    return True\n"
 TEST = "from subject import *\n\n\ndef test():\n    assert is_less(3, add(2, 2))\n"
+LATE_IMPORT = "def test():\n    import subject as s\n    assert s.is_less(3, s.add(2, 2))\n"
 
 
-def test_survivors_and_uncovered_mutants_are_listed(tmp_path):
+@pytest.mark.parametrize("test", [TEST, LATE_IMPORT], ids=["early import", "late import"])
+def test_survivors_and_uncovered_mutants_are_listed(tmp_path, test):
     (tmp_path / "subject.py").write_text(SOURCE + UNUSED)
-    (tmp_path / "test_subject.py").write_text(TEST)
+    (tmp_path / "test_subject.py").write_text(test)
     root = str(Path(__file__).parents[2])
     done = subprocess.run(
         [sys.executable, "-m", "tests.mutation", "subject.py", "--tests", "test_subject.py"],
