@@ -92,8 +92,17 @@ def test_aliases_with_one_location_and_different_limits_are_a_warning():
     large = {"OPTIONS": {"MAX_ENTRIES": 10**6}}
     apart = {**large, "LOCATION": "apart"}
     with checked(default={}, same={}, apart=apart, sessions=large) as [message]:
+        assert message.id == "clusterconsensus.W004"
         assert (message.obj, message.is_serious()) == ("CACHES['sessions']", False)
         assert "LOCATION with CACHES['default']" in message.msg
+
+
+def test_aliases_in_different_stores_may_have_one_location(monkeypatch, tmp_path):
+    (tmp_path / "second.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    other = {"OPTIONS": {"MAX_ENTRIES": 10**6, "STORE": "second.store"}}
+    with checked(default={}, other=other) as messages:
+        assert messages == []
 
 
 @pytest.mark.parametrize("location", [URL, f"unix://:{PASSWORD}@/run/redis", "127.0.0.1:11211"])

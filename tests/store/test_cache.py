@@ -266,6 +266,16 @@ async def test_many_keys_take_few_requests_and_a_lowered_limit_applies_in_steps(
 
 
 @at_levels(6, 7)
+async def test_large_values_are_set_in_changes_of_at_most_1_mib(cluster):
+    cache, values = cache_of(cluster.process()), dict.fromkeys(names(b"k", 4), bytes(MIB // 3))
+    await cache.set({})
+    assert not cluster.changes
+    await cache.set(values)
+    assert len(cluster.changes) == 2
+    assert await cache.get(values) == values
+
+
+@at_levels(6, 7)
 async def test_clear_spares_caches_with_similar_names(cluster):
     caches = [cache_of(cluster.process(), name) for name in ("a", "", "a/", "a/b", "a%2F", "ab")]
     for cache in caches:

@@ -419,6 +419,21 @@ def test_invalid_requests_are_refused_and_a_long_frame_ends_the_connection(host,
         assert raw.response() is None
 
 
+def test_wait_for_a_past_change_responds_at_once(host, options):
+    host.put("k", "already there")
+    with RawLine(options["directory"]) as raw:
+        wait = line.Wait(cluster_id(host), line.MAX_SECONDS, Range(b"k", revision=1))
+        assert b"already there" in raw.ask(wait)
+
+
+def test_local_read_needs_no_majority(store, http, monkeypatch):
+    store.put("k", "v")
+    monkeypatch.setattr(Reads, "ask", lambda *_, **__: None)
+    http.clear()
+    assert store.get("k", consistency="local") == b"v"
+    assert not http
+
+
 def test_waits_are_limited_and_end_with_their_connection(host, options):
     host.get("ready")
     watches = host.participant.state.watches
