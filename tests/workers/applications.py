@@ -38,12 +38,16 @@ if "uvicorn" in os.environ["STORE_SERVER"]:
     asgi.get("/")(work)
 
 if "celery" in os.environ["STORE_SERVER"]:
-    from celery import Celery
+    from celery import Celery, signals
 
     folders = dict.fromkeys(("data_folder_in", "data_folder_out"), f"{HOME}/broker")
     app = Celery(broker="filesystem://")
     app.conf.broker_transport_options = {**folders, "control_folder": f"{HOME}/control"}
     app.conf.worker_prefetch_multiplier = 0
+
+    @signals.worker_process_init.connect
+    def started(**kwargs):
+        open(f"{HOME}/started-{os.getpid()}", "w").close()
 
     @app.task(name="count")
     def count():

@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -28,8 +29,9 @@ SERVERS = {
     "gunicorn": GUNICORN,
     "gunicorn-gevent": f"{GUNICORN} -k gevent",
     "gunicorn-gevent-preload": f"{GUNICORN} -k gevent --preload",
-    "uvicorn": "-m uvicorn --workers 2 --timeout-worker-healthcheck 600 --port {port} "
-    "applications:asgi",
+    # If a worker is killed during a health check, uvicorn ignores signals until that times out.
+    "uvicorn": f"-m uvicorn --workers 2 --timeout-worker-healthcheck {PATIENCE / 2:.0f} "
+    "--port {port} applications:asgi",
     "django": "applications.py runserver {address}",
     "celery": "-m celery -A applications worker -c 2 --max-tasks-per-child 3 --without-mingle",
 }
@@ -75,7 +77,11 @@ def test_workers_exclude_each_other_across_restarts(name, mode, tmp_path):
 def run_tasks(home):
     results = home / "results"
     until(lambda: results.exists() and results.read_text().count("\n") == 12)
-    return [json.loads(line) for line in results.read_text().splitlines()]
+    found = [json.loads(line) for line in results.read_text().splitlines()]
+    # Celery can deadlock if it is stopped while it replaces a child, also without this library.
+    replaced = list(Counter(each["pid"] for each in found).values()).count(3)
+    until(lambda: len([*home.glob("started-*")]) == 2 + replaced)
+    return found
 
 
 def load(name, mode, server, address, log):
