@@ -147,13 +147,15 @@ asyncio.run(main())
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="needs another user")
 def test_backup_without_permission_suggests_running_as_owner() -> None:
     program = """
-import difflib, shutil  # which the parser needs, and the other user may not read where Python is
+import contextlib, io
 from clusterconsensus.cli import main
-from clusterconsensus.cli.commands import snapshot
 async def found():
     async with make() as a:
         await a.init_master()
 asyncio.run(found())
+# Import everything first: the other user may be unable to read Python or the checkout.
+with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+    main(["snapshot", "save", sys.argv[1], sys.argv[1] + ".first"])
 sys.stderr = sys.stdout
 os.setgid(65534)
 os.setuid(65534)
