@@ -38,6 +38,7 @@ if "uvicorn" in os.environ["STORE_SERVER"]:
     asgi.get("/")(work)
 
 if "celery" in os.environ["STORE_SERVER"]:
+    from billiard.util import set_pdeathsig
     from celery import Celery, signals
 
     folders = dict.fromkeys(("data_folder_in", "data_folder_out"), f"{HOME}/broker")
@@ -46,8 +47,11 @@ if "celery" in os.environ["STORE_SERVER"]:
     app.conf.worker_prefetch_multiplier = 0
 
     @signals.worker_process_init.connect
-    def started(**kwargs):
-        open(f"{HOME}/started-{os.getpid()}", "w").close()
+    def outlive_the_forking_thread(**kwargs):
+        # With this broker, a thread replaces the children, and Linux kills them when it ends. If
+        # one holds the lock of the task pipe then, Celery never exits, also without this library.
+        if sys.platform == "linux":
+            set_pdeathsig(0)
 
     @app.task(name="count")
     def count():

@@ -8,7 +8,6 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -77,11 +76,7 @@ def test_workers_exclude_each_other_across_restarts(name, mode, tmp_path):
 def run_tasks(home):
     results = home / "results"
     until(lambda: results.exists() and results.read_text().count("\n") == 12)
-    found = [json.loads(line) for line in results.read_text().splitlines()]
-    # Celery can deadlock if it is stopped while it replaces a child, also without this library.
-    replaced = list(Counter(each["pid"] for each in found).values()).count(3)
-    until(lambda: len([*home.glob("started-*")]) == 2 + replaced)
-    return found
+    return [json.loads(line) for line in results.read_text().splitlines()]
 
 
 def load(name, mode, server, address, log):
