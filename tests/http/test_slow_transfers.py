@@ -148,7 +148,10 @@ def test_response_is_kept_while_its_client_reads(
     run(serve())
 
 
-def test_deadlines_outlive_a_blocked_tls_connection_that_is_closed_twice(tmp_path, monkeypatch):
+@pytest.mark.parametrize("then", ["waits", "expires", "stops"])
+def test_listener_outlives_a_blocked_tls_connection_that_is_closed_twice(
+    then, tmp_path, monkeypatch
+):
     """uvicorn closes again if the application fails after its response."""
     monkeypatch.setattr(listener, "TICK_SECONDS", 0.01)
     tls, has_failed = write(tmp_path, names_of("a")), asyncio.Event()
@@ -171,9 +174,16 @@ def test_deadlines_outlive_a_blocked_tls_connection_that_is_closed_twice(tmp_pat
         ):
             await stalled.say(b"GET / HTTP/1.1\r\nConnection: close\r\n\r\n")
             await has_failed.wait()
-            monkeypatch.setattr(connection, "HEAD_SECONDS", 0.05)
-            async with raw(server.address, context) as silent, asyncio.timeout(PATIENCE):
-                assert "408 Request Timeout" in await silent.head()
+            if then == "stops":
+                monkeypatch.setattr(listener, "GRACE_SECONDS", 0.01)
+                await server.stop()
+            else:
+                monkeypatch.setattr(connection, "HEAD_SECONDS", 0.05)
+                if then == "expires":
+                    monkeypatch.setattr(connection, "UNREAD_SECONDS", 0)
+                    await until(lambda: not server.connections)
+                async with raw(server.address, context) as silent, asyncio.timeout(PATIENCE):
+                    assert "408 Request Timeout" in await silent.head()
         assert not errors
 
     run(main())

@@ -131,6 +131,23 @@ def _head(
     return STATUS_LINE[status] + b"".join(b"%b: %b\r\n" % field for field in fields)
 
 
+class _ClosesOnce:
+    """A transport that ignores a second ``close``, which uvicorn sends if an application fails.
+
+    After a second one, most methods of asyncio's TLS transport raise ``AttributeError``.
+    """
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self._transport = transport
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
+    def close(self) -> None:
+        if not self._transport.is_closing():
+            self._transport.close()
+
+
 class HttpConnection(HttpToolsProtocol):
     """An accepted connection.
 
@@ -203,7 +220,8 @@ class HttpConnection(HttpToolsProtocol):
         return bool(poll.poll(0))
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(transport)
+        is_tls = transport.get_extra_info("sslcontext") is not None
+        super().connection_made(cast(Any, _ClosesOnce(transport)) if is_tls else transport)
         sock = transport.get_extra_info("socket")
         option = getattr(socket, "TCP_USER_TIMEOUT", None)
         if option is not None and sock.family != socket.AF_UNIX:
@@ -318,7 +336,7 @@ class HttpConnection(HttpToolsProtocol):
             self.transport.abort()
         elif self.is_busy and not self.cycle.response_started:
             self._answer_last()
-        elif not self.transport.is_closing():  # with asyncio's TLS, a second close breaks abort()
+        else:
             super().shutdown()
 
     def _answer_last(self) -> None:
@@ -333,12 +351,8 @@ class HttpConnection(HttpToolsProtocol):
         """Drop the connection if the client missed a deadline, or if its certificate was verified
         too long ago.
         """
-        if (
-            self._unread_bytes
-            # With asyncio's TLS, a second close breaks the next call.
-            and not (self.scheme == "https" and self.transport.is_closing())
-            and (size := self.transport.get_write_buffer_size()) < self._unread_bytes
-        ):
+        size = self.transport.get_write_buffer_size() if self._unread_bytes else 0
+        if size < self._unread_bytes:
             self._unread_since, self._unread_bytes = now, size  # a large response is being read
         is_old = now > self._ends_at + CONNECTION_SECONDS  # with TLS, and busy ever since
         if is_old or now - self._unread_since > UNREAD_SECONDS:
