@@ -267,22 +267,19 @@ class Connection(asyncio.Protocol):
             stream.request.cancelled()
         self.streams.clear()
 
-    def drain(self) -> None:
+    def drain(self, code: Code = Code.NO_ERROR, reason: str = "") -> None:
         """Accept no new streams. The client sends further requests on a new connection."""
         self._is_draining = True
-        self._send_goaway(Code.NO_ERROR, "")
+        content = self._last.to_bytes(4, "big") + code.to_bytes(4, "big") + reason.encode()
+        self.write(frame(FrameType.GOAWAY, 0, 0, content))
 
-    def close(self) -> None:
+    def close(self, code: Code = Code.NO_ERROR, reason: str = "") -> None:
         """Close the connection after sending all buffered output."""
         if self.transport.is_closing():
             return  # with asyncio's TLS, a second close breaks abort()
-        self.drain()
+        self.drain(code, reason)
         self._flush()
         self.transport.close()
-
-    def _send_goaway(self, code: Code, reason: str) -> None:
-        content = self._last.to_bytes(4, "big") + code.to_bytes(4, "big") + reason.encode()
-        self.write(frame(FrameType.GOAWAY, 0, 0, content))
 
     # -- writing
 
@@ -357,9 +354,7 @@ class Connection(asyncio.Protocol):
                 self._on_frame(kind, flags, id & MAX_WINDOW, data[offset + _HEAD.size : end])
                 offset = end
         except Http2Error as error:
-            self._send_goaway(error.code, str(error))
-            self._flush()
-            self.transport.close()
+            self.close(error.code, str(error))
             return
         self._rest = data[offset:]
 
