@@ -190,10 +190,14 @@ def test_count_does_not_break_a_tuple_that_another_thread_is_building():
     """)
 
 
-def test_proxy_of_a_dead_object_does_not_prevent_collections():
-    """``isinstance`` raises for such a proxy. The pure Python build of protobuf creates them."""
-    run_alone("""
-        proxy = weakref.proxy(set())
+@pytest.mark.parametrize(
+    "proxy",
+    ["weakref.proxy(set())", "type('Lazy', (), {'__class__': property(lambda _: 1 / 0)})()"],
+)
+def test_failing_proxy_does_not_prevent_collections(proxy):
+    """``isinstance`` raises for such a proxy. The pure Python build of protobuf creates dead ones."""
+    run_alone(f"""
+        proxy = {proxy}
         for _ in range(3):
             garbage = [weakref.ref(Cycle()) for _ in range(1000)]
             await tick()

@@ -75,7 +75,7 @@ class Collector:
 
 
 def _collect_young() -> None:
-    with suppress(ReferenceError):  # ``isinstance`` raises it for the proxy of a dead object
+    with suppress(Exception):  # ``isinstance`` can fail for a proxy, such as that of a dead object
         if _count_young_items() > MAX_YOUNG_ITEMS and promote():
             return
     gc.collect(0)
