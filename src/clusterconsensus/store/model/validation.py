@@ -47,7 +47,6 @@ from clusterconsensus.store.model.operations import (
     Transaction,
 )
 
-MAX_LEASE = MAX_INTEGER
 MAX_ADDRESSES = 8
 MAX_ADDRESS_CHARACTERS = 300
 MAX_CHECKPOINTED_LEASES = 1_000

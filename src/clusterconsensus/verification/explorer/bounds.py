@@ -77,7 +77,6 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
     The search visits the cheapest states first. The price keeps short paths with many faults from
     crowding out long paths with few. With 0, the search is breadth-first.
     """
-    """The maximum number of moves from the initial state, or None for no limit."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.members <= MAX_MEMBERS:
