@@ -82,8 +82,8 @@ def test_django_example_retries_a_typed_job_and_runs_the_nightly_one(site, capfd
         query="connection.cursor().execute('select 1'); connection.connection.close()",
     )
     site.write("shop/settings.py", SETTINGS)
-    variable, _, *command = shlex.split(re.search(r"```sh\n(.*)\n", PAGE)[1])
-    site.environment.update([variable.split("=")])
+    _, *command = shlex.split(re.search(r"```sh\n(.*)\n", PAGE)[1])
+    site.environment["DJANGO_SETTINGS_MODULE"] = "shop.settings"
     view = f"import django; django.setup(); from shop.jobs import *; {CALL}"
     assert site.python("-c", view).wait(PATIENCE) == 0
     assert (site.store.queue("mails").size(), site.logged("try 1")) == (1, 0)
