@@ -216,3 +216,16 @@ def test_large_backup_shows_progress_only_on_a_terminal(kind, tmp_path):
         kind, "recover", tmp_path / "b", tmp_path / "c", "--accept-loss", *MEMBER
     )
     assert f"1 of {size} MiB" in shown
+
+
+def test_backup_on_standard_output_is_synced_if_that_is_a_file(directory, tmp_path, monkeypatch):
+    def fsync(descriptor):
+        synced.append(os.fstat(descriptor))
+        real_fsync(descriptor)
+
+    synced, real_fsync = [], os.fsync
+    monkeypatch.setattr(os, "fsync", fsync)
+    with open(tmp_path / "backup", "w") as target, contextlib.redirect_stdout(target):
+        assert main(["snapshot", "save", directory, "-"]) == 0
+    saved = (tmp_path / "backup").stat()
+    assert [each.st_size for each in synced if os.path.samestat(each, saved)] == [saved.st_size]

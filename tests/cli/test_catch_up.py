@@ -2,11 +2,13 @@
 
 import asyncio
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 
 from clusterconsensus import calls
 from clusterconsensus.cli import catch_up
+from clusterconsensus.cli.cluster_view import ClusterView
 from clusterconsensus.cli.main import build_parser
 from clusterconsensus.errors import MembershipPendingError, NotAppliedError
 
@@ -16,7 +18,7 @@ def master(*, left=..., match=0, promoting=True):
     status = {
         "role": "master",
         "ballot": {"instance": 1},
-        "members": [{"id": "b", "promoting": promoting}],
+        "members": [{"id": "b", "promoting": promoting}, {"id": "c", "promoting": True}],
         "followers": {"b": match},
         "last_sequence": 5000,
     }
@@ -93,3 +95,15 @@ def test_only_an_explicit_timeout_limits_the_wait(action):
     parse = build_parser().parse_args
     assert parse(["member", *action.split()]).timeout is None
     assert parse(["member", *action.split(), "--timeout", "10"]).timeout == 10
+
+
+@pytest.mark.parametrize(
+    ("status", "part"), [(master(left=9.0), 0.25), (master(match=500), 0.1)], ids=["bytes", "log"]
+)
+def test_display_shows_the_completed_part(status, part):
+    view, display = ClusterView(), Mock()
+    data = {"cluster": "shop", "member": "a", "status": status, "findings": [], "row": None}
+    view.take("state", data)
+    watch = catch_up.CatchUpWatch("b", display)
+    watch.take(view)
+    display.show.assert_called_once_with(part, watch.text)

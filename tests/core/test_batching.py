@@ -1,5 +1,7 @@
 """Concurrent callers share batches on a fast network, and nobody waits in vain for long (R4)."""
 
+from itertools import pairwise
+
 import pytest
 from msgspec.structs import replace
 
@@ -11,6 +13,7 @@ from clusterconsensus.consensus.batching import (
     GATHER_SECONDS,
     MAX_PAUSE_BATCHES,
     NEAR_MEMORY_SECONDS,
+    Batching,
 )
 from clusterconsensus.consensus.commit_notices import BURST_BATCHES
 from clusterconsensus.consensus.messages import Accept, Accepted
@@ -179,3 +182,44 @@ def test_waiting_batch_is_refused_when_the_master_steps_down():
     submit(one)
     found = one.accept(Ballot(one.ballot.instance + 1, B))
     assert len(of_kind(found, effects.SubmitRefused)) == 1
+
+
+def near_batching():
+    batching = Batching()
+    batching.near_at = 0.0
+    return batching
+
+
+def test_pause_after_useless_waits_doubles_up_to_its_limit():
+    batching, waited = near_batching(), []
+    for seq in range(1, 5 * MAX_PAUSE_BATCHES):
+        if batching.until > 0 and batching.defers(1, 0):
+            waited.append(seq)
+        batching.on_batch(0.0, seq, 1)
+    pauses = [later - earlier - 1 for earlier, later in pairwise(waited)]
+    assert pauses == [1, 2, 4, 8, 16, 32, MAX_PAUSE_BATCHES, MAX_PAUSE_BATCHES, MAX_PAUSE_BATCHES]
+
+
+def test_wait_that_others_joined_causes_no_pause():
+    batching = near_batching()
+    batching.on_batch(0.0, 1, 3)
+    assert [batching.defers(groups, 0) for groups in (1, 2)] == [True, True]
+    batching.on_batch(0.0, 2, 2)
+    assert batching.until == COMMIT_WAIT_SECONDS
+
+
+def test_later_commit_does_not_extend_the_wait_for_callers():
+    batching = near_batching()
+    batching.on_batch(0.0, 1, 3)
+    batching.on_commit(0.0, 1, 0)
+    batching.on_commit(GATHER_SECONDS / 2, 2, 0)
+    assert batching.until == GATHER_SECONDS
+
+
+def test_full_batch_does_not_wait_for_further_answered_callers():
+    batching = near_batching()
+    batching.on_batch(0.0, 1, 2 * FULL_GROUPS)
+    batching.on_commit(0.0, 1, 0)
+    assert batching.defers(FULL_GROUPS - 1, FULL_BYTES - 1)
+    assert not batching.defers(FULL_GROUPS, 0)
+    assert not batching.defers(1, FULL_BYTES)

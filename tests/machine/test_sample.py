@@ -129,3 +129,12 @@ def test_sample_depends_on_the_class_of_a_record_but_not_on_the_type_of_equal_nu
 
 def test_path_beyond_a_shrunken_state_starts_the_next_sweep(shop):
     assert Sample(Shop(), paths(shop)[3]).following == START
+
+
+@pytest.mark.parametrize("unit", ["x", b"x"])
+def test_long_text_fills_a_sample_and_is_digested_in_slices(shop, unit):
+    small = Shop()
+    small.last = unit * (20 * TEXT_SLICE)
+    taken = Sample(small, START)
+    assert not taken.is_whole
+    assert sum(1 for _ in taken.digest_steps()) >= 20

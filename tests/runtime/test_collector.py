@@ -195,7 +195,7 @@ def test_count_does_not_break_a_tuple_that_another_thread_is_building():
     ["weakref.proxy(set())", "type('Lazy', (), {'__class__': property(lambda _: 1 / 0)})()"],
 )
 def test_failing_proxy_does_not_prevent_collections(proxy):
-    """``isinstance`` raises for such a proxy. The pure Python build of protobuf creates dead ones."""
+    """``isinstance`` raises for such a proxy. Protobuf in pure Python creates dead ones."""
     run_alone(f"""
         proxy = {proxy}
         for _ in range(3):

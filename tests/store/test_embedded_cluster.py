@@ -2,11 +2,18 @@
 
 import asyncio
 import contextlib
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
-from clusterconsensus import ParticipantClosedError, RemovedError, SettingsError
+from clusterconsensus import (
+    ApplyError,
+    OverloadedError,
+    ParticipantClosedError,
+    RemovedError,
+    SettingsError,
+)
 from clusterconsensus.monitoring.metrics import METRICS
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.store import Put, Store
@@ -162,3 +169,57 @@ def test_client_addresses_assigned_after_the_start_are_announced(stores):
 def test_invalid_quota_is_rejected(tmp_path, quota):
     with pytest.raises(SettingsError, match="quota_bytes"):
         Store("a", members={"a": "127.0.0.1:1"}, directory=tmp_path, quota_bytes=quota)
+
+
+def test_watch_on_a_member_starts_after_the_changes_of_other_members(stores):
+    async def main():
+        async with stores("ab") as (master, follower):
+            await master.put("k", "earlier")
+            await follower.get("k")
+            async with follower.watch("k") as watch:
+                revision = await master.put("k", "later")
+                assert (await anext(watch))[0] == revision
+
+    run(main())
+
+
+def test_too_many_client_addresses_are_refused_at_the_assignment(stores):
+    async def main():
+        async with stores("a") as [store]:
+            with pytest.raises(errors.InvalidOperationError, match="at most 8"):
+                store.client_addresses = [f"http://127.0.0.1:{port}" for port in range(1, 100)]
+            assert store.client_addresses == ()
+
+    run(main())
+
+
+@pytest.mark.parametrize(("timeout", "expected"), [(3.0, [3.0, 2.0, 1.0]), (1.0, [1.0])])
+def test_change_that_exceeds_each_batch_is_repeated_only_until_its_timeout(
+    stores, monkeypatch, timeout, expected
+):
+    async def refuse(change, *, timeout):
+        given.append(timeout)
+        raise ApplyError("BatchLimitError", "the batch is full")
+
+    async def main():
+        async with stores("a") as [store]:
+            with monkeypatch.context() as patch:
+                patch.setattr(store.participant, "submit", refuse)
+                patch.setattr(store, "_clock", lambda: len(given))
+                with pytest.raises(OverloadedError, match="was not applied"):
+                    await store.change(Put(b"k"), timeout=timeout)
+
+    given = []
+    run(main())
+    assert given == expected
+
+
+def test_retry_raises_the_error_of_the_store_that_refused_the_change(stores, monkeypatch):
+    async def main():
+        async with stores("a") as [store]:
+            refuse = AsyncMock(side_effect=ApplyError("QuotaExceededError", "the store is full"))
+            monkeypatch.setattr(store.participant, "retry", refuse)
+            with pytest.raises(errors.QuotaExceededError, match="the store is full"):
+                await store.retry(Mock())
+
+    run(main())

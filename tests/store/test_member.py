@@ -4,7 +4,13 @@ import asyncio
 
 import pytest
 
-from clusterconsensus import NoMasterError, OutcomeUnknownError, Settings, WrongLoopError
+from clusterconsensus import (
+    ConsensusError,
+    NoMasterError,
+    OutcomeUnknownError,
+    Settings,
+    WrongLoopError,
+)
 from clusterconsensus.store import Store, StoreClient
 from clusterconsensus.store.model.operations import GrantLease, PutResult
 from clusterconsensus.transport.http import HttpTransport
@@ -112,5 +118,15 @@ def test_retry_resolves_an_unknown_outcome_embedded_and_remote(tmp_path, address
                     assert first == second == await store.retry(error)
                 found = await a.range("by ")
                 assert [kv.version for kv in found.kvs] == [1, 1]
+
+    run(main())
+
+
+def test_calls_with_a_timeout_do_not_wait_until_the_cluster_has_formed(tmp_path, addresses):
+    async def main():
+        async with Store("a", members=addresses, directory=tmp_path / "a") as store:
+            for call in (store.get, store.delete):
+                with pytest.raises(ConsensusError):
+                    await call("x", timeout=0.01)
 
     run(main())
