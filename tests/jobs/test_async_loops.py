@@ -12,6 +12,7 @@ from clusterconsensus import ParticipantClosedError
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import LeaseLostError, StoreError
 from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
+from clusterconsensus.store.running.loops import JobLoop
 from tests.store.virtual import at_levels, hold, started
 
 
@@ -399,3 +400,12 @@ async def test_tick_whose_job_fails_in_an_outage_is_not_logged_as_finished(clust
     await asyncio.gather(schedule.stop(), loop)
     assert any(each.exc_info and each.exc_info[0] is ValueError for each in caplog.records)
     assert "finished" not in caplog.text
+
+
+def test_timeout_error_inside_a_loop_is_not_taken_for_its_stop():
+    async def main():
+        with pytest.raises(TimeoutError, match="not the alarm"):
+            async with JobLoop(grace=1).running():
+                raise TimeoutError("not the alarm")
+
+    asyncio.run(main())

@@ -94,3 +94,16 @@ def test_index_follows_a_half_applied_transaction_of_level_3_across_a_snapshot()
         each.apply(Put(key, b"again"), Context(2, 0, 0.0, 1, level=3))
         each.apply(write([1]), Context(3, 0, 0.0, 1))
         assert_index_matches_keys(each)
+
+
+def test_order_splits_full_blocks_and_drops_empty_ones(monkeypatch):
+    """Otherwise the cost of a write would grow with the cache."""
+    monkeypatch.setattr(cache_order, "BLOCK", 3)
+    order = cache_order.Order(lambda number: (number,), [])
+    for number in range(101):
+        order.add(number)
+        assert max(map(len, order._blocks)) < 6
+    order.add(0.5)  # so that the block before the emptied one is too large for a merge
+    for number in (3, 4, 5):
+        order.remove(number)
+    assert all(order._blocks)

@@ -1,11 +1,14 @@
 """An embedded store: calls during startup, and the event loop that it belongs to."""
 
 import asyncio
+import contextlib
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from clusterconsensus import (
     ConsensusError,
+    EventHandler,
     NoMasterError,
     OutcomeUnknownError,
     Settings,
@@ -15,6 +18,7 @@ from clusterconsensus.store import Store, StoreClient
 from clusterconsensus.store.model.operations import GrantLease, PutResult
 from clusterconsensus.transport.http import HttpTransport
 from tests.participant.helpers import Ports, run
+from tests.patience import PATIENCE, until
 
 
 @pytest.fixture
@@ -128,5 +132,39 @@ def test_calls_with_a_timeout_do_not_wait_until_the_cluster_has_formed(tmp_path,
             for call in (store.get, store.delete):
                 with pytest.raises(ConsensusError):
                     await call("x", timeout=0.01)
+
+    run(main())
+
+
+def test_only_the_first_of_many_first_calls_sets_the_quota(tmp_path, addresses):
+    async def main():
+        options = {"members": {"a": addresses["a"]}, "directory": tmp_path, "quota_bytes": 10**6}
+        store = Store("a", **options)
+        async with store:
+            store._has_formed = False  # a single member may form the cluster during its start
+            ping = store.participant.ping_master = AsyncMock(wraps=store.participant.ping_master)
+            await asyncio.gather(*(store.get("x") for _ in range(5)))
+            await store.get("x")
+            assert ping.await_count == 1
+
+    run(main())
+
+
+def test_store_waits_for_its_directory_and_reports_events_to_its_handler(tmp_path, addresses):
+    class Handler(EventHandler):
+        on_become_master = Mock(return_value=None)
+
+    async def main():
+        handler = Handler()
+        options = {"members": {"a": addresses["a"]}, "directory": tmp_path}
+        second = Store("a", **options, directory_timeout=PATIENCE, event_handler=handler)
+        async with Store("a", **options) as first:
+            starting = asyncio.create_task(second.start())
+            await first.put("x", "1")
+            assert not starting.done()
+        await starting
+        async with contextlib.aclosing(second):
+            assert await second.get("x") == b"1"
+            await until(lambda: handler.on_become_master.called)
 
     run(main())
