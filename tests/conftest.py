@@ -6,6 +6,7 @@ import asyncio
 import gc
 import os
 import signal
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -40,6 +41,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_collection_finish() -> None:
     """Exclude the collected objects from garbage collection, which many tests trigger."""
+    if hypothesis := sys.modules.get("hypothesis"):
+        # Its first run warns if the collector finds no owner of its random generator.
+        settings = hypothesis.settings(database=None)
+        hypothesis.find(hypothesis.strategies.none(), lambda _: True, settings=settings)
     gc.collect()
     gc.freeze()
 
