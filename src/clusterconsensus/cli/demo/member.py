@@ -54,7 +54,7 @@ class EarlyAcknowledger:
     """A deliberate durability bug, so that a test can see the check fail.
 
     A transfer is acknowledged when it is queued and submitted only later. Killing the process loses
-    the queued transfers.
+    the queued transfers. The newest one always stays queued, so that no kill can miss them all.
     """
 
     def __init__(self, participant: Participant[Bank]) -> None:
@@ -64,8 +64,8 @@ class EarlyAcknowledger:
 
     @property
     def waiting(self) -> int:
-        """The number of acknowledged transfers that are not yet committed."""
-        return self._queue.qsize() + self._handing_over
+        """The number of acknowledged transfers that are yet to be committed."""
+        return max(0, self._queue.qsize() - 1) + self._handing_over
 
     async def submit(self, transfer: Transfer) -> None:
         """Queue a transfer; wait only if the queue is full."""
@@ -75,7 +75,7 @@ class EarlyAcknowledger:
         """Submit the queued transfers periodically."""
         while True:
             await asyncio.sleep(EARLY_SECONDS)
-            changes = [self._queue.get_nowait() for _ in range(self._queue.qsize())]
+            changes = [self._queue.get_nowait() for _ in range(self._queue.qsize() - 1)]
             self._handing_over = len(changes)
             outcomes = (self._participant.submit(change) for change in changes)
             await asyncio.gather(*outcomes, return_exceptions=True)
