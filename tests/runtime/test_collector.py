@@ -1,6 +1,7 @@
 """A member's own process collects cyclic garbage, but rarely in full."""
 
 import gc
+import platform
 import subprocess
 import sys
 import sysconfig
@@ -20,6 +21,7 @@ import asyncio, gc, weakref
 from clusterconsensus.runtime import collector
 
 collector.INTERVAL_SECONDS = collector.COUNT_SECONDS = 0
+collector.MAX_TRIM_SHARE = float("inf")
 generations = []
 gc.callbacks.append(lambda phase, info: phase == "stop" and generations.append(info["generation"]))
 
@@ -202,4 +204,49 @@ def test_failing_proxy_does_not_prevent_collections(proxy):
             garbage = [weakref.ref(Cycle()) for _ in range(1000)]
             await tick()
             assert not any(each() for each in garbage)
+    """)
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc keeps the gaps")
+def test_gaps_in_the_heap_are_returned_to_the_system():
+    run_alone("""
+        import mmap, pathlib
+        def resident_mib():
+            pages = pathlib.Path("/proc/self/statm").read_text().split()[1]
+            return int(pages) * mmap.PAGESIZE / 2**20
+        for _ in range(2):
+            blocks = [b"x" * 50_000 + bytes([number % 256]) for number in range(2000)]
+            del blocks[::2]
+            before = resident_mib()
+            await tick()
+            assert before - resident_mib() > 30
+            assert all(block.count(b"x") >= 50_000 for block in blocks)
+    """)
+
+
+def test_slow_return_of_memory_is_repeated_less_often():
+    run_alone("""
+        loop, starts = asyncio.get_running_loop(), []
+        now, collector.MAX_TRIM_SHARE = [loop.time()], 0.001
+        def trim():
+            starts.append(now[0])
+            now[0] += 0.045
+        loop.time, collector._trim_heap = lambda: now[0], trim
+        for _ in range(12):
+            await tick()
+            now[0] += 10
+        assert [round(each - starts[0]) for each in starts] == [0, 50, 100]
+    """)
+
+
+@pytest.mark.parametrize("ctypes", ["None", "types.SimpleNamespace(pythonapi=object())"])
+def test_collections_continue_without_ctypes_or_glibc(ctypes):
+    run_alone(f"""
+        import sys, types
+        errors = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, error: errors.append(error))
+        sys.modules["ctypes"] = {ctypes}
+        garbage = [weakref.ref(Cycle()) for _ in range(1000)]
+        await tick()
+        assert not errors and not any(each() for each in garbage)
     """)

@@ -6,6 +6,9 @@ things in different versions, so a timer takes over instead.
 
 Cyclic garbage consists of tracked objects, and counting those does not visit the keys. A member
 that leaves no such garbage therefore needs no full collection, however much its store grows.
+
+The same timer returns free memory to the system. glibc's ``malloc`` shrinks a heap only at its end,
+so the gaps that each snapshot's copies leave would otherwise stay resident.
 """
 
 from __future__ import annotations
@@ -32,6 +35,8 @@ SPARE_OBJECTS = 100_000
 """A full collection is due when the tracked objects have doubled, and grown by this many more."""
 FULL_SECONDS = 24 * 3600.0
 """It is also due after this time, because a few objects of garbage can hold much memory."""
+MAX_TRIM_SHARE = 0.001
+"""The share of time for returning free memory, which takes longer in a heap with more gaps."""
 
 
 class Collector:
@@ -39,7 +44,7 @@ class Collector:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._counted_at = self._collected_at = loop.time()
+        self._counted_at = self._collected_at = self._trim_at = loop.time()
         self._survivors = _count_tracked()
         self._has_built = False
         self._timer: asyncio.TimerHandle | None = None
@@ -72,6 +77,17 @@ class Collector:
             if has_grown or now - self._collected_at >= FULL_SECONDS:
                 gc.collect()
                 self._survivors, self._collected_at = _count_tracked(), now
+            if now >= self._trim_at:
+                started = self._loop.time()
+                _trim_heap()
+                self._trim_at = now + (self._loop.time() - started) / MAX_TRIM_SHARE
+
+
+def _trim_heap() -> None:
+    with suppress(ImportError, AttributeError):  # Python can lack ctypes, and only glibc trims
+        import ctypes
+
+        ctypes.pythonapi.malloc_trim(ctypes.c_size_t(0))
 
 
 def _collect_young() -> None:
