@@ -110,6 +110,29 @@ class Connection(ABC):
         """Close immediately."""
 
 
+class SocketConnection(Connection):
+    """A connection that is an asyncio protocol, and has at most one timer."""
+
+    transport: asyncio.Transport
+    timer: asyncio.TimerHandle | None = None
+
+    def stop_timer(self) -> None:
+        """Cancel the timer, if there is one."""
+        if self.timer is not None:
+            self.timer.cancel()
+            self.timer = None
+
+    def abort(self) -> None:
+        """Close immediately."""
+        self.stop_timer()
+        self.transport.abort()
+
+    def eof_received(self) -> bool:
+        """Abort: the peer has exited or is closing, so it would never read buffered data (E13)."""
+        self.transport.abort()
+        return False
+
+
 class Peer:
     """The channels, send queue and outgoing connection for one remote address.
 

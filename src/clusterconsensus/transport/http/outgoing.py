@@ -35,7 +35,7 @@ from clusterconsensus.transport.http.bodies import (
     written,
 )
 from clusterconsensus.transport.http.paths import path_of
-from clusterconsensus.transport.peer import STABLE_SECONDS, Channel, Connection, Peer
+from clusterconsensus.transport.peer import STABLE_SECONDS, Channel, Peer, SocketConnection
 from clusterconsensus.transport.tls import names_in
 
 try:
@@ -63,14 +63,12 @@ class Response:
         """Whether the server closes the connection after this response."""
 
 
-class OutgoingConnection(asyncio.Protocol, Connection):
+class OutgoingConnection(SocketConnection, asyncio.Protocol):
     """An outgoing HTTP connection to a peer's server.
 
     Arguments:
         reader: Decodes the replies in responses. All connections of a transport share it.
     """
-
-    transport: asyncio.Transport
 
     def __init__(self, peer: Peer, reader: Reader) -> None:
         self._peer = peer
@@ -87,7 +85,6 @@ class OutgoingConnection(asyncio.Protocol, Connection):
         self._is_scheduled = False
         self._closed: dict[int, Channel] = {}
         """Closed channels that may still have queued messages."""
-        self._timer: asyncio.TimerHandle | None = None
 
     @property
     def _is_ready(self) -> bool:
@@ -159,10 +156,10 @@ class OutgoingConnection(asyncio.Protocol, Connection):
 
     def _wait(self) -> None:
         """Restart the response timeout, allowing time to transmit all requests in flight."""
-        self._stop_timer()
+        self.stop_timer()
         size = sum(size for _, size in self._in_flight)
         seconds = RESPONSE_SECONDS + size / SLOWEST_BYTES_PER_SECOND
-        self._timer = self._loop.call_later(seconds, self._response_timeout)
+        self.timer = self._loop.call_later(seconds, self._response_timeout)
 
     def _response_timeout(self) -> None:
         self._endpoint.counters.handshake_timeouts += not self._is_ready
@@ -211,7 +208,7 @@ class OutgoingConnection(asyncio.Protocol, Connection):
         except FrameError as error:
             self._peer.on_fault(self, error)
             return
-        self._stop_timer()
+        self.stop_timer()
         if response.is_last:
             self._peer.parted(self, STABLE_SECONDS)
             self.transport.abort()
@@ -254,17 +251,9 @@ class OutgoingConnection(asyncio.Protocol, Connection):
             self._flush()
         # Otherwise the first request may carry the last messages, so wait for its response.
 
-    def abort(self) -> None:
-        self._stop_timer()
-        self.transport.abort()
-
-    def eof_received(self) -> bool:
-        self.transport.abort()
-        return False
-
     def connection_lost(self, exc: Exception | None) -> None:
         """Handle a closed connection by redialing, since the peer may still be running."""
-        self._stop_timer()
+        self.stop_timer()
         peer = self._peer
         if self._is_ready and not peer.is_finishing:
             self._endpoint.counters.connections_lost += 1
@@ -274,8 +263,3 @@ class OutgoingConnection(asyncio.Protocol, Connection):
             else:
                 peer.parted(self, 0.0)  # servers may close idle connections
         peer.lost(self, exc)
-
-    def _stop_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None

@@ -29,7 +29,7 @@ from clusterconsensus.transport.frames import (
     encode_control,
     preamble,
 )
-from clusterconsensus.transport.peer import Channel, Connection, Peer
+from clusterconsensus.transport.peer import Channel, Peer, SocketConnection
 from clusterconsensus.transport.tls import (
     CONNECTION_SECONDS,
     LONGEST_CONNECTION_SECONDS,
@@ -43,10 +43,8 @@ HIGH_WATER_BYTES = 1024 * 1024
 LOW_WATER_BYTES = 256 * 1024
 
 
-class OutgoingConnection(asyncio.BufferedProtocol, Connection):
+class OutgoingConnection(SocketConnection, asyncio.BufferedProtocol):
     """A connection that this process has dialed."""
-
-    transport: asyncio.Transport
 
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
@@ -54,7 +52,6 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
         self._loop = peer.endpoint.loop
         self._parser = FrameParser(MAX_CONTROL_BYTES)
         self.get_buffer = self._parser.buffer  # type: ignore[method-assign]  # saves a call
-        self._timer: asyncio.TimerHandle | None = None
 
     @property
     def _is_ready(self) -> bool:
@@ -78,7 +75,7 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
         connection.
         """
         peer = self._peer
-        self._timer = self._loop.call_later(GREETING_SECONDS, self._greeting_timeout)
+        self.timer = self._loop.call_later(GREETING_SECONDS, self._greeting_timeout)
         hello = encode_control(Hello(self._endpoint.address, self._endpoint.run))
         opens = [self._announcement(channel) for channel in peer.channels.values()]
         self.write(b"".join((preamble(), hello, *opens)))
@@ -169,11 +166,11 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
         peer = self._peer
         match message:
             case Welcome() if not self._is_ready:
-                self._stop_timer()
+                self.stop_timer()
                 peer.welcomed(self)
                 if self._endpoint.tls is not None:
                     lifetime = CONNECTION_SECONDS * self._endpoint.random.uniform(0.8, 0.9)
-                    self._timer = self._loop.call_later(lifetime, self._grown_old)
+                    self.timer = self._loop.call_later(lifetime, self._grown_old)
             case Refused(channel=0, reason=reason):
                 self._endpoint.counters.refusals_received += 1
                 peer.break_off(self, f"refused the connection: {reason[:200]!r}", is_down=True)
@@ -196,13 +193,13 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
             detail = "the connection reached its maximum age, and renewing it failed"
             self._peer.break_off(self, detail, is_down=False)
             return
-        self._timer = self._loop.call_later(CONNECTION_SECONDS / 10, self._grown_old)
+        self.timer = self._loop.call_later(CONNECTION_SECONDS / 10, self._grown_old)
         self._peer.renew()
 
     def finish(self) -> None:
         queue = self._peer.queue
         if self._is_ready:
-            self._stop_timer()
+            self.stop_timer()
             while queue and not self.transport.is_closing():
                 self.write(queue.take())
                 self._endpoint.counters.writes += 1
@@ -211,20 +208,6 @@ class OutgoingConnection(asyncio.BufferedProtocol, Connection):
         elif not queue:
             self.abort()  # if messages are queued, wait for the welcome instead
 
-    def abort(self) -> None:
-        self._stop_timer()
-        self.transport.abort()
-
-    def eof_received(self) -> bool:
-        # The peer has exited or is closing, so buffered data would never be read (E13).
-        self.transport.abort()
-        return False
-
     def connection_lost(self, exc: Exception | None) -> None:
-        self._stop_timer()
+        self.stop_timer()
         self._peer.lost(self, exc)
-
-    def _stop_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
