@@ -54,7 +54,7 @@ class EarlyAcknowledger:
     """A deliberate durability bug, so that a test can see the check fail.
 
     A transfer is acknowledged when it is queued and submitted only later. Killing the process loses
-    the queued transfers. The newest one always stays queued, so that no kill can miss them all.
+    the queued transfers. The newest one always stays queued, so it is lost even without a kill.
     """
 
     def __init__(self, participant: Participant[Bank]) -> None:

@@ -88,7 +88,7 @@ class Status(Response, frozen=True, tag="status"):
     applied: int
     members: list[str]
     waiting: int
-    """Transfers that this process has accepted and not yet handed to its participant. Always 0
+    """Transfers that this process has acknowledged and is still going to commit. Always 0
     unless members are configured to acknowledge too early."""
 
 
