@@ -224,18 +224,21 @@ def test_gaps_in_the_heap_are_returned_to_the_system():
     """)
 
 
-def test_slow_return_of_memory_is_repeated_less_often():
-    run_alone("""
+@pytest.mark.parametrize(("frozen", "expected"), [(0, [0, 50, 100]), (3600, [0, 3610, 7220])])
+def test_cost_of_returning_memory_sets_its_interval(frozen, expected):
+    run_alone(f"""
+        import time
         loop, starts = asyncio.get_running_loop(), []
         now, collector.MAX_TRIM_SHARE = [loop.time()], 0.001
         def trim():
             starts.append(now[0])
-            now[0] += 0.045
+            now[0] += {frozen}
         loop.time, collector._trim_heap = lambda: now[0], trim
+        time.thread_time = lambda: 0.045 * len(starts)
         for _ in range(12):
             await tick()
             now[0] += 10
-        assert [round(each - starts[0]) for each in starts] == [0, 50, 100]
+        assert [round(each - starts[0]) for each in starts[:3]] == {expected}
     """)
 
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import sysconfig
+import time
 from contextlib import suppress
 from itertools import chain
 from operator import call
@@ -78,9 +79,9 @@ class Collector:
                 gc.collect()
                 self._survivors, self._collected_at = _count_tracked(), now
             if now >= self._trim_at:
-                started = self._loop.time()
+                started = time.thread_time()  # a freeze must not count
                 _trim_heap()
-                self._trim_at = now + (self._loop.time() - started) / MAX_TRIM_SHARE
+                self._trim_at = now + (time.thread_time() - started) / MAX_TRIM_SHARE
 
 
 def _trim_heap() -> None:
