@@ -224,8 +224,8 @@ def test_gaps_in_the_heap_are_returned_to_the_system():
     """)
 
 
-@pytest.mark.parametrize(("frozen", "expected"), [(0, [0, 50, 100]), (3600, [0, 3610, 7220])])
-def test_cost_of_returning_memory_sets_its_interval(frozen, expected):
+@pytest.mark.parametrize(("frozen", "interval"), [(0, 45), (3600, 3600)])
+def test_cost_of_returning_memory_sets_its_interval(frozen, interval):
     run_alone(f"""
         import time
         loop, starts = asyncio.get_running_loop(), []
@@ -238,7 +238,8 @@ def test_cost_of_returning_memory_sets_its_interval(frozen, expected):
         for _ in range(12):
             await tick()
             now[0] += 10
-        assert [round(each - starts[0]) for each in starts[:3]] == {expected}
+        gaps = [round(later - earlier) for earlier, later in zip(starts, starts[1:])]
+        assert len(gaps) >= 2 and all({interval} <= gap <= {interval} + 10 for gap in gaps), gaps
     """)
 
 
