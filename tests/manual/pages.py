@@ -18,11 +18,12 @@ def stated_output(source):
     return "".join(f"{line}\n" for line in PRINTS.findall(source))
 
 
-def tabs(path):
-    """Return the blocking and the async form of a page's first example."""
-    found = re.findall(
-        r'^=== "(\w+)"\n\n    ```python\n(.*?)^    ```', read(ROOT / path), re.M | re.S
-    )
+def tabs(path, heading=None):
+    """Return the blocking and the async form of the first example of a page or of a section."""
+    text = read(ROOT / path)
+    if heading is not None:
+        text = text.partition(f"## {heading}\n")[2]
+    found = re.findall(r'^=== "(\w+)"\n\n    ```python\n(.*?)^    ```', text, re.M | re.S)[:2]
     assert [title for title, _ in found] == ["Blocking", "Async"]
     return [textwrap.dedent(source) for _, source in found]
 

@@ -42,6 +42,24 @@ def test_async_form_prints_the_stated_output(guide, capsys):
     assert capsys.readouterr().out == stated_output(source) != ""
 
 
+def test_both_forms_of_the_election_print_the_leader_and_pass_its_token(capsys):
+    blocking, asynchronous = tabs("docs/locks.md", "Leader election")
+    tokens = []
+
+    async def run_jobs(fence):
+        tokens.append(fence)
+
+    async def main():
+        async with asyncio.timeout(PATIENCE), TemporaryStore() as store:
+            await Page("docs/locks.md", None).execute(asynchronous, store=store, run_jobs=run_jobs)
+
+    with BlockingTemporaryStore() as store:
+        exec(blocking, {"store": store, "run_jobs": lambda fence: tokens.append(fence)})
+    asyncio.run(main())
+    assert capsys.readouterr().out == stated_output(blocking + asynchronous) == "b'host-a'\n" * 2
+    assert [token > 0 for token in tokens] == [True, True]
+
+
 def test_every_guide_has_both_forms_unless_only_one_exists():
     guides = read(ROOT / "mkdocs.yml").partition("- Guides:")[2].partition("- Operating:")[0]
     pages = re.findall(r"(\S+\.md)", guides)

@@ -80,7 +80,7 @@ def test_documented_recipes_survive_process_kills(tmp_path, members):
 
 @pytest.mark.parametrize(
     ("page", "expected"),
-    [("locks.md", [()] * 3), ("queues.md", [("ada@example.org",)])],
+    [("locks.md", [()] * 2), ("queues.md", [("ada@example.org",)])],
 )
 @at_levels(4)
 async def test_examples_of_the_topic_pages_run(cluster, page, expected, capsys):
@@ -96,7 +96,7 @@ async def test_examples_of_the_topic_pages_run(cluster, page, expected, capsys):
         if indentation:  # the tabs run in manual/test_first_examples.py
             continue
         names = {"store": cluster.process(), "name": "a"}
-        names |= dict.fromkeys(("work", "send", "run_jobs"), work)
+        names |= dict.fromkeys(("work", "send"), work)
         exec(f"async def example():\n{textwrap.indent(source, '    ')}", names)
         with patch("asyncio.to_thread", call):
             await names["example"]()
