@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
 from contextlib import ExitStack
@@ -9,7 +10,7 @@ from pathlib import Path
 
 from rehearsal import findings, resources
 from rehearsal.balancer import Balancer
-from rehearsal.host import Host
+from rehearsal.host import WEB_PORT, Host
 from rehearsal.installation import Installation
 from rehearsal.load import Load
 from rehearsal.plan import DELAY_SECONDS, Plan
@@ -35,6 +36,9 @@ STEPS = {
 }
 """Each step, and what ``status`` must report after it."""
 SAMPLE_SECONDS = 0.5
+BURSTS = 10
+BURST_REQUESTS = 32
+"""One for each thread of a host's web workers."""
 
 
 class Life:
@@ -83,6 +87,7 @@ class Life:
         """Continue the load, and check that the use of resources levels off."""
         print(f"The load continues for {minutes:g} minutes.", file=sys.stderr)
         samples: dict[str, list[resources.Sample]] = {host.name: [] for host in self._hosts}
+        self._balancer.run(self._fill_pools())
         self._hosts[-1].start_service(
             "churn", f"python -m shop.churn {self._plan.churn_per_second}"
         )
@@ -96,6 +101,16 @@ class Life:
         print(f"\n{resources.table(samples, minutes)}")
         for name, series in samples.items():
             self.violations += [f"host {name}: {each}" for each in resources.growth(series)]
+
+    async def _fill_pools(self) -> None:
+        """Make the web workers open the connections that they keep for concurrent threads.
+
+        Otherwise the first burst of requests opens them, whenever it comes, and looks like a leak.
+        """
+        for host in BURSTS * self._hosts:
+            server = host.address(WEB_PORT)
+            burst = (self._balancer.ask(server, "/ready") for _ in range(BURST_REQUESTS))
+            await asyncio.gather(*burst, return_exceptions=True)  # a busy link drops packets
 
     def _audit(self, name: str, limits: Limits) -> None:
         for host in self._hosts:

@@ -185,3 +185,33 @@ def test_steady_growth_is_reported_but_not_a_sawtooth(resource):
     assert resources.growth(series(lambda n: n % 30)) == []
     [fault] = resources.growth(series(lambda n: n if n else 1000))  # despite an early peak
     assert fault.startswith(f"{resource} still grew from ")
+
+
+@pytest.mark.parametrize(
+    ("extra", "seconds", "is_reported"),
+    [(30, 80, False), (9, 120, True), (8, 600, False), (9, 600, True)],
+)
+@pytest.mark.parametrize("ends_with_the_run", [False, True])
+def test_descriptors_are_reported_if_they_outlast_idle_connections(
+    extra, seconds, is_reported, ends_with_the_run
+):
+    start = 1800 - seconds if ends_with_the_run else 1200
+    counts = (130 + extra * (start <= second < start + seconds) for second in range(1800))
+    series = [dict.fromkeys(resources.TOLERANCES, 5) | {"descriptors": each} for each in counts]
+    assert bool(resources.growth(series)) == is_reported
+
+
+@pytest.mark.parametrize(
+    ("files", "mib"),
+    [
+        ({"a/journal-1.log": (4, 0), "a/journal-2.log": (1, 3), "a/journal-3.log": (0, 4)}, 5),
+        ({"a/journal-1.log": (1, 3), "a/journal-2.log.new": (0, 2), "b/journal-1.log": (2, 2)}, 3),
+        ({"a/journal-1.log": (0, 4), "a/journal-2.log": (0, 4), "a/journal-3.log": (0, 4)}, 4),
+        ({"a/snapshot-1.snap": (1, 1), "a/snapshot-2.snap.new": (1, 0), "a/other": (0, 2)}, 5),
+    ],
+)
+def test_disk_use_omits_only_the_space_that_a_journal_preallocates(tmp_path, files, mib):
+    for name, (written, blank) in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_bytes(b"x" * written * resources.MIB + bytes(blank * resources.MIB))
+    assert resources.sample([], tmp_path)["disk, MiB"] == mib
