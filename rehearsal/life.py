@@ -109,8 +109,9 @@ class Life:
         """
         for host in BURSTS * self._hosts:
             server = host.address(WEB_PORT)
-            burst = (self._balancer.ask(server, "/ready") for _ in range(BURST_REQUESTS))
+            burst = (self._balancer.ask(server, "/read") for _ in range(BURST_REQUESTS))
             await asyncio.gather(*burst, return_exceptions=True)  # a busy link drops packets
+            await asyncio.sleep(SAMPLE_SECONDS)  # lets the regular requests catch up
 
     def _audit(self, name: str, limits: Limits) -> None:
         for host in self._hosts:

@@ -29,6 +29,12 @@ def ready():
     return jsonify(True)
 
 
+@app.post("/read")
+def read():
+    store.get("ready")
+    return jsonify(True)
+
+
 @app.post("/session/<int:number>/<version>")
 def session(number, version):
     return jsonify(store.put(session_key(number), version, ttl=SESSION_SECONDS))
