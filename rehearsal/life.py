@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from rehearsal import findings, resources
-from rehearsal.balancer import Balancer
+from rehearsal.balancer import Balancer, NotSentError
 from rehearsal.host import WEB_PORT, Host
 from rehearsal.installation import Installation
 from rehearsal.load import Load
@@ -107,10 +107,13 @@ class Life:
 
         Otherwise the first burst of requests opens them, whenever it comes, and looks like a leak.
         """
+
+        async def read(host: Host) -> None:
+            with suppress(NotSentError):  # a busy link drops packets
+                await self._balancer.ask(host.address(WEB_PORT), "/read")
+
         for host in BURSTS * self._hosts:
-            server = host.address(WEB_PORT)
-            burst = (self._balancer.ask(server, "/read") for _ in range(BURST_REQUESTS))
-            await asyncio.gather(*burst, return_exceptions=True)  # a busy link drops packets
+            await asyncio.gather(*(read(host) for _ in range(BURST_REQUESTS)))
             await asyncio.sleep(SAMPLE_SECONDS)  # lets the regular requests catch up
 
     def _audit(self, name: str, limits: Limits) -> None:
