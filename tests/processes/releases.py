@@ -20,7 +20,7 @@ from tests.processes.children import ROOT, SOURCE, Child, Group
 from tests.programs import unavailable
 from tests.searches import how_many
 
-RELEASES = {2: "c17f518", 3: "911e203", 4: "6d15076", 5: "1c0359d", 6: "1d1296a3"}
+RELEASES = {2: "c17f518", 3: "911e203", 4: "6d15076", 5: "1c0359d", 6: "1d1296a3", 7: "762a2140"}
 """The released commits by feature level, oldest first. The store and ``Machine`` begin at 3."""
 
 
