@@ -317,6 +317,25 @@ def test_interrupted_addition_counts_at_most_once_and_frees_its_lane(store, http
     assert (completed, http) == (1, [])
 
 
+@pytest.mark.parametrize("name", ["send", "recv"])
+@pytest.mark.parametrize("is_done", [False, True])
+@pytest.mark.parametrize("number", [errno.EPIPE, errno.ECONNRESET])
+def test_error_in_a_wrapped_socket_method_falls_back_and_counts_once(
+    store, http, monkeypatch, name, is_done, number
+):
+    def wrapper(sock, *arguments):
+        if is_done:
+            getattr(socket.socket, name)(sock, *arguments)
+        raise OSError(number, os.strerror(number))
+
+    counter = store.counter("n")
+    with monkeypatch.context() as patch:
+        patch.setattr(line_connections._Socket, name, wrapper)
+        assert counter.add() == 1
+    assert http
+    assert counter.value() == 1
+
+
 def test_put_takes_back_what_a_local_consumer_claimed_ahead(store):
     queue = store.queue("q", ttl=600)
     for number in range(5):

@@ -7,6 +7,7 @@ and one without a response as unknown.
 from __future__ import annotations
 
 import asyncio
+import errno
 import math
 import select
 import socket
@@ -24,6 +25,8 @@ RECONNECT_SECONDS = 1.0
 CHUNK_BYTES = 64 * 1024
 
 _NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
+_BROKEN = (errno.EPIPE, errno.ECONNRESET, errno.ENOTCONN, errno.EAGAIN, errno.ENOBUFS)
+"""The errors of a connection whose member has gone, or does not read."""
 
 
 class _Socket(socket.socket):
@@ -170,8 +173,11 @@ class ThreadLine:
                     if frames is None or not chunk:
                         break
         except OSError as error:
-            if error.__traceback__ and error.__traceback__.tb_next:  # a signal handler's frame
-                raise
+            # A further frame is a signal handler's, or that of a tracing tool's wrapper.
+            if error.__traceback__ and error.__traceback__.tb_next:
+                if error.errno not in _BROKEN:
+                    raise
+                failure = line.UNKNOWN  # a handler can raise this too, after the frame was sent
         self._socket = None
         return failure
 
