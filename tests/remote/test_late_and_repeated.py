@@ -18,7 +18,7 @@ from tests.remote.rig import simulate, take
 
 
 def respond(failover, info):
-    failover.check("a", Mock(status=200, headers={INFO_HEADER.lower(): info.header()}), b"")
+    failover.check("a", "read", Mock(status=200, headers={INFO_HEADER.lower(): info.header()}), b"")
 
 
 def test_response_of_a_lagging_member_lowers_neither_era_nor_level():

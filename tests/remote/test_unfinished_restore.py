@@ -1,11 +1,12 @@
 """A client follows a restore before all members are added, but not while its cluster runs."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
-from clusterconsensus import NoMasterError, OutcomeUnknownError, WrongClusterError
-from clusterconsensus.client.failover import SILENCE_SECONDS
+from clusterconsensus import NoMasterError, NotAppliedError, OutcomeUnknownError, WrongClusterError
+from clusterconsensus.calls import Permission
 from clusterconsensus.consensus.lineage import descendant_id
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.storage.backup import save
@@ -18,6 +19,7 @@ from tests.remote import rig as rigs
 from tests.remote.rig import simulate
 from tests.store.virtual import started
 
+SILENCE_SECONDS = 10.0
 RESTORED = "later calls use the restored"
 OTHERS = ["unjoined", "unjoined 0.6.0", "down", "frozen"]
 
@@ -82,12 +84,10 @@ def test_calls_move_the_client(others, timeout, call, monkeypatch):
     async def main(rig):
         client = await running(rig)
         began = await replace_cluster(rig, client, others, monkeypatch)
-        if (others, call) == ("frozen", "delete"):
-            while not client._channel.failover.moves:
-                with pytest.raises(OutcomeUnknownError):
-                    await client.delete("k", timeout=timeout)
-        with pytest.raises(WrongClusterError, match=RESTORED):
-            await getattr(client, call)("k", timeout=timeout)
+        with pytest.raises(WrongClusterError, match=RESTORED):  # noqa: PT012
+            while client.now() - began < limit_for(others):
+                with suppress(NotAppliedError, OutcomeUnknownError):
+                    await getattr(client, call)("k", timeout=timeout)
         assert client.now() - began < limit_for(others)
         assert await client.get("k") == b"old"
         await client.put("k", "new")
@@ -225,5 +225,112 @@ def test_impatient_write_does_not_leave_a_slow_cluster():
             with pytest.raises(OutcomeUnknownError):
                 await client.put("k", "new", timeout=0.5)
         assert await client.get("k") == b"new"
+
+    simulate(main)
+
+
+async def beside_stray_copy(rig, **options):
+    """Return a client whose address ``a`` is its live cluster, and the others a restored copy."""
+    client = await running(rig, **options)
+    await start_restored(rig)
+    await client.put("k", "current")
+    client.route = {"a": "a", "b": "r", "c": "u"}.get
+    return client
+
+
+async def read_during_pause(client, seconds, fault="silent"):
+    client.disturb(lambda exchange: fault if exchange.address == "a" else None)
+    with pytest.raises(NotAppliedError):
+        await client.get("k", timeout=1)
+    await asyncio.sleep(seconds - 1)
+    client.fault = lambda exchange: None
+
+
+@pytest.mark.parametrize("fault", ["silent", "broken"])
+@pytest.mark.parametrize("seconds", [1, 8])
+def test_short_reads_during_separate_pauses_do_not_move_the_client(seconds, fault):
+    async def main(rig):
+        client = await beside_stray_copy(rig)
+        for _ in range(3):
+            await read_during_pause(client, seconds, fault)
+            await asyncio.sleep(60)
+            assert not client.open
+        assert await client.get("k") == b"current"
+
+    simulate(main)
+
+
+def test_pause_of_the_client_itself_does_not_count_as_silence():
+    async def main(rig):
+        client = await beside_stray_copy(rig)
+        await read_during_pause(client, 2)
+        rig.world.now += 60
+        await asyncio.sleep(30)
+        assert await client.get("k") == b"current"
+
+    simulate(main)
+
+
+def test_client_stays_if_the_copy_stops_during_the_pause():
+    async def main(rig):
+        client = await beside_stray_copy(rig)
+        reading = await started(read_during_pause(client, 30))
+        await asyncio.sleep(5)
+        await rig.stop("r")
+        await reading
+        assert await client.get("k") == b"current"
+
+    simulate(main)
+
+
+def test_client_stays_while_only_its_watch_stream_hears_the_cluster():
+    async def main(rig):
+        client = await beside_stray_copy(rig)
+        reader = await started(anext(client.watch("w")))
+        client.fault = lambda exchange: "silent" if exchange.address == "a" else None
+        with pytest.raises(NotAppliedError):
+            await client.get("k", timeout=30)
+        revision = await rig.stores["a"].put("w", "")
+        assert (await reader)[0] == revision
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@pytest.mark.parametrize("others", ["down", "frozen"])
+def test_one_short_call_moves_the_client_after_a_real_restore(others, is_cancelled, monkeypatch):
+    async def main(rig):
+        client = await running(rig)
+        await replace_cluster(rig, client, others, monkeypatch)
+        with pytest.raises(TimeoutError if is_cancelled else NotAppliedError):
+            await asyncio.wait_for(client.get("k", timeout=1), 0.8 if is_cancelled else None)
+        await asyncio.sleep(SILENCE_SECONDS)
+        with pytest.raises(WrongClusterError, match=RESTORED):
+            await client.get("k", timeout=1)
+        assert await client.get("k") == b"old"
+
+    simulate(main)
+
+
+def test_client_that_may_not_read_follows_a_restore(monkeypatch):
+    async def main(rig):
+        client = await running(rig, permissions={Permission.SUBMIT})
+        await replace_cluster(rig, client, "down", monkeypatch)
+        with pytest.raises(WrongClusterError, match=RESTORED):
+            await client.put("k", "new")
+        await client.put("k", "new")
+        assert await rig.stores["r"].get("k") == b"new"
+
+    simulate(main)
+
+
+def test_closing_the_client_ends_its_probes():
+    async def main(rig):
+        client = await beside_stray_copy(rig)
+        await read_during_pause(client, 3)
+        assert client.open
+        await client.aclose()
+        assert not client.open
+        assert "restore probe" not in [task.get_name() for task in asyncio.all_tasks()]
 
     simulate(main)

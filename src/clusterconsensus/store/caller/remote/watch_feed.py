@@ -147,7 +147,7 @@ class WatchFeed:
         self._failures[address] = failure
         self._attempts += 1
         failover.leave(address)
-        failover.follow_restore(self._failures, self._current_at)
+        failover.follow_restore(self._failures)
         # A bare ConsensusError comes from a proxy, or from an old member that got an update.
         if isinstance(failure, ConsensusError) and type(failure) is not ConsensusError:
             may_pass = failure.retryable or isinstance(failure, MEMBER_ERRORS)
@@ -190,7 +190,7 @@ class WatchFeed:
                 self._poll_until[address] = clock() + POLL_SECONDS
                 return
             if response.status != HTTPStatus.BAD_REQUEST:
-                failover.check(address, response, chunk)
+                failover.check(address, WATCH_ENDPOINT, response, chunk)
                 failover.response_seconds = clock() - began
                 await _race(self._receive(response, chunk), self._send_updates(address, name))
                 return
@@ -260,6 +260,7 @@ class WatchFeed:
                     if frame.current_at is not None:
                         subscriptions.confirm(*position, min(frame.current_at, self._now()))
                     self._on_current()
+                    self._failover.forget_successor()
                     subscriptions.remove_abandoned()
                     if was_idle and not subscriptions.active:
                         return
