@@ -8,6 +8,7 @@ ordinary outcome.
 from __future__ import annotations
 
 import random
+from copy import copy
 from typing import Any
 
 import msgspec
@@ -123,7 +124,7 @@ def perform(state: State, codec: Codec, step: Step) -> Answer:
     """
     change = codec.decode_change(step.data)
     try:
-        value = state.apply(change, step.context)
+        value = state.apply(change, copy(step.context))  # with unused random numbers
     except MemoryError:
         raise
     except Exception as error:
