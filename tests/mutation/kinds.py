@@ -1,10 +1,12 @@
 """Selecting the mutants of one kind of bug, which tests of the normal case cannot notice."""
 
 import ast
+import re
 
 from tests.mutation.mutants import EXTREMES
 
 ORDERINGS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
+CLOCKS = re.compile(r"\bnow\b|clock\(|\.time\(\)|monotonic\(|steady_seconds\(|call_later\(")
 
 
 def lets_value_fall(mutant):
@@ -23,7 +25,34 @@ def repeats_first_time(mutant):
     return bool(_unguarded(mutant)) and not lets_value_fall(mutant)
 
 
-KINDS = {"rising": lets_value_fall, "first-time": repeats_first_time}
+def drops_condition(mutant):
+    """Whether an expression with ``and`` or ``or`` has lost one of its operands."""
+    return isinstance(mutant.old, ast.BoolOp) and not isinstance(mutant.new, ast.Constant)
+
+
+def drops_error(mutant):
+    """Whether a handler, or a check of an error's class, has lost one of its classes."""
+    for node in ast.walk(mutant.statement):
+        match node:
+            case ast.ExceptHandler(classes) | ast.Call(ast.Name("isinstance"), [_, classes]):
+                if classes is mutant.old:
+                    return True
+    return False
+
+
+def keeps_old_time(mutant):
+    """Whether an assignment that reads a clock is gone, so that a timer is not restarted."""
+    is_removed = isinstance(mutant.old, ast.Assign) and isinstance(mutant.new, ast.Pass)
+    return is_removed and bool(CLOCKS.search(ast.unparse(mutant.old.value)))
+
+
+KINDS = {
+    "rising": lets_value_fall,
+    "first-time": repeats_first_time,
+    "condition": drops_condition,
+    "error": drops_error,
+    "timer": keeps_old_time,
+}
 
 
 def _unguarded(mutant):

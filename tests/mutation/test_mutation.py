@@ -46,10 +46,14 @@ def update(self, seq, error):
     if self.is_started:
         return
     self.is_started = True
+    try:
+        return isinstance(error, (KeyError, OSError)), (seq, error)
+    except (TypeError, ValueError):
+        self.due_at = self.now + 1
 """
 
 
-def test_kinds_select_only_the_removal_of_a_guard(tmp_path):
+def test_kinds_select_only_their_mutants(tmp_path):
     (tmp_path / "subject.py").write_text(GUARDED)
     mutants = list(mutants_of(tmp_path / "subject.py"))
     found = {
@@ -59,4 +63,12 @@ def test_kinds_select_only_the_removal_of_a_guard(tmp_path):
     assert found == {
         "rising": [(3, "seq"), (4, "True")],
         "first-time": [(6, "error"), (7, "False")],
+        "condition": [(6, "error"), (6, "self.error")],
+        "error": [
+            (11, "(OSError,)"),
+            (11, "(KeyError,)"),
+            (12, "(ValueError,)"),
+            (12, "(TypeError,)"),
+        ],
+        "timer": [(13, "pass")],
     }
