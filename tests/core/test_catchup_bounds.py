@@ -81,6 +81,49 @@ def test_full_window_is_resent_after_one_election_timeout():
     assert [transfer.send(), transfer.send()] == [0, CHUNK]
 
 
+def resend_for(transfer, timeouts):
+    """Let election timeouts pass, with a resend in each."""
+    for _ in range(timeouts):
+        transfer.local.now += E
+        assert transfer.send() is not None
+
+
+def test_resends_to_a_silent_receiver_do_not_count_as_contact():
+    transfer = Transfer()
+    resend_for(transfer, PATIENCE)
+    assert not transfer.sender.is_served(C)
+
+
+def test_resends_to_a_silent_receiver_do_not_pin_the_log():
+    transfer = Transfer()
+    resend_for(transfer, PINNING)
+    transfer.local.effects.clear()
+    transfer.sender.on_taken(events.SnapshotTaken(snapshot_at(10), 9))
+    assert transfer.local.effects == [effects.Compact(9, ())]
+
+
+def test_restart_of_the_receiver_does_not_count_as_contact_but_delays_the_resend():
+    transfer = Transfer()
+    transfer.ack(CHUNK)
+    transfer.local.now += PATIENCE * E
+    transfer.ack(0)
+    restarted_at = transfer.local.now
+    assert not transfer.sender.is_served(C)
+    for _ in range(WINDOW_CHUNKS):
+        transfer.send()
+    assert transfer.sender.deadline == restarted_at + E
+
+
+def test_resend_is_followed_by_a_full_timeout():
+    transfer = Transfer()
+    for _ in range(3):
+        transfer.local.now += E
+        resent_at = transfer.local.now + 0.125
+        offsets = [transfer.send() for _ in range(WINDOW_CHUNKS + 1)]
+        assert offsets == [*range(0, WINDOW_CHUNKS * CHUNK, CHUNK), None]
+        assert transfer.sender.deadline == resent_at + E
+
+
 def test_no_timer_runs_while_a_chunk_is_read():
     transfer = Transfer()
     transfer.sender.end_of_turn()

@@ -65,13 +65,13 @@ def keys(app):
     return [kv.key for kv in app.store.range("django-tasks:").kvs]
 
 
-def deliver(app, result, token, held=True, tries=1):
+def deliver(app, result, token, held=True, tries=1, is_last_try=False):
     """Run a task as a worker does whose entry has a token, without acknowledging it."""
     from clusterconsensus.django.tasks.execution import Execution
 
     records = backend(app)._records()
     entry_id = records.entry_id("default", result.id)
-    entry = Entry(entry_id.encode(), result, tries, token, SimpleNamespace(alive=held))
+    entry = Entry(entry_id.encode(), result, tries, token, SimpleNamespace(alive=held), is_last_try)
     Execution(backend(app), records).run(result, entry)
 
 

@@ -7,17 +7,27 @@ A test that also fails without the bug does not count.
 """
 
 import sys
-from contextlib import nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
 
 from clusterconsensus.verification.mutants.table import read
+from tests.django_backends.project import project
 from tests.mutation.runner import forked, run_tests
 from tests.patience import PATIENCE
 
 TEXT = Path(__file__).with_suffix(".txt")
 BUGS = read(TEXT.read_text())
+
+
+@contextmanager
+def planted(bug):
+    """Plant a bug. That imports its modules, some of which need Django's settings."""
+    with ExitStack() as stack:
+        with project():
+            stack.enter_context(bug.patch())
+        yield
 
 
 def first_failure(items, block):
@@ -50,7 +60,7 @@ class Runner:
         session.config._tmp_path_factory.getbasetemp()  # one directory for all children
         for bug in self.bugs:
             items = [each for each in session.items if each.nodeid.startswith(bug.drill)]
-            failed = first_failure(items, bug.patch())
+            failed = first_failure(items, planted(bug))
             is_caught = failed is not None and first_failure([failed], nullcontext()) is None
             self.missed += not is_caught
             verdict = f"caught by {failed.nodeid}" if is_caught else "MISSED"
