@@ -10,7 +10,13 @@ from clusterconsensus.state import Context, hooks_of, whole
 from clusterconsensus.store import Delete, Put, Range, StoreState, Transaction
 from clusterconsensus.store.model.errors import InvalidOperationError, UnsupportedOperationError
 from clusterconsensus.store.model.operations import CheckpointLeases, GrantLease, SetQuota
-from tests.store.random_changes import legacy_digest, level_4_digest, level_5_digest, level_6_digest
+from tests.store.random_changes import (
+    legacy_digest,
+    level_4_digest,
+    level_5_digest,
+    level_6_digest,
+    level_7_digest,
+)
 from tests.store.states import reloaded
 
 OLD, NEW = Context(1, 0, 0.0, 1, level=3), Context(2, 0, 0.0, 1)
@@ -39,6 +45,11 @@ def test_random_changes_of_level_5_have_the_results_and_snapshots_of_the_release
 def test_random_changes_of_level_6_have_the_results_and_snapshots_of_the_release():
     printed_by_1d1296a3 = "6fad86d208399702aec1c5d5eb35e487ef73beb7024ed00e2ca43e4972d0aeef"
     assert level_6_digest(20, reloaded) == printed_by_1d1296a3
+
+
+def test_random_changes_of_level_7_have_the_results_and_snapshots_of_the_release():
+    printed_by_762a2140 = "79da7e234c1ae068e9fc9cab9b26dbb3c74102db915b91d88685b0eb09bc311d"
+    assert level_7_digest(20, reloaded) == printed_by_762a2140
 
 
 def test_entry_with_a_gigabyte_result_replays_without_building_it():
