@@ -12,7 +12,7 @@ import pytest
 from tests.jobs.processes import Site
 from tests.manual.pages import as_program, stated_output, tabs
 from tests.patience import BUSY, PATIENCE
-from tests.processes.releases import RELEASES, unpacked
+from tests.processes.releases import RELEASES, levels_from, unpacked
 from tests.sync.helpers import served, until
 
 IS_BACKPORT = django.VERSION < (6,)
@@ -244,12 +244,13 @@ def test_reload_finishes_the_running_task_survives_an_error_and_loads_the_new_co
 
 
 @pytest.mark.slow
-def test_worker_of_0_6_0_runs_scheduled_and_rerun_tasks(site, tmp_path_factory):
+@pytest.mark.parametrize("level", levels_from(6))
+def test_released_worker_runs_scheduled_and_rerun_tasks(site, tmp_path_factory, level):
     def old_worker():
         with mock.patch.dict(site.environment, PYTHONPATH=str(released)):
             return worker(site)
 
-    released = unpacked(RELEASES[6], tmp_path_factory)
+    released = unpacked(RELEASES[level], tmp_path_factory)
     configure(site, ["default", "idle"], SCHEDULES={"shop.fail": "* * * * * *"})
     scheduler = worker(site, "--queue", "idle")
     until(lambda: records(site))

@@ -10,7 +10,7 @@ import pytest
 
 from clusterconsensus import WrongClusterError, sync
 from tests.patience import PATIENCE
-from tests.processes.releases import RELEASES, unpacked
+from tests.processes.releases import RELEASES, levels_from, unpacked
 from tests.processes.served import Served
 
 RELEASED_CLIENT = """
@@ -49,11 +49,11 @@ def restore_first_member(served, backup):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("members", ["current", "released"])
-def test_blocking_client_follows_after_one_error(members, released, tmp_path):
+@pytest.mark.parametrize("members", ["current", *levels_from(6)])
+def test_blocking_client_follows_after_one_error(members, tmp_path, tmp_path_factory):
     served = Served(tmp_path, "ab")
-    if members == "released":
-        served.environment |= released
+    if members != "current":
+        served.environment |= {"PYTHONPATH": str(unpacked(RELEASES[members], tmp_path_factory))}
     with served, sync.StoreClient([*served.clients.values()], timeout=PATIENCE) as client:
         client.put("k", "old")
         restore_first_member(served, str(tmp_path / "backup"))
@@ -64,7 +64,7 @@ def test_blocking_client_follows_after_one_error(members, released, tmp_path):
 
 
 @pytest.mark.slow
-def test_released_client_retries_and_follows_once_the_member_is_added(released, tmp_path):
+def test_client_of_0_6_0_retries_and_follows_once_the_member_is_added(released, tmp_path):
     def get(seconds):
         print(seconds, file=client.stdin, flush=True)
         return client.stdout.readline().strip()

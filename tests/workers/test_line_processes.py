@@ -14,7 +14,7 @@ import pytest
 from clusterconsensus import ConsensusError, Outcome, OutcomeUnknownError, Settings, sync
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
-from tests.processes.releases import RELEASES, unpacked
+from tests.processes.releases import RELEASES, levels_from, unpacked
 from tests.sync.helpers import Background, until
 from tests.workers.helpers import member_pid, stop_member
 from tests.workers.lines import record_http, wait_for_line
@@ -104,13 +104,15 @@ def test_calls_to_a_frozen_member_time_out_and_a_retry_counts_once(store, option
     wait_for_line(store, http)
 
 
-def test_worker_of_the_last_release_shares_a_member_with_a_line(store, options, tmp_path_factory):
-    old = Background(run, "locks", options, unpacked(RELEASES[5], tmp_path_factory))
+@pytest.mark.search
+@pytest.mark.parametrize("level", levels_from(5))
+def test_released_worker_shares_a_member_with_a_line(store, options, tmp_path_factory, level):
+    old = Background(run, "locks", options, unpacked(RELEASES[level], tmp_path_factory))
     sums = run("locks", options)[0] + old.outcome()[0]
     assert sorted(sums) == list(range(1, 41))
 
 
-def test_member_of_the_last_release_is_used_over_http(options, tmp_path_factory, http):
+def test_member_of_0_5_0_is_used_over_http(options, tmp_path_factory, http):
     with sync.Store("a", **options | {"shared": True}):
         pass  # it leaves the socket file of its line behind
     program = (
