@@ -9,6 +9,7 @@ from clusterconsensus.consensus.messages import Accepted, Acknowledged, Build, C
 from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.trust import LIBRARY_PROGRAM, certain, likely
 from clusterconsensus.consensus.types import Ballot
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.runtime.versions.repair import vote
 from clusterconsensus.runtime.versions.repair.acknowledged import check_acknowledged
 from clusterconsensus.runtime.versions.repair.digester import Summary
@@ -25,7 +26,7 @@ def local_state(version=3, in_force=0, **options):
 
 def follower(local, version=3, **fields):
     progress = Progress(1, local.now)
-    own = {"probing": False, "level": 7, "program": PROGRAM, "build": Build(version)}
+    own = {"probing": False, "level": FEATURE_LEVEL, "program": PROGRAM, "build": Build(version)}
     for name, value in (own | fields).items():
         setattr(progress, name, value)
     return progress

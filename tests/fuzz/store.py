@@ -9,6 +9,7 @@ from clusterconsensus import ConsensusError, calls
 from clusterconsensus.client.connector import ConnectError, ResponseLostError
 from clusterconsensus.client.failover import Failover
 from clusterconsensus.client.http import _Connection, _Pool
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.state import Context, whole
 from clusterconsensus.store import StoreState, wire
 from clusterconsensus.store.model.operations import (
@@ -65,7 +66,7 @@ async def feed_frames(data):
 
 def snapshots():
     samples = []
-    for level in (3, 4):
+    for level in (3, 4, FEATURE_LEVEL):
         state = StoreState()
         for change in (GrantLease(1, 5), Put(b"a"), Put(b"a", b"1", 1), Put(b"b"), Delete(b"b")):
             state.apply(change, Context(1, 0, 0.0, 1, level=level))

@@ -19,7 +19,7 @@ from clusterconsensus.store.running.isolation import WAIT_SECONDS, WINDOW_SECOND
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.patience import PATIENCE
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import at_levels, hold, only_at_levels, started, stop
 from tests.sync.helpers import until
 
 
@@ -546,7 +546,7 @@ async def test_older_consumer_does_not_bury_a_suspect(cluster):
     assert (await cluster.apply(Take(b"x", 2, 7, 5))).tries == 3
 
 
-@at_levels(4, 5)
+@only_at_levels(4, 5, reason="later levels first run the entry alone")
 async def test_each_death_counts_while_the_cluster_has_an_older_member(cluster):
     workers = Workers(cluster, max_tries=2)
     assert len(await workers.empty(a=["1!"])) == 1

@@ -111,7 +111,7 @@ def place_order(caller, member, value):
     declared, change = base.call(caller.Shop(), caller.Shop.place, (value,), {})
     change = codec.decode_change(codec.encode_change(change))
     method, bound = base.resolve(shop, change, declared.encoded_signature)
-    result = base.execute(shop, method, bound, Context(1, 0, 0.0, 1, level=5))
+    result = base.execute(shop, method, bound, Context(1, 0, 0.0, 1))
     return shop.orders[0], declared.result(codec.decode_result(codec.encode_result(result)))
 
 

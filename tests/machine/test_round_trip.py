@@ -31,6 +31,7 @@ from typing_extensions import TypedDict
 
 from clusterconsensus import Context, InvalidChangeError, Machine
 from clusterconsensus.codec import MsgpackCodec, pairing
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.machine import call
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.machine.helpers import holding, restarted
@@ -180,7 +181,7 @@ def send(annotation, value):
     return machine.taken[0]
 
 
-def receive(annotation, result, level=5):
+def receive(annotation, result, level=FEATURE_LEVEL):
     """Return a result as the caller receives it."""
     machine, codec = machine_with(returns=annotation, result=result), MsgpackCodec()
     method, change = call(machine, type(machine).take, (), {})

@@ -1,5 +1,6 @@
 """Members that time their leases on a manual clock."""
 
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.state import Context
 from clusterconsensus.store import StoreState
 from clusterconsensus.store.member.lease_expiry import LeaseExpiry
@@ -11,7 +12,7 @@ from tests.store.states import reloaded
 class Cluster:
     """Members with unrelated clock origins that apply every change at once."""
 
-    def __init__(self, size, level=5):
+    def __init__(self, size, level=FEATURE_LEVEL):
         self.now, self.log, self.members, self.level = 0.0, [], {}, level
         for number in range(size):
             self.restart(number)

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from clusterconsensus import OutcomeUnknownError
-from tests.store.virtual import Process, at_levels, hold, run
+from tests.store.virtual import Process, at_levels, hold
 
 BLOCKS = {
     "lock": lambda store: store.lock("x", ttl=60),
@@ -46,21 +46,18 @@ async def test_request_that_arrives_after_its_cleanup_leaves_no_key(cluster, rec
     assert (len(cluster.state.space.keys), len(cluster.state.leases)) == (0, 0)
 
 
-@pytest.mark.parametrize("level", [3, 4, 5])
-def test_failed_attempt_writes_nothing_once_the_cluster_supports_that(level):
-    async def main(cluster):
-        store, other, space = cluster.process(), cluster.process(), cluster.state.space
-        async with other.lock("x"), other.semaphore("x", 1), other.read_lock("x"):
-            before = space.revision, len(cluster.state.leases)
-            cluster.reset_counts()
-            for lock in (store.lock("x"), store.semaphore("x", 1), store.write_lock("x")):
-                assert not await lock.acquire(timeout=0)
-            assert len(cluster.state.leases) == before[1]
-            assert (space.revision == before[0]) == (len(cluster.changes) == 3) == (level == 5)
-            await hold(store.read_lock("x", timeout=0), 0)
-        await hold(store.lock("x", timeout=0), 0)
-
-    run(main, level)
+@at_levels(3)
+async def test_failed_attempt_writes_nothing_once_the_cluster_supports_that(cluster):
+    store, other, space = cluster.process(), cluster.process(), cluster.state.space
+    async with other.lock("x"), other.semaphore("x", 1), other.read_lock("x"):
+        before = space.revision, len(cluster.state.leases)
+        cluster.reset_counts()
+        for lock in (store.lock("x"), store.semaphore("x", 1), store.write_lock("x")):
+            assert not await lock.acquire(timeout=0)
+        assert len(cluster.state.leases) == before[1]
+        assert (space.revision == before[0]) == (len(cluster.changes) == 3) == (cluster.level >= 5)
+        await hold(store.read_lock("x", timeout=0), 0)
+    await hold(store.lock("x", timeout=0), 0)
 
 
 @at_levels(5)

@@ -38,7 +38,7 @@ async def test_new_operation_is_used_only_if_needed_and_understood(cluster):
     queue = cluster.process().queue("q")
     await queue.put("v")
     await queue.put("v", id_key="id")
-    expected = AppendWith if cluster.level == 6 else Transaction
+    expected = AppendWith if cluster.level >= 6 else Transaction
     assert [type(change) for change in cluster.changes] == [Append, expected]
 
 

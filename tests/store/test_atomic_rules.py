@@ -19,7 +19,7 @@ from clusterconsensus.store.model.atomic_operations import (
 )
 from clusterconsensus.store.model.layout import QueueKeys
 from clusterconsensus.store.model.operations import GrantLease
-from tests.store.virtual import at_levels
+from tests.store.virtual import at_levels, only_at_levels
 
 QUEUE = QueueKeys(b"q")
 
@@ -139,7 +139,7 @@ async def test_one_attempt_finds_the_entry_behind_many_dead_letters(cluster):
         await do(store, Claim(b"q", 1, id, 1))
     await queue.put("good")
     await asyncio.sleep(5)
-    if cluster.level == 4:
+    if cluster.level >= 4:
         assert (await store.change(Claim(b"q", 1, 99, 60))).more
     async with queue.take(timeout=0) as entry:
         assert entry.value == b"good"
@@ -157,7 +157,7 @@ async def test_failure_of_a_purged_entry_leaves_no_claim(cluster):
 
 
 @pytest.mark.parametrize("meanwhile", ["done", "failed", "delayed"])
-@at_levels(3)
+@only_at_levels(3, reason="later levels claim without a read")
 async def test_slow_claim_notices_what_happened_after_its_read(cluster, meanwhile):
     slow, other = cluster.process(), cluster.process()
     await do(other, QueuePut(b"q", b"v"))

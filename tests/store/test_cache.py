@@ -7,6 +7,7 @@ import pytest
 
 from clusterconsensus import ConsensusError
 from clusterconsensus.calls import Permission
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.state import Context
 from clusterconsensus.store import (
     InvalidOperationError,
@@ -23,7 +24,7 @@ from tests.remote.rig import simulate
 from tests.searches import how_many
 from tests.store import contract
 from tests.store.states import contents, reloaded
-from tests.store.virtual import EPOCH, at_levels, stop
+from tests.store.virtual import EPOCH, at_levels, only_at_levels, stop
 
 
 def cache_of(store, name="c", max_entries=10_000, max_bytes=100 * MIB, cull=3):
@@ -98,7 +99,7 @@ async def test_entry_is_removed_although_the_replicated_clock_was_wrong(cluster)
 
 
 @pytest.mark.parametrize("limit", [{"max_entries": 60}, {"max_bytes": 40_000}])
-@at_levels(6)
+@only_at_levels(6, reason="later levels evict the oldest write")
 async def test_flood_of_short_entries_evicts_no_long_one_below_level_7(cluster, limit):
     cache, sessions = cache_of(cluster.process(), **limit), names(b"session", 55)
     await cache.set({"forever": "v"})
@@ -351,7 +352,7 @@ async def test_bad_input_is_refused_with_its_limit(cluster):
     assert await cache.get(["a", "b"]) == {b"a": largest, b"b": largest}
 
 
-@at_levels(3, 4, 5)
+@only_at_levels(3, 4, 5, reason="later levels have the operation")
 async def test_older_cluster_refuses_writes_with_the_remedy(cluster):
     cache = cache_of(cluster.process())
     with pytest.raises(UnsupportedOperationError, match="level 6; upgrade all members"):
@@ -421,7 +422,7 @@ def test_limits_hold_and_no_result_depends_on_the_index(seed):
     state.quota_bytes = 56_000
     for sequence in range(1, 300):
         change, revision = random_change(rng, state), state.space.revision
-        level = rng.choice([6, 7])
+        level = rng.choice([6, FEATURE_LEVEL])
         if revision > state.space.compacted:
             state.space.compact(revision)
         restarted = reloaded(state)

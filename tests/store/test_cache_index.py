@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.state import Context
 from clusterconsensus.store import Delete, Put, Range, StoreState, Transaction
 from clusterconsensus.store.model.atomic_operations import CacheAction, CacheWrite
@@ -55,7 +56,7 @@ def test_no_change_builds_the_index_after_a_snapshot_a_new_level_or_a_large_revi
     states = [StoreState(), reloaded(store.state)]
     monkeypatch.delattr(cache_index.CacheIndex, "__init__")
     for state in states:
-        for sequence, level in enumerate([6, 7, 6], 10):
+        for sequence, level in enumerate([6, FEATURE_LEVEL, 6], 10):
             for change in (write(range(500)), write([-1], max_entries=500), CLEAR):
                 state.apply(change, Context(sequence, 0, 0.0, 1, level=level))
                 assert_index_matches_keys(state)

@@ -4,7 +4,7 @@ from itertools import count
 
 import pytest
 
-from clusterconsensus.levels import EVICTION_LEVEL
+from clusterconsensus.levels import EVICTION_LEVEL, FEATURE_LEVEL
 from clusterconsensus.state import Context
 from clusterconsensus.store import QuotaExceededError, StoreState
 from clusterconsensus.store.model.atomic_operations import CacheAction, CacheWrite
@@ -18,7 +18,7 @@ EMPTY_BYTES = ENTRY_BYTES + len(b".caches/c/k") + DEADLINE_BYTES
 
 
 class Caches:
-    def __init__(self, level=EVICTION_LEVEL):
+    def __init__(self, level=FEATURE_LEVEL):
         self.state, self.level, self.sequence = StoreState(), level, count(1)
         self.state.quota_bytes = 1_000_000
 

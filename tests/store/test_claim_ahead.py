@@ -11,7 +11,7 @@ from clusterconsensus.store import LeaseLostError, WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Append, Take
 from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.store.recipes.consumer import LOOP_LENGTH
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import at_levels, hold, only_at_levels, started, stop
 
 
 async def fill(cluster, count):
@@ -71,7 +71,7 @@ async def test_entry_that_was_not_started_returns_without_a_try(cluster, ending)
     store = cluster.process()
     await fill(cluster, 21)
     await take(store, 20)
-    assert claims(cluster) == (cluster.level == 5)
+    assert claims(cluster) == (cluster.level >= 5)
     await (store.aclose() if ending == "close" else asyncio.sleep(0.05))
     assert await take(cluster.process(), timeout=0) == (20, 1)
     assert (len(cluster.state.space.keys), len(cluster.state.leases)) == (0, 0)
@@ -197,7 +197,7 @@ async def test_unknown_outcome_of_the_combined_change_leaves_nothing_claimed(clu
     assert len(cluster.state.space.keys) == 0
 
 
-@at_levels(4)
+@only_at_levels(4, reason="later levels acknowledge and claim in one change")
 async def test_loop_below_level_5_makes_two_changes_for_each_entry(cluster):
     await fill(cluster, 10)
     task = await started(cluster.process().queue("x").run(lambda entry: None))

@@ -5,12 +5,13 @@ import time
 
 import pytest
 
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.state import Context, hooks_of
 from clusterconsensus.store import Store, Transaction, WaitTimeoutError
 from clusterconsensus.store.replicated.clock_reset import STEP_KEYS
 from tests.participant import helpers
-from tests.store.virtual import EPOCH, at_levels, started, stop
+from tests.store.virtual import EPOCH, at_levels, only_at_levels, started, stop
 
 DAY = 86_400
 YEAR = 365 * DAY
@@ -98,14 +99,14 @@ async def test_delayed_entries_are_due_when_their_producers_meant(cluster):
     assert taken == [(b"elapsed", 20), (b"pending", 100), (b"before", 500)]
 
 
-@at_levels(4)
+@only_at_levels(4, reason="the test upgrades the cluster")
 async def test_entry_delayed_before_the_upgrade_keeps_the_rest_of_its_delay(cluster):
     queue = cluster.process().queue("q")
     cluster.epoch += YEAR
     await queue.put("old", delay=100)
     assert not any(kv.value for kv in cluster.state.space.keys.values(b"queue/q/tries", b"queue/r"))
     waiting = await started(take(queue, 1000))
-    cluster.level = 5
+    cluster.level = FEATURE_LEVEL
     reset(cluster)
     assert await waiting == (b"old", 100)
 

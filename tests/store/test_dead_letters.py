@@ -8,6 +8,7 @@ from datetime import timedelta
 
 import pytest
 
+from clusterconsensus.levels import ISOLATION_LEVEL
 from clusterconsensus.state import Context
 from clusterconsensus.store import LeaseLostError, StoreState, WaitTimeoutError
 from clusterconsensus.store.member.inspector import Inspector
@@ -109,21 +110,24 @@ async def test_dead_letter_keeps_a_bounded_error_that_logs_escape(cluster, caplo
 @at_levels(5)
 async def test_dead_letter_names_the_consumer_that_died(cluster, caplog):
     dying, other = cluster.process(), cluster.process()
-    dying.internals.owner = "dying:1"
     queue = dying.queue("x", ttl=2, max_tries=2)
     id = await queue.put("poison")
     await fail(queue)
     claim = queue.take()
     async with claim:
         claim.abandon()
-    with pytest.raises(LeaseLostError):  # noqa: PT012  # the end of the block raises
-        async with claim as entry:
-            dying.is_partitioned = True
-            await asyncio.sleep(10)
+    deaths = 3 if cluster.level >= ISOLATION_LEVEL else 1  # it runs alone after two
+    for number in range(deaths):
+        dying.internals.owner, dying.is_partitioned = f"dying:{number + 1}", False
+        with pytest.raises(LeaseLostError):  # noqa: PT012  # the end of the block raises
+            async with claim as entry:
+                dying.is_partitioned = True
+                await asyncio.sleep(10)
     with pytest.raises(WaitTimeoutError):
         await hold(other.queue("x", max_tries=2).take(timeout=5))
     [letter] = await other.queue("x").dead_letters()
-    assert (letter.id, letter.host, letter.tries, entry.tries) == (id, "dying:1", 2, 2)
+    assert (letter.id, letter.host) == (id, f"dying:{deaths}")
+    assert letter.tries == entry.tries == 1 + deaths
     assert letter.error == "the consumer died or lost its lease"
     assert f"entry {id} of queue 'x' is a dead letter: {letter.error}" in caplog.text
 
@@ -201,7 +205,7 @@ def test_age_is_found_after_many_delayed_entries_in_few_steps():
     state = StoreState()
     for step in range(1, 3001):
         delay = 0 if step > 2000 else 10**6
-        state.apply(Append(b"x", b"", 100, delay), Context(step, 0, EPOCH + step, 1, level=5))
+        state.apply(Append(b"x", b"", 100, delay), Context(step, 0, EPOCH + step, 1))
     [row], is_cut = Inspector(state, lambda id: 1.0, lambda: EPOCH + 3001).first_queues(5)
     assert (row.ready, row.oldest_ready_seconds, is_cut) == (1000, 1000, False)
 

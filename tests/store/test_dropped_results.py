@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from clusterconsensus.consensus.sessions import encode_groups
 from clusterconsensus.consensus.types import Entry, EntryKind
 from clusterconsensus.errors import ApplyError
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.runtime import outcomes
 from clusterconsensus.runtime.dropped_results import MARKER
 from clusterconsensus.state import hooks_of, set_hooks
@@ -53,7 +54,7 @@ def started(state):
 )
 def test_dropping_results_changes_neither_data_nor_checksum(groups):
     limited, unlimited = started(StoreState()), started(Unlimited())
-    for level in (3, 3, 4):  # the later rounds repeat the requests
+    for level in (3, 3, 4, FEATURE_LEVEL):  # the later rounds repeat the requests
         for each in groups:
             apply(limited, each, level)
             apply(unlimited, each, level)

@@ -16,7 +16,7 @@ from clusterconsensus.store.model.atomic_operations import Finish
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import RevokeLease, SetQuota
 from clusterconsensus.store.running.isolation import Isolation
-from tests.store.virtual import at_levels, started, stop
+from tests.store.virtual import at_levels, only_at_levels, started, stop
 
 
 async def contents(store, prefix=""):
@@ -264,7 +264,7 @@ async def test_full_store_accepts_only_a_change_that_frees_room(cluster):
     assert (results, await queue.size()) == ([True] * 3, 0)
 
 
-@at_levels(4, 5, 6)
+@only_at_levels(4, 5, 6, reason="later levels have the operation")
 async def test_older_cluster_refuses_and_leaves_the_entry_to_its_job(cluster, warnings):
     store = cluster.process()
     queue = await filled(store, 3)

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.state import Context, whole
 from clusterconsensus.store import StoreState
 from clusterconsensus.store.member import lease_expiry
@@ -21,12 +22,13 @@ from clusterconsensus.store.model.operations import (
     Transaction,
 )
 from clusterconsensus.store.replicated.history import events_bytes
+from tests.levels import and_later
 from tests.searches import how_many
 from tests.store.lease_cluster import Cluster
 from tests.store.states import work
 
 
-@pytest.mark.parametrize("level", [4, 5])
+@pytest.mark.parametrize("level", and_later(4))
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(
     ("size", "restarts", "term_ticks", "latest"),
@@ -238,7 +240,7 @@ def test_addition_to_an_overdue_counter_starts_a_new_window(small_slices):
     assert len(cluster.leases) == len(cluster.state.space.keys) == 13
 
 
-@pytest.mark.parametrize("earlier_level", [4, 5])
+@pytest.mark.parametrize("earlier_level", [4, FEATURE_LEVEL])
 @pytest.mark.parametrize("is_dated", [False, True])
 @pytest.mark.parametrize(
     "removal",
@@ -248,7 +250,7 @@ def test_deleted_or_overwritten_key_leaves_no_lease(removal, is_dated, earlier_l
     cluster = Cluster(1, earlier_level)
     cluster.apply(GrantLease(1, 60))
     cluster.put(b"k", 60)
-    cluster.level = 5
+    cluster.level = FEATURE_LEVEL
     if is_dated:
         date_all(cluster)
     cluster.apply(removal)
@@ -282,7 +284,7 @@ def test_key_of_level_4_keeps_its_age_and_frees_its_quota_after_the_upgrade():
     kept, _ = cluster.put(b"kept", 30), cluster.put(b"deleted", 30)
     cluster.run(0, 16.1, step=0.25)
     cluster.restart(0, from_snapshot=True)
-    cluster.level = 5
+    cluster.level = FEATURE_LEVEL
     cluster.run(0, 17, step=0.25)
     cluster.apply(Delete(b"deleted"))
     cluster.run(0, 29.7, step=0.25)
@@ -291,11 +293,11 @@ def test_key_of_level_4_keeps_its_age_and_frees_its_quota_after_the_upgrade():
     assert cluster.state.size_bytes == 0
 
 
-@pytest.mark.parametrize("earlier_level", [4, 5])
+@pytest.mark.parametrize("earlier_level", [4, FEATURE_LEVEL])
 def test_restart_barely_delays_the_first_lease_of_a_long_term(earlier_level):
     cluster = Cluster(1, earlier_level)
     cluster.run(0, 520, step=1)
-    cluster.level = 5
+    cluster.level = FEATURE_LEVEL
     cluster.put(b"k", 200)
     cluster.run(0, 700, step=1)
     cluster.restart(0, from_snapshot=True)
@@ -406,7 +408,7 @@ def test_nothing_ends_early_and_everything_ends_whatever_the_members_do(small_sl
         if step < 400 and rng.random() < 0.5:
             cluster.write()
         if step < 400 and seed % 2 and rng.random() < 0.02:
-            cluster.level = 9 - cluster.level
+            cluster.level = FEATURE_LEVEL if cluster.level == 4 else 4
         cluster.step(master)
         assert cluster.now < min(cluster.ends_at.values(), default=math.inf) + 60
         if step % 100 == 99:

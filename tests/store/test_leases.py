@@ -9,7 +9,7 @@ from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store import InvalidOperationError, LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.caller.base import CLOSE_SECONDS
 from clusterconsensus.store.model.operations import RevokeLease
-from tests.store.virtual import at_levels, hold, started
+from tests.store.virtual import at_levels, hold, only_at_levels, started
 
 
 @pytest.mark.parametrize("ttl", [1, 10])
@@ -158,7 +158,7 @@ async def test_group_member_rejoins_after_a_loss(cluster):
 
 
 @pytest.mark.parametrize("kind", ["lock", "entry"])
-@at_levels(3)
+@only_at_levels(3, reason="later levels use atomic operations")
 async def test_release_by_transactions_succeeds_although_its_last_step_fails(cluster, kind):
     store, failures = cluster.process(), [NoMasterError("the master is being upgraded")]
     deliver = store.change
@@ -176,7 +176,7 @@ async def test_release_by_transactions_succeeds_although_its_last_step_fails(clu
     assert await store.queue("x").size() == (kind == "lock")
 
 
-@at_levels(3)
+@only_at_levels(3, reason="later levels use atomic operations")
 async def test_addition_by_transactions_times_out_behind_a_slow_one(cluster):
     store = cluster.process()
     store.response_seconds = 30

@@ -8,9 +8,10 @@ import socket
 
 import pytest
 
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.store import LeaseLostError
 from tests.store.memory import MemoryStore
-from tests.store.virtual import EPOCH, at_levels, hold, started, stop
+from tests.store.virtual import EPOCH, at_levels, hold, only_at_levels, started, stop
 
 
 @pytest.mark.parametrize("limit", [1, 3, 18, "readers"])
@@ -168,12 +169,12 @@ async def test_describe_names_the_process_and_when_it_began_to_hold(cluster):
     await stop(second)
 
 
-@at_levels(3)
+@only_at_levels(3, reason="the test upgrades the cluster")
 async def test_holders_and_waiters_continue_when_the_level_rises(cluster):
     store = cluster.process()
     tasks = [await started(hold(store.lock("x"), 15)) for _ in range(2)]
     tasks.append(await started(hold(store.queue("x").take(), 0)))
-    cluster.level = 4
+    cluster.level = FEATURE_LEVEL
     await store.queue("x").put("entry", delay=5)
     await asyncio.gather(*tasks)
     assert 30 < store.now() < 31

@@ -10,7 +10,7 @@ import pytest
 from clusterconsensus.store.model.atomic_operations import RenewLeases
 from clusterconsensus.store.model.layout import QueueKeys
 from clusterconsensus.store.model.operations import Put
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import at_levels, hold, only_at_levels, started, stop
 
 competitors = pytest.mark.parametrize("kind", ["tasks", "processes"])
 
@@ -28,7 +28,7 @@ async def test_addition_costs_one_change(cluster, kind):
     assert (len(cluster.changes), cluster.reads) == (200, 0)
 
 
-@at_levels(3)
+@only_at_levels(3, reason="later levels use atomic operations")
 async def test_tasks_do_not_compete_for_a_counter_in_the_fallback(cluster):
     await asyncio.gather(*(store.counter("x").add() for store in stores(cluster, "tasks", 50)))
     assert len(cluster.changes) == 50

@@ -5,7 +5,10 @@ import functools
 import inspect
 import random
 
+import pytest
+
 from clusterconsensus import NoMasterError, ReadFailedError
+from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.state import Context, hooks_of
 from clusterconsensus.store import BaseStore, HistoryRetention, StoreState
@@ -13,6 +16,7 @@ from clusterconsensus.store.member.housekeeping import Housekeeping
 from clusterconsensus.store.member.inspector import Inspector
 from clusterconsensus.store.model.keys import end_of
 from clusterconsensus.store.model.validation import check
+from tests.levels import and_later, only
 
 EPOCH = 1_800_000_000.0
 
@@ -94,7 +98,7 @@ class Process(BaseStore):
         return self.cluster.state.watches.open(*end_of(question), question.revision)
 
 
-def run(main, level=4):
+def run(main, level=FEATURE_LEVEL):
     """Run ``main(cluster)`` in virtual time, and close the stores that it created."""
 
     async def whole():
@@ -117,16 +121,27 @@ def run(main, level=4):
 
 
 def at_levels(*levels):
-    """Make a test of ``async def test(cluster, ...)``, which runs at each feature level."""
+    """Make a test of ``async def test(cluster, ...)``, for these feature levels and all later ones.
 
+    ``make test`` runs it at the current level, and ``make search`` at the others.
+    """
+    return _in_virtual_time(and_later(*levels))
+
+
+def only_at_levels(*levels, reason):
+    """Like ``at_levels``, for a test that cannot run at the current level, and states why."""
+    return _in_virtual_time(only(*levels, reason=reason))
+
+
+def _in_virtual_time(levels):
     def decorate(test):
         @functools.wraps(test)
-        def wrapper(**arguments):
-            for level in levels:
-                run(functools.partial(test, **arguments), level)
+        def wrapper(feature_level, **arguments):
+            run(functools.partial(test, **arguments), feature_level)
 
-        wrapper.__signature__ = inspect.signature(functools.partial(test, None))
-        return wrapper
+        cluster, *others = inspect.signature(test).parameters.values()
+        wrapper.__signature__ = inspect.Signature([cluster.replace(name="feature_level"), *others])
+        return pytest.mark.parametrize("feature_level", levels)(wrapper)
 
     return decorate
 
