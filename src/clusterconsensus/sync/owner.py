@@ -1,0 +1,55 @@
+"""Determines whether a hold belongs to the code that is running.
+
+Normally a hold belongs to a thread. But a web framework resumes a generator, such as a dependency
+or a stream, on any thread of its pool, and meanwhile gives the first thread to other requests. So a
+hold that began in a generator follows that generator, and its thread keeps it only in the same
+``contextvars`` context.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import threading
+from contextvars import ContextVar
+from types import FrameType
+
+from clusterconsensus.util.affinity import is_in_event_loop
+
+_begun_in_generators: ContextVar[tuple[Owner, ...]] = ContextVar("clusterconsensus.owners")
+
+
+class Owner:
+    """The thread that has begun a hold, and the generators that it was running."""
+
+    def __init__(self) -> None:
+        self.thread = threading.current_thread()
+        self.generators = _running_generators()
+        if self.generators:
+            earlier = [each for each in _begun_in_generators.get(()) if each.generators]
+            _begun_in_generators.set((*earlier, self))
+
+    def is_running(self) -> bool:
+        """Return whether the calling code is this owner."""
+        if not self.generators:
+            return self.thread is threading.current_thread()
+        if self.thread is threading.current_thread() and self in _begun_in_generators.get(()):
+            return True
+        return not self.generators.isdisjoint(_running_generators())
+
+    def end(self) -> None:
+        """Drop the generators' frames, which keep their variables alive."""
+        self.generators = frozenset()
+
+
+def _running_generators() -> frozenset[FrameType]:
+    frame, found = inspect.currentframe(), []
+    while frame := frame and frame.f_back:
+        if frame.f_code.co_flags & inspect.CO_GENERATOR:
+            found.append(frame)
+    return frozenset(found)
+
+
+def is_finalizing_in_loop() -> bool:
+    """Return whether an event loop is closing a generator, as after a stream's client has left."""
+    return isinstance(sys.exception(), GeneratorExit) and is_in_event_loop()

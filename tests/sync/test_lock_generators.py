@@ -1,0 +1,239 @@
+"""A lock follows the generator that acquired it from one thread of a pool to another."""
+
+import asyncio
+import contextlib
+import contextvars
+import gc
+import socket
+import threading
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection
+from typing import Annotated
+
+import pytest
+import uvicorn
+from fastapi import Depends, FastAPI
+from fastapi.responses import StreamingResponse
+
+from clusterconsensus.store import LeaseLostError
+from clusterconsensus.testing import BlockingTemporaryStore
+from tests.patience import PATIENCE
+from tests.sync.helpers import until
+
+
+@pytest.fixture
+def store():
+    with BlockingTemporaryStore() as store:
+        yield store
+
+
+@pytest.fixture
+def threads():
+    """Two functions that each run a call on their thread, in a new context, as anyio does."""
+
+    def on(pool):
+        return lambda *call: pool.submit(contextvars.Context().run, *call).result(PATIENCE)
+
+    with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as two:
+        yield on(one), on(two)
+
+
+def with_block(lock):
+    with lock as held:
+        yield held
+
+
+def acquire_and_release(lock):
+    if not lock.acquire():
+        raise TimeoutError
+    try:
+        yield lock
+    finally:
+        lock.release()
+
+
+def holding(lock):
+    if not lock.acquire():
+        raise TimeoutError
+    with lock.holding() as held:
+        yield held
+
+
+def exit_stack(lock):
+    with contextlib.ExitStack() as stack:
+        yield stack.enter_context(lock)
+
+
+def nested(lock):
+    with contextlib.contextmanager(acquire_and_release)(lock) as held:
+        yield held
+
+
+each_form = pytest.mark.parametrize(
+    "form", [with_block, acquire_and_release, holding, exit_stack, nested]
+)
+
+
+@each_form
+@pytest.mark.parametrize("kind", ["lock", "write_lock"])
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_second_request_on_the_thread_waits_and_another_thread_releases(
+    store, threads, form, kind, is_shared
+):
+    one, two = threads
+    lock, other = (getattr(store, kind)("l", timeout=0) for _ in range(2))
+    first = form(lock)
+    one(next, first)
+    with pytest.raises(TimeoutError):
+        one(next, form(lock if is_shared else other))
+    two(next, first, None)
+    assert lock.contenders() == []
+
+
+@each_form
+def test_each_request_releases_its_own_slot_of_a_shared_semaphore(store, threads, form):
+    one, two = threads
+    semaphore = store.semaphore("s", 3)
+    requests = [form(semaphore) for _ in range(3)]
+    for each in requests:
+        one(next, each)
+    keys = [each.key for each in semaphore.describe()]
+    one(next, requests[0], None)
+    two(next, requests[1], None)
+    assert [each.key for each in semaphore.describe()] == keys[2:]
+    two(next, requests[2], None)
+
+
+@each_form
+def test_endpoint_on_any_thread_sees_the_token_of_its_dependency(store, threads, form):
+    request = form(store.lock("l"))
+    held = threads[0](next, request)
+    assert len({each(lambda: held.token) for each in threads}) == 1
+    threads[1](next, request, None)
+    assert not any(each(lambda: held.held) for each in threads)
+
+
+def test_view_never_shows_the_token_of_the_next_request_on_its_thread(store, threads):
+    one, two = threads
+    lock = store.lock("l")
+    first, second = with_block(lock), with_block(lock)
+    view = one(next, first)
+    two(next, first, None)
+    one(next, second)
+    with pytest.raises(LeaseLostError):
+        one(lambda: view.token)
+    two(next, second, None)
+
+
+@pytest.mark.parametrize("has_thread_ended", [False, True])
+def test_request_whose_attempt_failed_cannot_release_the_holder(store, threads, has_thread_ended):
+    def careless(lock):
+        try:
+            yield lock.acquire(timeout=0), lock.held
+        finally:
+            lock.release()
+
+    one, two = threads
+    lock = store.lock("l")
+    holder, other = careless(lock), careless(lock)
+    if has_thread_ended:
+        with ThreadPoolExecutor(1) as pool:
+            assert pool.submit(next, holder).result() == (True, True)
+    else:
+        assert one(next, holder) == (True, True)
+    assert two(next, other) == (False, False)
+    with pytest.raises(RuntimeError, match="not held by this thread"):
+        one(next, other)
+    assert len(lock.contenders()) == 1
+    two(next, holder, None)
+
+
+@each_form
+def test_reentry_in_the_body_of_a_context_manager_is_refused(store, form):
+    with contextlib.contextmanager(form)(store.lock("l")):
+        for run in (lambda call: call(), contextvars.copy_context().run):
+            with pytest.raises(RuntimeError, match="not reentrant"):
+                run(store.lock("l", timeout=0).acquire)
+
+
+def test_reentry_of_a_generator_on_another_thread_is_refused(store, threads):
+    def stream():
+        with store.lock("l"):
+            yield
+            store.lock("l").acquire(timeout=0)
+
+    chunks = stream()
+    threads[0](next, chunks)
+    with pytest.raises(RuntimeError, match="not reentrant"):
+        threads[1](next, chunks)
+
+
+@each_form
+def test_stream_that_an_event_loop_drops_releases_its_lock(store, threads, form):
+    async def drop():
+        streams.clear()
+
+    lock = store.lock("l", ttl=600)
+    streams = [form(lock)]
+    threads[0](lambda: next(streams[0]) and None)
+    asyncio.run(drop())
+    until(lambda: not lock.contenders())
+
+
+@each_form
+def test_finished_request_is_freed_without_a_collection(store, form):
+    def request(variable):
+        yield from form(lock)
+
+    lock, variable = store.lock("l"), threading.Event()
+    alive, running = weakref.ref(variable), request(variable)
+    gc.disable()
+    try:
+        del variable
+        assert len(list(running)) == 1
+        until(lambda: alive() is None)
+    finally:
+        gc.enable()
+
+
+@each_form
+@pytest.mark.parametrize("path", ["/dependency", "/stream"])
+def test_overlapping_fastapi_requests_hold_the_lock_in_turn(store, form, path):
+    app, lock, holders = FastAPI(), store.lock("l", timeout=PATIENCE), []
+
+    def locked():
+        yield from form(lock)
+
+    def work():
+        holders.append(None)
+        until(lambda: len(lock.contenders()) + len(holders) == 9)
+        return str(len(holders))
+
+    @app.get("/dependency")
+    def endpoint(_: Annotated[object, Depends(locked)]):
+        return int(work())
+
+    @app.get("/stream")
+    def stream():
+        def chunks():
+            for _ in form(lock):
+                yield ""
+                yield work()
+
+        return StreamingResponse(chunks())
+
+    def get(address):
+        with contextlib.closing(HTTPConnection(*address, timeout=PATIENCE)) as connection:
+            connection.request("GET", path)
+            return int(connection.getresponse().read())
+
+    server = uvicorn.Server(uvicorn.Config(app, log_config=None, loop="asyncio", ws="none"))
+    with socket.create_server(("127.0.0.1", 0)) as sock, ThreadPoolExecutor(9) as pool:
+        pool.submit(server.run, [sock])
+        try:
+            counts = sorted(pool.map(get, [sock.getsockname()] * 8))
+        finally:
+            server.should_exit = True
+    assert counts == list(range(1, 9))
+    until(lambda: not lock.contenders())
