@@ -88,3 +88,8 @@ SINGLE_TRY_LEVEL = 7
 
 FINISH_LEVEL = 7
 """A store also executes ``Finish``."""
+
+# -- level 8
+
+REPLACE_LEVEL = 8
+"""A store also executes ``CacheReplace``."""

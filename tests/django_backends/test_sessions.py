@@ -6,6 +6,7 @@ import itertools
 
 import pytest
 from django.contrib.sessions.backends import cache as django_engine
+from django.contrib.sessions.backends.base import UpdateError
 from django.contrib.sessions.middleware import SessionMiddleware
 from django.core.cache import caches
 from django.http import HttpResponse
@@ -14,6 +15,8 @@ from django.test import RequestFactory
 from clusterconsensus import OutcomeUnknownError, SettingsError
 from clusterconsensus.django import cache, sessions
 from clusterconsensus.django.testing import temporary_store
+from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.store.model.atomic_operations import OPERATION_LEVELS, CacheReplace
 from tests.django_backends.project import BACKEND, project
 
 
@@ -119,4 +122,51 @@ def test_unreadable_value_keeps_the_type_of_its_error():
 
 def test_engine_works_with_the_local_cache_of_a_test_suite():
     with project(CACHES={"default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}):
-        assert sessions.SessionStore(saved())["user"] == "ada"
+        session = sessions.SessionStore(saved())
+        session["user"] += "!"
+        session.save()
+        assert sessions.SessionStore(session.session_key)["user"] == "ada!"
+
+
+@pytest.mark.parametrize("prefix", ["", "a"])
+def test_logout_just_before_the_write_stays_a_logout(prefix):
+    class LogsOut:
+        def __reduce__(self):
+            sessions.SessionStore(key).flush()
+            return int, ()
+
+    session = sessions.SessionStore(key := saved())
+    session["basket"] = LogsOut()
+    with pytest.raises(UpdateError):
+        call(session, f"{prefix}save")
+    assert visit(key) == ("anonymous", {"sessionid": ""})
+
+
+def test_save_takes_one_request_and_renews_the_expiry(store, monkeypatch):
+    session = sessions.SessionStore(key := saved())
+    session["user"] = "bob"
+    store.advance(10 * 86400)
+    with monkeypatch.context() as patch:
+        fail_after(patch, 1, AssertionError("a second request"))
+        session.save()
+    store.advance(10 * 86400)
+    assert visit(key) == ("bob", {})
+    store.advance(5 * 86400)
+    with pytest.raises(UpdateError):
+        session.save()
+
+
+def test_session_that_was_never_loaded_is_not_created_by_a_save():
+    with pytest.raises(UpdateError):
+        sessions.SessionStore("nosuchsession").save()
+
+
+def test_save_works_while_a_member_is_too_old_to_replace_an_entry(monkeypatch):
+    monkeypatch.setitem(OPERATION_LEVELS, CacheReplace, FEATURE_LEVEL + 1)
+    session = sessions.SessionStore(key := saved())
+    session["user"] = "bob"
+    session.save()
+    assert visit(key) == ("bob", {})
+    sessions.SessionStore(key).flush()
+    with pytest.raises(UpdateError):
+        session.save()

@@ -92,6 +92,12 @@ OPERATIONS = {
         6,
         "CacheResult",
     ),
+    "CacheReplace": Row(
+        "cache_replace cache action entries ttl max_entries max_bytes cull",
+        "read submit",
+        8,
+        "CacheResult",
+    ),
     "AppendWith": Row(
         "append_with queue value priority delay puts id_key", "submit", 6, "Appended"
     ),

@@ -26,6 +26,7 @@ _NEEDED: dict[type, frozenset[Permission]] = {
     atomic.PutExpiring: _SUBMIT,
     atomic.PutIf: _SUBMIT,
     atomic.CacheWrite: _SUBMIT | _READ,
+    atomic.CacheReplace: _SUBMIT | _READ,
     atomic.Enqueue: _SUBMIT | _READ,
     atomic.TryEnqueue: _SUBMIT | _READ,
     atomic.Release: _SUBMIT,

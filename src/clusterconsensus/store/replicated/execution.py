@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from clusterconsensus.levels import DEADLINES_LEVEL, LIMITS_LEVEL
-from clusterconsensus.store.model.atomic_operations import CacheWrite
+from clusterconsensus.store.model.atomic_operations import CacheReplace, CacheWrite
 from clusterconsensus.store.model.errors import KeyNotFoundError
 from clusterconsensus.store.model.keys import end_of
 from clusterconsensus.store.model.limits import MAX_SWEPT_BYTES, MAX_SWEPT_KEYS
@@ -202,5 +202,6 @@ EXECUTORS: dict[type, Callable[[Draft, Any], Result]] = {
     RevokeLease: _revoke,
     CheckpointLeases: _checkpoint,
     CacheWrite: write_cache,
+    CacheReplace: write_cache,
     **ATOMIC_EXECUTORS,
 }
