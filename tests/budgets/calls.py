@@ -1,4 +1,4 @@
-"""Fail if a store operation makes more Python calls than ``calls.json`` records for this Python."""
+"""Fail if an operation makes more Python calls than ``calls.json`` records for this Python."""
 
 import argparse
 import importlib.util
@@ -28,7 +28,7 @@ def check(operations, path=RECORDS, measure=measure):
             f"checked: use a recorded Python, or record this one with '{LOWER}'"
         )
     for _ in range(RUNS):
-        calls = {each: found.total() for each, found in measure(operations).items()}
+        calls = {each: round(found.total(), 1) for each, found in measure(operations).items()}
         for each, count in calls.items():
             change = count / recorded[each] - 1
             print(f"{each:16}{count:8,} calls, {recorded[each]:,} recorded ({change:+.1%})")
@@ -49,7 +49,7 @@ def lower(operations, path=RECORDS, measure=measure):
     recorded = records.setdefault(PYTHON, {})
     runs = [measure(operations) for _ in range(RUNS)]
     for each in operations:
-        counts = sorted(run[each].total() for run in runs)
+        counts = sorted(round(run[each].total(), 1) for run in runs)
         median = counts[RUNS // 2]
         recorded[each] = min(median, recorded.get(each, median))
         print(f"{each:16}{recorded[each]:8,} calls recorded, measured {counts}")
@@ -59,7 +59,7 @@ def lower(operations, path=RECORDS, measure=measure):
 def list_functions(operations):
     """Print the calls of each function, in an order and a form that suit ``diff``."""
     for operation, calls in measure(operations).items():
-        lines = (f"{operation} {_short(name)} {count}" for name, count in calls.items())
+        lines = (f"{operation} {_short(name)} {count:g}" for name, count in calls.items())
         print(*sorted(lines), sep="\n")
 
 

@@ -1,26 +1,49 @@
-"""Measures the Python calls of one store operation, in all processes together.
+"""Measures the Python calls of one operation, in all processes together.
 
 A worker on a follower's host makes one operation at a time. Each sample lasts until all processes
 sleep, so it includes later work such as commit notices. A job is one ``put`` into a queue, and its
 way through one of two waiting consumers. A task is the same for ``django.tasks``.
+
+The calls of a ``Machine`` follow each other without a pause; see ``stream``.
 """
 
 import contextlib
 import itertools
+import json
 import os
+import subprocess
+import sys
 from collections import Counter
 
 from tests.budgets.cluster import NAMES, Cluster, MeasurementError
+from tests.harness.processes import ROOT
 
-OPERATIONS = ("get", "put", "increment", "lock", "job", "task")
+CALLERS = {"call": 1, "concurrent-call": 32}
+"""The operations on a ``Machine``, each with the number of tasks that make it."""
+OPERATIONS = ("get", "put", "increment", "lock", "job", "task", *CALLERS)
 WARM_UPS = 3
 SAMPLES = 25
 
 
 def measure(operations):
     """Return the calls of each operation by function, from a new cluster."""
+    on_store = [each for each in operations if each not in CALLERS]
+    with _steady_scheduling():
+        calls = _measure_store(on_store) if on_store else {}
+        return calls | {each: _measure_stream(each) for each in operations if each in CALLERS}
+
+
+def _measure_stream(operation):
+    command = [sys.executable, "-m", "tests.budgets.stream", str(CALLERS[operation])]
+    variables = os.environ | {"PYTHONHASHSEED": "0"}
+    done = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True)
+    if done.returncode:
+        raise MeasurementError(f"the stream of {operation!r} failed: {done.stderr}")
+    return Counter(json.loads(done.stdout))
+
+
+def _measure_store(operations):
     with contextlib.ExitStack() as stack:
-        stack.enter_context(_steady_scheduling())
         cluster = Cluster(stack)
         master = cluster.master()
         follower = min(set(NAMES) - {master})

@@ -1,4 +1,4 @@
-"""The limit on the Python calls of a store operation."""
+"""The limit on the Python calls of an operation."""
 
 import json
 import shutil
@@ -110,3 +110,11 @@ def test_additional_calls_in_the_members_fail_the_check(tmp_path, monkeypatch):
     assert slower["put"][f"{module.name}:_slower.<locals>.<lambda>"] == 3 * 49
     with pytest.raises(SystemExit, match="put exceeded"):
         check(["put"], records, lambda operations: slower)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="the measurement sets the scheduling policy")
+def test_stream_counts_each_call_of_a_machine_once_on_each_member():
+    calls = measure(["concurrent-call"])["concurrent-call"]
+    [applied] = [count for name, count in calls.items() if name.endswith(":Till.sell")]
+    assert applied == pytest.approx(3, abs=0.01)  # a member may lag at the end
