@@ -93,3 +93,6 @@ FINISH_LEVEL = 7
 
 REPLACE_LEVEL = 8
 """A store also executes ``CacheReplace``."""
+
+COLLECTIONS_LEVEL = 8
+"""The result of a ``Machine`` may hold a ``deque``, and keeps the order of an ``OrderedDict``."""

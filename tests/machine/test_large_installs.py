@@ -112,10 +112,10 @@ INDIVISIBLE = [
 @pytest.fixture
 def decoded_sizes(monkeypatch):
     """Make the pieces small, and collect the size of each one that is decoded."""
-    sizes, decode = [], attributes._decode_as
+    sizes, decode = [], attributes.decode_as
     monkeypatch.setattr(outline, "PIECE_BYTES", PIECE_BYTES)
     monkeypatch.setattr(
-        attributes, "_decode_as", lambda data, kind: sizes.append(len(data)) or decode(data, kind)
+        attributes, "decode_as", lambda data, kind: sizes.append(len(data)) or decode(data, kind)
     )
     return sizes
 

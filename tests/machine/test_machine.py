@@ -1,7 +1,7 @@
 """``Machine``, a plain class as a state machine: call encoding, snapshots and validation."""
 
 import io
-from collections import Counter, deque
+from collections import ChainMap, Counter
 from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import ClassVar, Final, Generic, TypeVar
@@ -17,7 +17,7 @@ from clusterconsensus import (
     SettingsError,
 )
 from clusterconsensus.codec import MsgpackCodec
-from clusterconsensus.machine import call
+from clusterconsensus.machine import call, check_machine
 from tests.machine.helpers import NOW, restarted, through
 
 
@@ -209,11 +209,15 @@ class Shelf(Machine):
         return name in self.seen
 
 
+class Tally(Counter):
+    pass
+
+
 @pytest.mark.parametrize(
     ("change", "told"),
     [
         (lambda shelf: shelf.sales.append(Wholesale("tea", 9, 1)), "sales holds a Wholesale"),
-        (lambda shelf: setattr(shelf, "ordered", Counter("a")), "ordered holds a Counter"),
+        (lambda shelf: setattr(shelf, "ordered", Tally("a")), "ordered holds a Tally"),
         (lambda shelf: shelf.prices.update(tea=4), "prices has changed but is not part"),
         (lambda shelf: shelf.shared.update(tea=4), "shared has changed but is not part"),
     ],
@@ -275,7 +279,7 @@ class Repository(Machine, Generic[T]):
 
 
 class Queue(Machine):
-    waiting: deque[int] = deque()  # noqa: RUF012
+    waiting: ChainMap[str, int] = ChainMap()  # noqa: RUF012
 
 
 class Unknown(Machine):
@@ -287,6 +291,17 @@ class Made(Machine):
     items: dict[str, int] = field(default_factory=dict)
 
 
+def test_dataclass_with_default_factory_is_a_machine():
+    made = Made()
+    check_machine(made)
+    made.items["tea"] = 1
+    assert (restarted(made).items, Made().items) == ({"tea": 1}, {})
+
+
+class Unset(Machine):
+    items: dict[str, int]
+
+
 @pytest.mark.parametrize(
     ("kind", "told"),
     [
@@ -294,7 +309,7 @@ class Made(Machine):
         (Repository, "without type variables"),
         (Queue, "waiting cannot be saved"),
         (Unknown, "annotations of Unknown.move need"),
-        (Made, "items needs an initial value"),
+        (Unset, "items needs an initial value"),
     ],
 )
 def test_invalid_machine_class_is_rejected_at_construction(kind, told, tmp_path):

@@ -15,14 +15,22 @@ from typing import Any, ClassVar, Final, TypeVar, get_origin
 
 import msgspec
 
+from clusterconsensus.codec.containers import any_collection
 from clusterconsensus.codec.deep_decode import KeyMap, decode_nested
-from clusterconsensus.codec.models import decoder, encode
+from clusterconsensus.codec.models import decode_as, decoder, encode
 from clusterconsensus.codec.outline import Outline, Run, header, outline
 from clusterconsensus.machine.corrections import Correction, apply_corrections
 from clusterconsensus.machine.decoder import decode_in_pieces
 from clusterconsensus.machine.encoder import Encoder
 from clusterconsensus.machine.evolution import Adapter
-from clusterconsensus.machine.fields import Fields, Records, fields_in, hints_of, records_in
+from clusterconsensus.machine.fields import (
+    Fields,
+    Records,
+    fields_in,
+    hints_of,
+    records_in,
+    types_in,
+)
 from clusterconsensus.machine.writer import Writer
 from clusterconsensus.util.memory import release
 
@@ -80,12 +88,15 @@ class Attributes:
         self.initial: dict[str, Any] = {}
         self.annotations: dict[str, Any] = {}
         self._retired = retired
+        fields = dataclasses.fields(owner) if dataclasses.is_dataclass(owner) else ()
+        factories = {field.name: field.default_factory for field in fields}
         for name, wanted in hints_of(owner, self.owner).items():
             if name in reserved or _CONSTANT.intersection((wanted, get_origin(wanted))):
                 continue
-            if not hasattr(owner, name):
+            factory: Any = factories.get(name, dataclasses.MISSING)
+            if factory is dataclasses.MISSING and not hasattr(owner, name):
                 raise TypeError(f"{self.owner}.{name} needs an initial value: '{name}: … = …'")
-            if isinstance(getattr(owner, name), dataclasses.Field):
+            if isinstance(getattr(owner, name, None), dataclasses.Field):
                 raise TypeError(
                     f"{self.owner}.{name} needs a plain initial value, such as [], instead of "
                     "field(...); each instance gets its own copy"
@@ -97,7 +108,11 @@ class Attributes:
             except TypeError as error:
                 raise TypeError(f"{self.owner}.{name} cannot be saved: {error}") from None
             self.annotations[name] = wanted
-            self.initial[name] = deepcopy(getattr(owner, name))
+            self.initial[name] = (
+                deepcopy(getattr(owner, name)) if hasattr(owner, name) else factory()
+            )
+        kinds = [*types_in(*self.annotations.values()), *map(type, self.initial.values())]
+        self.has_collections = any_collection(kinds)
         self.fields = {name: fields_in(each) for name, each in self.annotations.items()}
         self._records = {
             name: records_in(each, full_defaults=True) for name, each in self.annotations.items()
@@ -205,7 +220,7 @@ class Attributes:
         return values, Loaded(frozenset(saved), removed)
 
     def _decode(self, name: str, saved: Outline, about: Metadata, shared: dict[int, Any]) -> Any:
-        annotation, decode = self.annotations[name], _decode_as
+        annotation, decode = self.annotations[name], decode_as
         # The order of fields matters to array_like Structs, and dicts compare without it.
         has_other_records = about.records and encode(about.records) != encode(self._records[name])
         if self.fields[name] and (about.fields != self.fields[name] or has_other_records):
@@ -222,7 +237,7 @@ class Attributes:
     def _check_not_renamed(self, name: str, saved: Outline, added: list[str]) -> None:
         for new in added:
             try:
-                release([decode_in_pieces(saved, self.annotations[new], _decode_as)])
+                release([decode_in_pieces(saved, self.annotations[new], decode_as)])
             except DECODE_ERRORS:
                 continue
             raise TypeError(
@@ -241,12 +256,8 @@ def _by_name(snapshot: Outline) -> dict[str, Outline]:
         if isinstance(part, Run):
             saved |= _by_name(Outline(memoryview(header(part.items, is_map=True) + part.data)))
         else:
-            saved[_decode_as(part[0].data, str)] = part[1]
+            saved[decode_as(part[0].data, str)] = part[1]
     return saved
-
-
-def _decode_as(data: bytes | memoryview, annotation: Any) -> Any:
-    return decoder(annotation).decode(data)
 
 
 def _decode_adapted(adapter: Adapter, data: bytes | memoryview, annotation: Any) -> Any:
@@ -257,4 +268,4 @@ def _decode_adapted(adapter: Adapter, data: bytes | memoryview, annotation: Any)
         plain = decode_nested(bytes(data), KeyMap)
     adapted = adapter.adapt(plain, annotation)
     adapter.check()
-    return _decode_as(data if adapted is plain else encode(adapted), annotation)
+    return decode_as(data if adapted is plain else encode(adapted), annotation)

@@ -8,18 +8,28 @@ others. So a snapshot lists each such difference as a ``Correction`` to apply af
 from __future__ import annotations
 
 import sys
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
+from copy import deepcopy
 from datetime import UTC, datetime, timedelta, timezone
 from enum import Enum
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain
+from types import FunctionType
 from typing import Any, Literal
 from zoneinfo import ZoneInfo
 
 import msgspec
 
 from clusterconsensus.codec.canonical import force_setattr
-from clusterconsensus.codec.models import encode_field
+from clusterconsensus.codec.containers import (
+    COLLECTIONS,
+    EmptyFactory,
+    collection,
+    option_of,
+    with_option,
+)
+from clusterconsensus.codec.models import decode_as, encode_field
 from clusterconsensus.codec.nesting import SETS, SIMPLE
 from clusterconsensus.codec.records import is_model
 from clusterconsensus.machine.fields import record_fields
@@ -30,14 +40,16 @@ Path = tuple[Any, ...]
 has the index 2n, and its value 2n + 1."""
 
 _CASTS = ({list, tuple}, {set, frozenset}, {bytes, bytearray})
-_CAST_TYPES: dict[str, Any] = {kind.__name__: kind for kind in chain(*_CASTS)}
+_CAST_TYPES: dict[str, Any] = {kind.__name__: kind for kind in chain(*_CASTS, COLLECTIONS)}
 _CONTAINERS: dict[str, Any] = {kind.__name__: kind for kind in (dict, list, tuple, set, frozenset)}
+_FACTORIES = _CAST_TYPES | _CONTAINERS | {kind.__name__: kind for kind in (int, float, str, bool)}
 
 
 class Correction(msgspec.Struct, array_like=True, gc=False):
     """One correction of a decoded value.
 
     It is skipped unless the value has the type ``decoded_as``, since annotations may change.
+    A "container" without that type holds a ``maxlen`` or a factory, and 0.7.0 ignores it.
     """
 
     path: Path
@@ -47,10 +59,10 @@ class Correction(msgspec.Struct, array_like=True, gc=False):
 
 
 def children(value: Any) -> Iterable[tuple[Any, Any]]:
-    """Return the path step and value of each part of a dict, list, tuple or record."""
+    """Return the path step and value of each part of a dict, sequence or record."""
     if isinstance(value, dict):
         return enumerate(chain.from_iterable(value.items()))
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | deque):
         return enumerate(value)
     fields = record_fields(type(value)) or ()
     return [(field.name, getattr(value, field.name, None)) for field in fields]
@@ -71,7 +83,7 @@ def find_corrections(value: Any, decoded: Any, path: Path = ()) -> Iterator[Corr
         if isinstance(value, Enum) and _enum(kind.__module__, kind.__qualname__) is kind:
             yield Correction(path, "enum", (kind.__module__, kind.__qualname__), other.__name__)
             return
-        if {kind, other} in _CASTS:
+        if {kind, other} in _CASTS or COLLECTIONS.get(kind) is COLLECTIONS.get(other, other):
             yield Correction(path, "cast", kind.__name__, other.__name__)
         elif kind in _CONTAINERS.values():  # such as a list under set, or a dict under a dataclass
             argument = (kind.__name__, encode_field(value))
@@ -82,7 +94,9 @@ def find_corrections(value: Any, decoded: Any, path: Path = ()) -> Iterator[Corr
                 f"holds a {kind.__qualname__}, which its annotation would turn into a "
                 f"{other.__qualname__} after a restart"
             )
-    if isinstance(value, (dict, list, tuple, *SETS)):
+    if kind in COLLECTIONS and option_of(value) != option_of(decoded):
+        yield Correction(path, "container", _saved_option(option_of(value), decoded))
+    if isinstance(value, (dict, list, tuple, deque, *SETS)):
         if len(value) != len(decoded):
             raise TypeError(f"holds a {kind.__name__} that would lose items after a restart")
     elif record_fields(kind) is not None:
@@ -108,6 +122,53 @@ def _member_corrections(value: Any, decoded: Any, path: Path) -> Iterator[Correc
         if restored is ...:
             raise TypeError("holds a set whose members would change after a restart")
         yield from find_corrections(member, restored, (*path, encode_field(restored)))
+
+
+def _saved_option(option: Any, decoded: Any) -> Any:
+    """Return a ``maxlen``, the name of a built-in factory, or the value that a factory returns.
+
+    A snapshot cannot hold code, so a restored factory returns copies of that value.
+    """
+    if not callable(option):
+        return option
+    if option in _FACTORIES.values():
+        return option.__name__
+    try:
+        if not _is_self_contained(option) or encode_field(made := option()) != encode_field(
+            option()
+        ):
+            raise TypeError("it must always return the same value, and use no other state")
+        data = encode_field(made)
+        return data, list(find_corrections(made, decode_as(data, _held_by(decoded))))
+    except Exception as error:  # a factory is code of the application
+        raise TypeError(
+            f"holds a defaultdict whose factory cannot be saved ({error}): annotate it as "
+            "defaultdict[Key, Value], with a factory such as list or 'lambda: 1'"
+        ) from None
+
+
+def _is_self_contained(factory: Any) -> bool:
+    if isinstance(factory, FunctionType):
+        captured = [cell.cell_contents for cell in factory.__closure__ or ()]
+        return all(type(each) in SIMPLE or isinstance(each, type) for each in captured)
+    return isinstance(factory, type | partial | EmptyFactory)
+
+
+def _held_by(decoded: Any) -> Any:
+    """Return the annotation of the values of a ``defaultdict`` that has just been decoded."""
+    factory = option_of(decoded)
+    return factory.annotation if isinstance(factory, EmptyFactory) else factory or Any
+
+
+def _restored_option(saved: Any, decoded: Any) -> Any:
+    if type(decoded) is not defaultdict or saved is None:
+        return saved
+    if isinstance(saved, str):
+        return _FACTORIES[saved]
+    corrections = msgspec.convert(saved[1], list[Correction])
+    return partial(
+        deepcopy, apply_corrections(decode_as(saved[0], _held_by(decoded)), corrections, {})
+    )
 
 
 def undeclared(record: Any) -> dict[str, Any]:
@@ -203,6 +264,8 @@ def apply_corrections(
         value.clear()
         for index in range(0, len(parts), 2):  # one call of update would block other threads
             value[parts[index]] = parts[index + 1]
+    elif below and isinstance(value, deque):
+        value = deque((corrected(*each) for each in children(value)), value.maxlen)
     elif below and isinstance(value, list | tuple):
         value = getattr(value, "_make", type(value))(corrected(*each) for each in children(value))
     elif below:
@@ -224,7 +287,10 @@ def _apply(value: Any, correction: Correction, shared: dict[int, Any]) -> Any:
         case "value":
             return argument
         case "cast":
-            return _CAST_TYPES[argument](value)
+            kind = _CAST_TYPES[argument]
+            return collection(kind, value) if kind in COLLECTIONS else kind(value)
+        case "container" if not correction.decoded_as:
+            return with_option(value, _restored_option(argument, value))
         case "container":
             return value  # ``apply_corrections`` has replaced it
         case "zone":

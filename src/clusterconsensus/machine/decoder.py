@@ -14,6 +14,7 @@ from typing import Any, Generic, Union, get_args, get_origin
 import msgspec
 
 from clusterconsensus.codec.canonical import force_setattr
+from clusterconsensus.codec.containers import COLLECTIONS, plain_annotation
 from clusterconsensus.codec.nesting import SETS
 from clusterconsensus.codec.outline import Outline, Run, header
 from clusterconsensus.codec.records import is_model
@@ -58,7 +59,7 @@ def _hollow(value: Outline, annotation: Any) -> bytes | memoryview:
 
 def _filled(hollow: Any, value: Outline, annotation: Any, decode: Decode) -> Any:
     if types := _item_types(value, annotation):
-        return _container(type(hollow), value, annotation, types, decode)
+        return _container(hollow, value, annotation, types, decode)
     fields = _fields(value, annotation)
     for part in value.parts:
         if not isinstance(part, Run) and (field := fields.get(bytes(part[0].data))):
@@ -71,10 +72,12 @@ def _filled(hollow: Any, value: Outline, annotation: Any, decode: Decode) -> Any
 
 
 def _container(
-    kind: Any, value: Outline, annotation: Any, types: tuple[Any, ...], decode: Decode
+    hollow: Any, value: Outline, annotation: Any, types: tuple[Any, ...], decode: Decode
 ) -> Any:
+    kind = type(hollow)
     items: Any = {} if value.is_map else set() if kind in SETS else []
-    add = items.extend if isinstance(items, list) else items.update
+    items = hollow if kind in COLLECTIONS else items
+    add = items.update if isinstance(items, dict | set) else items.extend
     for part in value.parts:
         if isinstance(part, Run):
             add(decode(header(part.items, is_map=value.is_map) + part.data, annotation))
@@ -91,7 +94,7 @@ def _container(
 
 def _item_types(value: Outline, annotation: Any) -> tuple[Any, ...]:
     """Return the type arguments of a large container whose items are alike; otherwise nothing."""
-    for each in _members(annotation) if value.parts else ():
+    for each in map(plain_annotation, _members(annotation)) if value.parts else ():
         kind, arguments = get_origin(each) or each, get_args(each) or (Any, Any)
         is_open_tuple = kind is tuple and (each is tuple or arguments[-1] is ...)
         if kind is Any or (kind in _MAPS if value.is_map else kind in _ARRAYS or is_open_tuple):

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import heapq
 import math
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import is_dataclass
 from datetime import datetime
@@ -20,7 +21,8 @@ from typing import Any, Union, get_args, get_origin
 
 import msgspec
 
-from clusterconsensus.codec.models import decoder, encode, encode_canonical
+from clusterconsensus.codec.containers import COLLECTIONS, option_of, plain_annotation, with_option
+from clusterconsensus.codec.models import decode_as, encode, encode_canonical
 from clusterconsensus.codec.nesting import EXACT, SETS, SIMPLE
 from clusterconsensus.codec.outline import header
 from clusterconsensus.codec.records import column_of, is_model
@@ -38,6 +40,8 @@ STEP_OBJECTS = 4_000
 BYTES_PER_OBJECT = 256
 """This much text counts as one more object."""
 MAX_SPLIT_DEPTH = 16
+OBJECTS_PER_FACTORY = 16
+"""The cost of saving the factory of a ``defaultdict`` that is not a class."""
 
 
 class Columns:
@@ -49,7 +53,7 @@ class Columns:
         self.mutable: list[int] = []
         """The ids of the mutable objects."""
         self.needs_canonical = False
-        """Whether plain encoding would leave sets unordered, or omit defaulted fields."""
+        """Whether plain encoding would lose or vary an order, or omit defaulted fields."""
         self.objects = 1
         pending: list[Iterable[Any]] = [[value]]
         while pending and self.objects <= limit:
@@ -64,15 +68,23 @@ class Columns:
 
     def _add(self, kind: Any, column: list[Any], limit: float) -> list[Iterable[Any]]:
         """Record a column, and return the columns below it."""
-        if issubclass(kind, dict | list | set | bytearray):
+        if issubclass(kind, dict | list | set | bytearray | deque):
             self.mutable += map(id, column)
-        if issubclass(kind, (dict, list, tuple, *SETS)):
+        if kind in COLLECTIONS:
+            options = list(map(option_of, column))
+            self.content.append(options)
+            self.needs_canonical |= kind is OrderedDict  # msgspec ignores ``move_to_end``
+            if kind is defaultdict:
+                self.objects += OBJECTS_PER_FACTORY * sum(
+                    type(each) is not type for each in options
+                )
+        if issubclass(kind, (dict, list, tuple, deque, *SETS)):
             sizes = list(map(len, column))
             self.content.append(sizes)
             self.objects += sum(sizes)
             if issubclass(kind, dict):
                 self.objects += sum(sizes)
-                return [chain.from_iterable(column), chain.from_iterable(map(dict.values, column))]
+                return [chain.from_iterable(column), chain.from_iterable(map(kind.values, column))]
             if issubclass(kind, SETS) and self.objects <= limit:
                 self.needs_canonical = True
                 members = set(map(type, chain.from_iterable(column)))
@@ -129,10 +141,13 @@ class Encoder:
         if len(path) < MAX_SPLIT_DEPTH and Columns(value, STEP_OBJECTS).objects > STEP_OBJECTS:
             kind, declared = type(value), _without_none(annotation)
             is_untyped = declared is Any and kind is not set
-            if kind in (dict, list, set) and (
-                is_untyped or kind is (get_origin(declared) or declared)
-            ):
-                yield from self._add_container(value, declared, path)
+            plain = plain_annotation(declared) if kind in COLLECTIONS else declared
+            base = COLLECTIONS.get(kind, kind)
+            if base in (dict, list, set) and (is_untyped or base is (get_origin(plain) or plain)):
+                if kind in COLLECTIONS:  # an empty one has the same type and option
+                    empty = with_option(kind(), option_of(value))
+                    self._verified(empty, _encode(empty), Columns(empty), declared, path)
+                yield from self._add_container(value, plain, path)
                 return
             if kind is declared and _is_plain_record(value):
                 yield from self._add_record(value, path)
@@ -152,7 +167,7 @@ class Encoder:
             yield from self.add(getattr(record, field.name), field.annotation, (*path, field.name))
 
     def _add_container(self, value: Any, annotation: Any, path: Path) -> Iterator[None]:
-        kind = type(value)
+        kind = COLLECTIONS.get(type(value), type(value))
         self._note([id(value)])
         self.chunks.append(header(len(value), is_map=kind is dict))
         items = iter(value.items() if kind is dict else value)
@@ -206,7 +221,7 @@ class Encoder:
         if columns.needs_canonical:
             data = _encode_sorted(value)  # so that equal states have equal snapshots
         try:
-            decoded = decoder(annotation).decode(data)
+            decoded = decode_as(data, annotation)
         except (msgspec.MsgspecError, TypeError, ValueError) as error:
             raise TypeError(f"does not match its annotation: {error}") from None
         if Columns(decoded).content != columns.content:

@@ -66,7 +66,7 @@ class Adapter:
             return data
         if isinstance(data, dict):
             if records := self._closest(data, slot):
-                return self._adapt_record(data, records, slot)
+                return self.adapt_record(data, records, slot)
             keys = [self._adapt(key, slot.key()) for key in data]
             values = [self._adapt(part, slot.value()) for part in data.values()]
             if all(map(operator.is_, [*keys, *values], [*data, *data.values()])):
@@ -103,13 +103,14 @@ class Adapter:
         foreign = [key for key in unknown if not self._writer.declares(record, key)]
         return len(foreign) + sum(each.is_required for each in omitted), len(unknown), len(omitted)
 
-    def _adapt_record(self, data: dict[Any, Any], records: list[Record], slot: Slot) -> Any:
+    def adapt_record(self, data: dict[Any, Any], records: list[Record], slot: Slot) -> Any:
+        """Adapt the fields of a record, whose type is the first of ``records``."""
         record, adapted = records[0], type(data)()
         for key, part in data.items():
             if key in record.fields:
                 is_container = isinstance(part, _CONTAINERS)
                 adapted[key] = self._adapt(part, slot.field(records, key)) if is_container else part
-            elif key in record.tag or not self._drops(record, key, part):
+            elif key in record.tag or not self.drops(record, key, part):
                 adapted[key] = part
         for key in record.fields:
             if key not in data:
@@ -118,7 +119,7 @@ class Adapter:
             return data
         return adapted
 
-    def _drops(self, record: Record, key: Any, value: Any) -> bool:
+    def drops(self, record: Record, key: Any, value: Any) -> bool:
         """Return whether to drop a key that is not a field of a record. Note a loss of data."""
         writer = self._writer
         is_disposable = writer.is_retired(record, key) or writer.holds_default(record, key, value)
@@ -152,7 +153,7 @@ class Adapter:
     def _adapt_array(self, data: Sequence[Any], record: Record, slot: Slot) -> list[Any]:
         items = data[len(record.tag) :]
         named = name_items(record, items, self._writer, self._earlier_than(record.kind))
-        named = self._adapt_record(named, [record], slot)
+        named = self.adapt_record(named, [record], slot)
         keys = list(record.fields)
         while keys and keys[-1] not in named:
             keys.pop()

@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.codec import legacy
+from clusterconsensus.codec.containers import any_collection, option_of
 from clusterconsensus.codec.models import (
     convert,
     encode,
@@ -24,12 +25,13 @@ from clusterconsensus.codec.models import (
     is_text_type,
     load_model,
 )
-from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.nesting import SIMPLE, TEXTS, kinds_in
 from clusterconsensus.codec.records import is_model
 from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.errors import ApplyError
-from clusterconsensus.levels import EXACT_RESULTS_LEVEL
+from clusterconsensus.levels import COLLECTIONS_LEVEL, EXACT_RESULTS_LEVEL
 from clusterconsensus.machine.attributes import DECODE_ERRORS
+from clusterconsensus.machine.corrections import children
 from clusterconsensus.machine.evolution import Adapter
 from clusterconsensus.machine.fields import (
     Fields,
@@ -44,7 +46,7 @@ from clusterconsensus.machine.fields import (
 from clusterconsensus.machine.results import loose_defaults, with_fields, with_level_4_fields
 from clusterconsensus.machine.writer import Writer
 
-_CODEC_ERRORS = (*DECODE_ERRORS, OverflowError, RecursionError)
+CODEC_ERRORS = (*DECODE_ERRORS, OverflowError, RecursionError)
 
 _decode = msgspec.msgpack.Decoder().decode
 
@@ -79,6 +81,20 @@ def _check_argument(name: str, sent: Any, arrived: Any) -> None:
         raise TypeError(difference.describe(name))
 
 
+def _check_options(sent: Any, arrived: Any) -> None:
+    """Raise ``TypeError`` if a collection outside a model would lose its ``maxlen`` or factory."""
+    before, after = option_of(sent), option_of(arrived)
+    is_lost = type(sent) is type(arrived) and before is not None and before != after
+    if is_lost and not (callable(before) and after and repr(before()) == repr(after())):
+        raise TypeError(
+            f"a {type(sent).__name__} would lose its maxlen or factory: pass only its items, and "
+            "build it in the method"
+        )
+    if not is_model(type(sent)):
+        for (_, part), (_, other) in zip(children(sent), children(arrived), strict=False):
+            _check_options(part, other)
+
+
 def check_order(written: Signature, current: Signature, count: int) -> None:
     """Raise ``TypeError`` if ``count`` positional arguments would reach other parameters."""
     before, now = written.positional, current.positional
@@ -97,11 +113,20 @@ def _needs_plain_data(kind: Any) -> bool:
 class Method:
     """A method that can be called through the log, with its annotations.
 
+    Arguments:
+        has_collections: Whether the state has any of the ``COLLECTIONS``.
+
     Raises:
         TypeError: an annotation uses a name that is undefined at run time.
     """
 
-    def __init__(self, function: Callable[..., Any], retired: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        retired: Collection[str] = (),
+        *,
+        has_collections: bool = False,
+    ) -> None:
         self.function = function
         self._retired = retired
         self.annotations: dict[str, Any] = hints_of(function, function.__qualname__)
@@ -113,7 +138,17 @@ class Method:
             loose_defaults(kind) for kind in returned if record_fields(kind)
         )
         self._returns_plain_data = any(map(_needs_plain_data, returned))
-        self.takes_plain_data = any(map(_needs_plain_data, types_in(*self.annotations.values())))
+        self._exact_level = EXACT_RESULTS_LEVEL
+        if any_collection(returned) and not self._returns_plain_data:
+            self._exact_level, self._returns_plain_data = COLLECTIONS_LEVEL, True
+        self._has_collections = has_collections
+        taken = types_in(*self.annotations.values())
+        self.takes_collections = any_collection(taken)
+        self.takes_defaults = any(
+            not field.is_required for kind in taken for field in record_fields(kind) or ()
+        )
+        """Whether a call can omit a field of a record."""
+        self.takes_plain_data = self.takes_collections or any(map(_needs_plain_data, taken))
         """Whether the arguments must be converted to plain data before a codec encodes them."""
         self._python = inspect.signature(function)
         parameters = list(self._python.parameters.values())[1:]
@@ -191,6 +226,9 @@ class Method:
         for name, value in named.items():
             other = bound[1][name] if name in bound[1] else arrived[names.index(name) + 1]
             _check_argument(name, value, other)
+        if self.takes_collections:
+            by_name = dict(zip(names, arrived[1:], strict=False)) | dict(bound[1])
+            _check_options([args, [*named.values()]], [arrived[1:], [*map(by_name.get, named)]])
 
     def bind_as(
         self,
@@ -215,14 +253,24 @@ class Method:
             written.arguments if isinstance(written, DetailedSignature) else None,
         )
         adapter = Adapter(writer, *self.annotations.values())
-        for name, value in bound.arguments.items():
-            if name in self.annotations and type(value) not in SIMPLE:
-                bound.arguments[name] = adapter.adapt(value, self.annotations[name])
+        self._adapt(adapter, bound)
         # An unchanged class also drops fields: those of a subclass, or extra keys of a dict.
         if written is not None or adapter.may_have_renamed_field:
             adapter.check()
         self._convert(bound)
         return bound.args, bound.kwargs
+
+    def _adapt(self, adapter: Adapter, bound: inspect.BoundArguments) -> None:
+        for name, value in bound.arguments.items():
+            if name in self.annotations and type(value) not in SIMPLE:
+                bound.arguments[name] = adapter.adapt(value, self.annotations[name])
+
+    def adapted(self, adapter: Adapter, args: Sequence[Any], named: Mapping[str, Any]) -> list[Any]:
+        """Adapt plain arguments. Named ones stay named, for another version of the method."""
+        bound = self._python.bind(None, *args, **named)
+        self._adapt(adapter, bound)
+        by_name = bound.arguments | bound.kwargs
+        return [list(bound.args[1 : len(args) + 1]), {name: by_name[name] for name in named}]
 
     def changed_defaults(
         self, written: Signature, args: Sequence[Any], named: Mapping[str, Any]
@@ -236,12 +284,20 @@ class Method:
             if old not in parameters and new not in written.positional
         }
         return {
-            name: _decode(default)
+            name: self._earlier_default(name, _decode(default))
             for old, default in written.defaults.items()
             if (name := renamed.get(old, old)) in parameters
             and name not in given
             and default != self.signature.defaults.get(name)
         }
+
+    def _earlier_default(self, name: str, plain: Any) -> Any:
+        """Give the default of a parameter like ``id=uuid4()`` its type, as its caller did."""
+        current = self._python.parameters[name].default
+        if name not in self.annotations and isinstance(current, TEXTS):
+            with contextlib.suppress(msgspec.ValidationError):
+                return convert(plain, type(current))
+        return plain
 
     def for_caller(self, written: Signature) -> Method:
         """Return a variant whose results have the record fields of another signature."""
@@ -255,16 +311,20 @@ class Method:
         Raises:
             TypeError: a record would reach the caller as another class.
         """
-        if level < EXACT_RESULTS_LEVEL:
+        if level < self._exact_level:
             return self._typed_at_level_4(returned)
         if self._returns_records:
             self._check_classes(returned)
+        if self._has_collections and level >= COLLECTIONS_LEVEL and type(returned) not in SIMPLE:
+            with contextlib.suppress(*CODEC_ERRORS):  # which the codec reports
+                if any_collection(kinds_in(returned)):  # msgspec would fail, or lose their order
+                    returned = _decode(encode_canonical(returned))
         try:
             returned = convert(returned, self._returns)
         except msgspec.ValidationError:
             return returned  # ``result`` reports it to the caller
         if self._caller_records or self._has_loose_defaults:
-            with contextlib.suppress(*_CODEC_ERRORS):  # which the codec reports
+            with contextlib.suppress(*CODEC_ERRORS):  # which the codec reports
                 return with_fields(returned, self._caller_records)
         return _decode(encode_canonical(returned)) if self._returns_plain_data else returned
 
@@ -274,14 +334,14 @@ class Method:
         except msgspec.ValidationError:
             return returned
         if self._caller_records:
-            with contextlib.suppress(*_CODEC_ERRORS):
+            with contextlib.suppress(*CODEC_ERRORS):
                 return with_level_4_fields(returned, self._caller_records)
         return _decode(legacy.encode_canonical(returned)) if self._returns_models else returned
 
     def _check_classes(self, returned: Any) -> None:
         try:
             arrived = self.result(_decode(encode(returned)))
-        except (ApplyError, *_CODEC_ERRORS):
+        except (ApplyError, *CODEC_ERRORS):
             return  # the codec or the caller reports it
         # A subclass arrives as the annotated class, which is what the caller expects.
         found = (

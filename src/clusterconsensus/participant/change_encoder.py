@@ -103,7 +103,12 @@ class ChangeEncoder:
             except NestingError as error:
                 raise InvalidChangeError(f"{what}: {error}: {_shortened(change)}") from error
         if self._machine is not None:
-            return machine.screen(self._machine, self._codec, data)
+            data = machine.screen(self._machine, self._codec, data)
+            if len(data) > self._max_bytes:
+                raise InvalidChangeError(
+                    f"{what} has {len(data)} bytes encoded with its defaults; max_change_bytes is "
+                    f"{self._max_bytes}: {_shortened(change)}"
+                )
         return data
 
     def encode_batch(self, changes: Sequence[Any]) -> tuple[Request, int]:

@@ -1,0 +1,60 @@
+"""``deque``, ``Counter``, ``OrderedDict`` and ``defaultdict``, which travel as lists and dicts."""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Iterable
+from types import GenericAlias
+from typing import Any, get_args, get_origin
+
+COLLECTIONS: dict[Any, Any] = {deque: list, Counter: dict, OrderedDict: dict, defaultdict: dict}
+"""The built-in type that represents each of them."""
+
+
+def any_collection(kinds: Iterable[Any]) -> bool:
+    """Return whether any of some types is one of the ``COLLECTIONS``."""
+    return any(isinstance(kind, type) and kind in COLLECTIONS for kind in kinds)
+
+
+def plain_annotation(annotation: Any) -> Any:
+    """Return ``list[int]`` for ``deque[int]`` and so on, and any other annotation unchanged."""
+    kind, arguments = get_origin(annotation) or annotation, get_args(annotation)
+    if kind not in COLLECTIONS:
+        return annotation
+    if kind is Counter:
+        arguments = (arguments[0] if arguments else Any, int | float)
+    return GenericAlias(COLLECTIONS[kind], arguments) if arguments else COLLECTIONS[kind]
+
+
+def collection(annotation: Any, items: Any = ()) -> Any:
+    """Build a container. A ``defaultdict`` gets the factory that its annotation suggests."""
+    kind = get_origin(annotation) or annotation
+    if kind is not defaultdict:
+        return kind(items)
+    held = (get_args(annotation) or [Any])[-1]
+    factory = held if isinstance(held, type) else EmptyFactory(held)
+    return defaultdict(None if held is Any else factory, items)
+
+
+class EmptyFactory:
+    """A factory of the empty containers of an annotation such as ``list[int]``."""
+
+    def __init__(self, annotation: Any) -> None:
+        self.annotation = annotation
+
+    def __call__(self) -> Any:
+        return collection(self.annotation)
+
+
+def option_of(value: Any) -> Any:
+    """Return what the encoding of a container omits: its ``maxlen``, its factory, or None."""
+    if type(value) is deque:
+        return value.maxlen
+    return value.default_factory if type(value) is defaultdict else None
+
+
+def with_option(value: Any, option: Any) -> Any:
+    """Return a container with another ``maxlen`` or factory. Other values have neither."""
+    if type(value) is defaultdict:
+        value.default_factory = option
+    return deque(value, option) if type(value) is deque else value

@@ -1,0 +1,95 @@
+"""Adds the omitted fields of a call's records, so that only one member computes their defaults.
+
+The defaults of a method's own parameters are logged in its ``Signature`` instead.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import date, datetime, time
+from typing import Any
+from uuid import UUID
+
+import msgspec
+
+from clusterconsensus.codec.containers import option_of
+from clusterconsensus.codec.models import convert, encode, encode_field
+from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.records import is_model
+from clusterconsensus.machine.corrections import children
+from clusterconsensus.machine.evolution import Adapter
+from clusterconsensus.machine.fields import Field, types_in
+from clusterconsensus.machine.methods import CODEC_ERRORS, Arguments, Method
+from clusterconsensus.machine.slots import Record, Slot
+from clusterconsensus.machine.writer import Writer
+from clusterconsensus.state import Codec
+
+_COMPUTED = (int, float, str, bytes, UUID, date, datetime, time)
+"""The types of plain defaults that an import may compute, as in ``started: float = time()``."""
+
+_decode = msgspec.msgpack.Decoder().decode
+
+
+def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -> bytes:
+    """Return an encoded call that gives every member the same arguments.
+
+    Raises:
+        TypeError, msgspec.ValidationError: there is no such call.
+    """
+    name, args, named = codec.decode_change(data)  # again, since validators may have changed it
+    try:
+        complete = _decode(encode([bound[0][1:], bound[1]]))
+    except CODEC_ERRORS:
+        return data  # the arguments hold objects that only their validators understand
+
+    if [*complete[0], *complete[1].values()] == [*args, *named.values()]:
+        return data
+
+    def arrived(candidate: bytes) -> bytes:
+        return encode_field(method.bind(None, *codec.decode_change(candidate)[1:]))
+
+    filled = method.adapted(_Filler(Writer(None, {})), args, named)
+    # The filler misses a record that a validator builds from other data, such as text.
+    for arguments in [filled] if _has_option(bound[0][1:]) else [filled, complete]:
+        candidate = codec.encode_change([name, *arguments])
+        if arrived(candidate) == arrived(candidate):
+            return candidate
+    raise TypeError(
+        f"the arguments of {name} would differ on each member: validators and __post_init__ must "
+        "be deterministic for a value that is given; use default_factory for ids and times"
+    )
+
+
+class _Filler(Adapter):
+    """An adapter that only adds fields. Validators therefore still see the caller's own values."""
+
+    def drops(self, record: Record, key: Any, value: Any) -> bool:
+        return False
+
+    def adapt_record(self, data: dict[Any, Any], records: list[Record], slot: Slot) -> Any:
+        data, record = dict(super().adapt_record(data, records, slot)), records[0]
+        if omitted := [field for key, field in record.fields.items() if key not in data]:
+            with suppress(*CODEC_ERRORS):  # it may be valid only within its parent
+                given = [*record.tag.values(), *data.values()] if record.is_array else data
+                made = convert(_decode(encode(given)), record.kind)
+                for field in omitted:
+                    with suppress(AttributeError, *CODEC_ERRORS):  # unset, or not encodable
+                        if _may_differ(record, field, value := getattr(made, field.name)):
+                            data[field.key] = _decode(encode_field(value))
+        return data
+
+
+def _has_option(value: Any) -> bool:
+    """Return whether logging a value would lose a ``maxlen`` or a factory."""
+    return option_of(value) is not None or any(_has_option(part) for _, part in children(value))
+
+
+def _may_differ(record: Record, field: Field, value: Any) -> bool:
+    """Return whether another member could give an omitted field another value."""
+    if _has_option(value):
+        return False
+    if encode_field(value) != field.full_default:
+        return True
+    if is_model(record.kind) and type(value) in SIMPLE:
+        return False  # a partial update relies on ``model_fields_set``
+    return type(value) in _COMPUTED and bool(value) and type(value) in types_in(field.annotation)

@@ -1,0 +1,58 @@
+"""Finds the mistakes in a new ``Machine`` that do not prevent its start, but cause harm later."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any, get_args, get_origin
+
+from msgspec.inspect import CustomType, type_info
+
+from clusterconsensus.codec.containers import COLLECTIONS
+from clusterconsensus.codec.models import encode_field, is_text_type
+from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.records import is_model
+from clusterconsensus.machine.attributes import Attributes
+from clusterconsensus.machine.fields import record_fields
+
+_PLAIN = (*SIMPLE, *COLLECTIONS, list)
+"""An abstract class such as ``Iterable`` is supported if one of these implements it."""
+
+
+def hazards(attributes: Attributes, values: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a warning for each mistake in the state of a machine that has not started yet."""
+    for name, annotation in attributes.annotations.items():
+        for kind in _unsupported(annotation):
+            yield (
+                f"{attributes.owner}.{name} cannot be saved once it holds a {kind.__qualname__}, "
+                "and the log would then grow without limit: use a dataclass, a msgspec Struct or "
+                "a pydantic model"
+            )
+        value, initial = values[name], attributes.initial[name]
+        with suppress(TypeError, ValueError):  # an initial value that cannot be compared
+            if value != initial and encode_field(value) != encode_field(initial):
+                yield (
+                    f"{attributes.owner}.{name} does not start with the value that the class "
+                    "declares. That data is not replicated, so it must be the same on every member "
+                    "and at every start: pass it to a method with call instead"
+                )
+
+
+def _unsupported(annotation: Any) -> list[type]:
+    """Return the classes in an annotation that cannot be decoded. Models decode their own."""
+    found = []
+    pending = [annotation]
+    for each in pending:  # the list grows
+        kind = get_origin(each) or each
+        if is_model(kind):
+            continue
+        with suppress(TypeError, NameError):  # not a complete type, or a Protocol
+            is_custom = isinstance(kind, type) and isinstance(type_info(each), CustomType)
+            if is_custom and not (
+                is_text_type(kind) or any(issubclass(one, kind) for one in _PLAIN)
+            ):
+                found.append(kind)
+        parts = [*get_args(each), *(field.annotation for field in record_fields(kind) or ())]
+        parts += [getattr(kind, name, None) for name in ("__supertype__", "__value__")]
+        pending += [part for part in parts if part not in pending]
+    return list(dict.fromkeys(found))

@@ -1,0 +1,261 @@
+"""The defaults of a call's arguments are computed once, by the member that receives it."""
+
+import time
+from collections import deque
+from dataclasses import dataclass, field
+from datetime import date
+from typing import Annotated, Any, Generic, Literal, TypeVar
+from uuid import UUID, uuid4
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+
+from clusterconsensus import InvalidChangeError, Machine
+from clusterconsensus.codec import MsgpackCodec
+from clusterconsensus.codec.models import encode_field
+from clusterconsensus.machine import defaults, screen
+from tests.machine.helpers import NOW
+from tests.participant.helpers import STEADY, cluster, run
+
+T = TypeVar("T")
+CODEC = MsgpackCodec()
+APPLE = {"item": "apple"}
+
+
+@dataclass(frozen=True)
+class Order:
+    item: str
+    id: UUID = field(default_factory=uuid4)
+
+
+@dataclass
+class Basket:
+    first: Order = field(default_factory=lambda: Order("bag"))
+    others: list[Order] = field(default_factory=list)
+
+
+@dataclass
+class Box(Generic[T]):
+    content: T
+
+
+@dataclass
+class Late:
+    item: str
+    id: str = ""
+
+    def __post_init__(self):
+        self.id = self.id or uuid4().hex
+
+
+class Buy(msgspec.Struct, tag=True, rename="camel", forbid_unknown_fields=True):
+    order_id: UUID = msgspec.field(default_factory=uuid4)
+
+
+class Sell(msgspec.Struct, tag=True):
+    price: int = 0
+
+
+class Row(msgspec.Struct, array_like=True, tag=True):
+    item: str
+    note: str | None = None
+    id: UUID = msgspec.field(default_factory=uuid4)
+
+
+@attrs.define
+class Attributed:
+    item: str
+    id: str = attrs.Factory(lambda: uuid4().hex)
+
+
+class Model(pydantic.BaseModel):
+    kind: Literal["model"] = "model"
+    item: str
+    id: UUID = pydantic.Field(default_factory=uuid4, alias="orderId")
+    slug: str = pydantic.Field(default_factory=lambda data: data["item"] + uuid4().hex)
+
+    @pydantic.field_validator("item")
+    @classmethod
+    def exclaim(cls, item):
+        return item + "!"
+
+
+class Other(pydantic.BaseModel):
+    kind: Literal["other"]
+
+
+class Either(pydantic.BaseModel):
+    held: Annotated[Model | Other, pydantic.Field(discriminator="kind")]
+
+
+class Parsed(pydantic.BaseModel):
+    orders: Annotated[
+        list[Order], pydantic.BeforeValidator(lambda given: [APPLE] if given == "apple" else given)
+    ]
+
+
+def taking(annotation):
+    def take(self, value, *more, **named):
+        return value, more, named
+
+    take.__annotations__ = dict.fromkeys(["value", "more", "named"], annotation)
+    return type("Taker", (Machine,), {"take": take})()
+
+
+def logged(machine, args, named=None):
+    return CODEC.decode_change(
+        screen(machine, CODEC, CODEC.encode_change(["take", args, named or {}]))
+    )
+
+
+def arrived(annotation, plain):
+    machine = taking(annotation)
+    return machine.apply(logged(machine, [plain]), NOW)[0]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "plain"),
+    [
+        (Order, APPLE),
+        (Order | None, APPLE),
+        (list[Order], [APPLE, APPLE]),
+        (set[Order], [APPLE, APPLE]),
+        (deque[Order], [APPLE]),
+        (dict[int, tuple[str, Order]], {1: ["a", APPLE]}),
+        (Basket, {"others": [APPLE]}),
+        (Box[Order], {"content": APPLE}),
+        (Late, APPLE),
+        (Buy | Sell, {"type": "Buy"}),
+        (Row, ["Row", "apple"]),
+        (Attributed, APPLE),
+        (Model, APPLE),
+        (pydantic.RootModel[list[Model]], [APPLE]),
+        (Either, {"held": {"kind": "model", **APPLE}}),
+        (Parsed, {"orders": "apple"}),
+    ],
+)
+def test_logged_call_gives_every_member_the_same_arguments(annotation, plain):
+    machine = taking(annotation)
+    for args, named in (([plain], {}), ([], {"value": plain}), ([plain, plain], {"x": plain})):
+        sent, change = ["take", args, named], logged(machine, args, named)
+        assert (len(change[1]), change[2].keys()) == (
+            len(args),
+            named.keys(),
+        ) or annotation is Parsed
+        assert encode_field(machine.apply(change, NOW)) == encode_field(machine.apply(change, NOW))
+        assert encode_field(machine.apply(sent, NOW)) != encode_field(machine.apply(sent, NOW))
+
+
+def test_date_and_default_computed_at_import_are_logged():
+    @dataclass
+    class Visit:
+        day: date = field(default_factory=date.today)
+        started: float = time.time()
+
+    before = date.today().isoformat()
+    [visit] = logged(taking(Visit), [{}])[1]
+    assert visit["started"] == Visit.started
+    assert before <= visit["day"] <= date.today().isoformat()
+
+
+def test_validator_runs_once_on_a_given_value():
+    assert arrived(Model, APPLE).item == "apple!"
+
+
+def test_partial_update_keeps_its_unset_fields():
+    class Patch(pydantic.BaseModel):
+        name: str | None = None
+        tax: float = 10.5
+        tags: list[str] = []
+        id: UUID = pydantic.Field(default_factory=uuid4)
+
+    assert arrived(Patch, {"name": "x"}).model_fields_set == {"name", "id"}
+
+
+def test_default_that_would_change_on_its_way_is_not_logged():
+    @dataclass
+    class Odd:
+        weight: float = 1
+        count: int = "none"
+        pair: Any = (1, 2)
+        recent: deque[int] = field(default_factory=lambda: deque([1], maxlen=3))
+        nested: list[deque[int]] = field(default_factory=lambda: [deque(maxlen=3)])
+
+    odd = arrived(Odd, {"unknown": 1})
+    assert repr(odd) == repr(Odd())
+    assert logged(taking(Odd), [{"unknown": 1}])[1] == [{"unknown": 1}]
+
+
+def test_field_that_is_overwritten_at_random_is_refused():
+    @dataclass
+    class Stamped:
+        id: str = ""
+
+        def __post_init__(self):
+            self.id = uuid4().hex
+
+    with pytest.raises(InvalidChangeError, match="would differ on each member"):
+        arrived(Stamped, {})
+
+
+def test_complete_call_is_logged_as_it_is(monkeypatch):
+    monkeypatch.delattr(defaults, "_Filler")
+    data = CODEC.encode_change(["take", [], {"value": [{"id": str(uuid4()), **APPLE}]}])
+    assert screen(taking(list[Order]), CODEC, data) is data
+
+
+def shop():
+    """Return a machine of a new class, as another process would import it."""
+
+    class Shop(Machine):
+        orders: list[Order] = []  # noqa: RUF012
+        ids: list[UUID] = []  # noqa: RUF012
+
+        def add(self, orders: dict[int, Order]) -> list[Order]:
+            self.orders += orders.values()
+            return list(orders.values())
+
+        def mark(self, typed: UUID = uuid4(), untyped=uuid4()) -> None:  # noqa: B008
+            self.ids += [typed, untyped]
+
+    return Shop()
+
+
+async def form(members):
+    for name in "abc":
+        await members.start(name, state=shop())
+    await members["a"].init_master()
+    for name in "bc":
+        await members["a"].add_participant(members.member(name))
+
+
+def test_members_agree_and_apply_a_repeated_request_once(tmp_path):
+    async def main():
+        async with cluster(tmp_path) as members:
+            await form(members)
+            b, add = members["b"], ["add", [{1: APPLE}], {}]
+            await b.call(type(b.state).add, {1: APPLE})
+            await b.call(type(b.state).mark)
+            await b.submit(add)
+            await b.submit_all([add, add])
+            session = await b.open_session("client")
+            results = [await members[name].submit_in_session(session, 1, [add]) for name in "bbca"]
+            assert results == [results[0]] * 4
+            states = [await each.read(vars) for each in members.running.values()]
+            assert states == [states[0]] * 3
+            assert len({order.id for order in states[0]["orders"]}) == 5
+            assert list(map(type, states[0]["ids"])) == [UUID, UUID]
+
+    run(main())
+
+
+def test_size_limit_applies_to_the_call_with_its_defaults(tmp_path):
+    async def main():
+        settings = msgspec.structs.replace(STEADY, max_change_bytes=4096)
+        async with cluster(tmp_path, "a", settings=settings, state=shop()) as members:
+            with pytest.raises(InvalidChangeError, match="with its defaults; max_change_bytes"):
+                await members["a"].submit(["add", [dict.fromkeys(range(200), APPLE)], {}])
+
+    run(main())
