@@ -75,7 +75,7 @@ def test_oversized_or_non_string_address_gets_short_error(address: Any) -> None:
     assert len(str(caught.value)) < 300
 
 
-@pytest.mark.parametrize("address", ["0.0.0.0:7001", "[::]:7001", "127.0.0.1:0"])
+@pytest.mark.parametrize("address", ["0.0.0.0:7001", "[::]:7001", "*:7001", "127.0.0.1:0"])
 def test_wildcard_host_or_zero_port_is_not_a_reachable_address(address: str) -> None:
     parse_address(address)
     with pytest.raises(TransportError, match=re.escape(address)):

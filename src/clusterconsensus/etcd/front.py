@@ -20,7 +20,7 @@ from clusterconsensus.etcd.monitoring import Monitoring
 from clusterconsensus.store.local import StoreOnParticipant
 from clusterconsensus.store.model.operations import Announce
 from clusterconsensus.store.model.validation import check
-from clusterconsensus.transport.address import format_address, parse_address
+from clusterconsensus.transport.address import format_address, is_wildcard, parse_address
 from clusterconsensus.transport.asgi.origin_check import is_loopback
 from clusterconsensus.transport.tls import Tls, check_protection
 
@@ -124,7 +124,7 @@ class EtcdFront:
             store.client_addresses = self._advertise
         elif store.client_addresses in ((), _default_urls.get(store)):
             host, port = parse_address(self.address)
-            if host in ("0.0.0.0", "::"):
+            if is_wildcard(host):
                 host, _ = parse_address(store.participant.member.address)
             urls = (f"{self._scheme}://{format_address(host, port)}",)
             store.client_addresses = _default_urls[store] = urls

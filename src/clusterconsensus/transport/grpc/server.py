@@ -10,6 +10,7 @@ from clusterconsensus.errors import TransportError
 from clusterconsensus.transport.address import (
     format_address,
     free_hosts,
+    is_wildcard,
     parse_address,
     within_file_limit,
 )
@@ -60,7 +61,12 @@ class GrpcServer:
         """
         address = self._endpoint.address
         host, port = parse_address(address)
-        hosts = await free_hosts(self._endpoint.loop, address)
+        if is_wildcard(host):
+            # gRPC serves both families on one socket, so it cannot do without the IPv4 port.
+            await free_hosts(self._endpoint.loop, f"0.0.0.0:{port}")
+            hosts = (await free_hosts(self._endpoint.loop, address))[:1]
+        else:
+            hosts = await free_hosts(self._endpoint.loop, address)
         limit = GROWTH * self._endpoint.settings.max_message_bytes + WRITE_BYTES
         tls = self._endpoint.tls
         options = [
