@@ -138,6 +138,12 @@ groups:
         annotations:
           summary: "The certificate of member {{ $labels.member }} of cluster {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}."
           description: "Replace the files; no restart is needed."
+      - alert: ClientCertificateEnds
+        expr: clusterconsensus_network_client_certificate_seconds < 604800
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of client {{ $labels.client }} of cluster {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}."
+          description: "Replace the files on the client's hosts; no restart is needed."
       - alert: ClockSkew
         expr: clusterconsensus_server_clock_skew_seconds > 3 or clusterconsensus_server_clock_skew_seconds < -3
         for: 1m

@@ -101,7 +101,8 @@ def test_failing_snapshots_are_reported_as_error(master: Status) -> None:
 @pytest.mark.parametrize(
     ("left_days", "whole_days", "expected"),
     [
-        (8, 365, []),
+        (31, 365, []),
+        (29, 365, [("warning", "its certificate expires in 29 d: replace the files")]),
         (3, 365, [("warning", "its certificate expires in 3 d: replace the files")]),
         (0.5, 1, []),
         (0.125, 1, [("warning", "its certificate expires in 3 h: replace the files")]),

@@ -175,6 +175,9 @@ class Life:
         script = 'clusterconsensus certs show "$CLUSTERCONSENSUS_CERTIFICATE" 2>&1 || true'
         assert "EXPIRED" in (shown := self.platform.shell(self.a, script)), shown
         self.platform.renew_certificates(steps)
+        # No client's certificate has expired here; test_files.py runs these blocks.
+        steps.step("the CA's host")
+        steps.step("every client's host")
         steps.done("every host", *members)
 
     def majority_is_lost(self):

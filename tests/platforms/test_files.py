@@ -2,8 +2,10 @@
 
 import configparser
 import inspect
+import os
 import re
 import subprocess
+import sys
 
 import pytest
 import yaml
@@ -95,3 +97,21 @@ def test_names_change_only_in_the_lines_that_set_them():
 )
 def test_block_passes_only_with_its_documented_status(script, passes):
     assert (subprocess.call(["sh", "-ec", shipped.checked(script)]) == 0) == passes
+
+
+@pytest.mark.slow
+@pytest.mark.needs("bash")
+def test_steps_for_clients_install_a_new_certificate(tmp_path):
+    issue, install = shipped.incident("A certificate has expired")[3:5]
+    script = f"""
+clusterconsensus() {{ {sys.executable} -m clusterconsensus "$@"; }}
+scp() {{ cp "$1" "${{2#d:}}"; }}
+sudo() {{ [ "$1" = chown ] || "$@"; }}
+clusterconsensus certs cluster certs a --days 1
+cp certs/client-app.* .
+{issue}{shipped.with_names(install, FILES="client-app")}
+clusterconsensus certs show client-app.pem --days 30
+cmp client-app.key certs/client-app.key
+"""
+    variables = os.environ | {"HOME": str(tmp_path)}
+    subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=variables, check=True)

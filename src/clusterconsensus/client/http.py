@@ -18,6 +18,7 @@ from typing import Any, cast
 from clusterconsensus.client.connector import ConnectError, Response, ResponseLostError
 from clusterconsensus.errors import TransportError
 from clusterconsensus.transport.address import connect, parse_address, reason_to_fail
+from clusterconsensus.transport.expiry import ExpiryTimer
 from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.forking import drop_at_fork
 from clusterconsensus.transport.http.paths import JSON_TYPE, UNIX_PREFIX, path_of
@@ -58,6 +59,7 @@ class HttpConnector:
         self._pools = {address: _Pool(address, tls) for address in addresses}
         self._prefix = path_of(cluster, "")
         self._tls = tls
+        self._expiry = ExpiryTimer(tls)
         self._options: dict[str, Any] = {}
         self._closings = 0
         self._connecting: set[asyncio.Timeout] = set()
@@ -89,6 +91,7 @@ class HttpConnector:
 
     async def aclose(self) -> None:
         self._closings += 1
+        self._expiry.stop()
         while self._connecting:
             self._connecting.pop().reschedule(asyncio.get_running_loop().time())
         connections = [each for pool in self._pools.values() for each in pool.connections]
@@ -100,6 +103,7 @@ class HttpConnector:
     async def _connect(self, pool: _Pool) -> _Connection:
         loop, closings = asyncio.get_running_loop(), self._closings
         connection, options = _Connection(pool), self._options
+        self._expiry.start()
         host, port = ("", 0) if pool.path else parse_address(pool.host)
         if options:
             options = {**options, "server_hostname": host}

@@ -92,6 +92,7 @@ class EtcdFront:
             address,
             tls,
             lambda certificate: Peer(self._dispatcher, access.identify(certificate)),
+            store.participant.client_access.certificates.note,
         )
 
     @property

@@ -14,6 +14,7 @@ from clusterconsensus.etcd import grpc
 from clusterconsensus.etcd.dispatch import Peer
 from clusterconsensus.etcd.http2 import PREFACE, Connection
 from clusterconsensus.transport.asgi.listener import Listener
+from clusterconsensus.transport.certificate_files import Validity
 from clusterconsensus.transport.tls import CONNECTION_SECONDS, Tls
 
 DETECTION_SECONDS = 10.0
@@ -25,6 +26,7 @@ class EtcdListener(Listener):
 
     Arguments:
         make_peer: Returns the ``Peer`` of a new connection, given the client's certificate.
+        on_client: See ``Listener``.
     """
 
     protocols = ("http/1.1", "h2")  # gRPC clients offer only h2
@@ -35,8 +37,9 @@ class EtcdListener(Listener):
         address: str,
         tls: Tls | None,
         make_peer: Callable[[Mapping[str, Any] | None], Peer],
+        on_client: Callable[[str, Validity], None],
     ) -> None:
-        super().__init__(app, address, tls=tls, lifespan=False)
+        super().__init__(app, address, tls=tls, on_client=on_client, lifespan=False)
         self._make_peer = make_peer
         self._detectors: set[_ProtocolDetector] = set()
 
@@ -44,8 +47,10 @@ class EtcdListener(Listener):
         return _ProtocolDetector(self._protocol, self._detectors, self._max_connections)
 
     def _protocol(self, transport: asyncio.Transport, is_grpc: bool) -> asyncio.Protocol:
-        peer = self._make_peer(transport.get_extra_info("peercert"))
+        certificate = transport.get_extra_info("peercert")
+        peer = self._make_peer(certificate)
         if is_grpc:
+            self._note_certificate(certificate)
             return grpc.connection(peer)
         connection = super()._connection()
         connection.app_state = {"peer": peer}

@@ -18,16 +18,12 @@ from clusterconsensus.runtime.logger import duration
 from clusterconsensus.runtime.monitors.clock_monitor import describe_skews
 from clusterconsensus.runtime.monitors.quorum_monitor import SILENT_SECONDS, TOLERANT_VOTERS
 from clusterconsensus.runtime.status import Status
+from clusterconsensus.transport.expiry import describe_expiry, is_due
 
 BEHIND_ENTRIES = 10_000
 QUOTA_WARNING_PERCENT = 80
 
 SLOW_SECONDS = 1.0
-CERTIFICATE_SECONDS = 7 * 86_400.0
-CERTIFICATE_PART = 0.2
-"""A certificate is due for renewal when its remaining time is below both ``CERTIFICATE_SECONDS``
-and this fraction of its lifetime.
-"""
 
 FRAGILE = "one more failure will block all writes"
 WAIT = "Keep the members running until it has caught up"
@@ -98,6 +94,7 @@ def findings(status: Status) -> list[Finding]:
     """Return a member's problems, causes first. A master also reports those of the cluster."""
     name = status.member.id
     found = [Finding(level, f"{name}: {text}", rank) for level, text, rank in _own(status)]
+    found += _client_findings(status)
     if status.role is Role.MASTER:
         found += _follower_findings(status)
         found += _size_findings(status)
@@ -127,7 +124,7 @@ def _own(status: Status) -> Iterator[tuple[Level, str, Rank]]:
         if seconds <= 0:
             text = f"its certificate expired {duration(-seconds)} ago: replace the files"
             yield "error", text, Rank.CAUSE
-        elif seconds < min(CERTIFICATE_SECONDS, CERTIFICATE_PART * lifetime):
+        elif is_due(seconds, lifetime):
             text = f"its certificate expires in {duration(seconds)}: replace the files"
             yield "warning", text, Rank.OTHER
     # Corruption is reported until the process exits, even after it was repaired.
@@ -162,6 +159,13 @@ def _not_ready(status: Status, why: str) -> tuple[Level, str, Rank]:
     if status.recovering or status.diverged:
         return level, f"{why}. {WAIT if status.recovering else CHECK_VERSIONS}", Rank.CAUSE
     return level, f"{why}. If no election follows, check the members' logs", Rank.SYMPTOM
+
+
+def _client_findings(status: Status) -> Iterator[Finding]:
+    """Yield the clients to renew. All members use the same text, so a viewer shows it once."""
+    for name, ends in status.expiring_clients.items():
+        text = f"the certificate of the client '{name}' {describe_expiry(ends)}"
+        yield Finding("warning", f"{text}: replace its files")
 
 
 def _follower_findings(status: Status) -> Iterator[Finding]:

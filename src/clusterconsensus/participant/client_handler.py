@@ -14,6 +14,7 @@ from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import ApplyError, ConsensusError, QueryError, SettingsError
 from clusterconsensus.participant.client_access import ClientAccess
 from clusterconsensus.state import hooks_of
+from clusterconsensus.transport.certificate_files import Validity
 from clusterconsensus.transport.http.paths import ClusterInfo
 from clusterconsensus.transport.responder import ALL_PERMISSIONS, Body, Caller, Responder
 
@@ -101,6 +102,9 @@ class ParticipantClientHandler(Responder):
 
     def info(self) -> ClusterInfo:
         return self._access.info()
+
+    def note_certificate(self, client: str, period: Validity) -> None:
+        self._access.certificates.note(client, period)
 
     def admits(self, kind: type[calls.Call], caller: Caller) -> bool:
         may_read = calls.Permission.READ in caller.permissions

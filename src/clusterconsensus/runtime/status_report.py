@@ -19,12 +19,13 @@ from clusterconsensus.storage.identity import Identity
 from clusterconsensus.util.printable import printable
 
 
-def report(driver: Driver, identity: Identity) -> Status:
+def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float]) -> Status:
     """Return the current status of a member.
 
     Arguments:
         driver: The member's driver, running or stopped.
         identity: The identity stored in the member's directory.
+        expiring_clients: See ``Status``.
     """
     parts, snapshots = driver.parts, driver.snapshots
     replica, applier = parts.replica, parts.applier
@@ -111,6 +112,7 @@ def report(driver: Driver, identity: Identity) -> Status:
         version_held_back_by=holding_back(local, driver.replica.master.progress)
         if local.leads
         else {},
+        expiring_clients=expiring_clients,
     )
 
 

@@ -23,6 +23,7 @@ from clusterconsensus.settings import Settings
 from clusterconsensus.transport.address import check_reachable, parse_address
 from clusterconsensus.transport.base import Receiver
 from clusterconsensus.transport.endpoint import Attachment, Counters, Endpoint, logger
+from clusterconsensus.transport.expiry import ExpiryTimer
 from clusterconsensus.transport.frames import MAX_NAME_BYTES
 from clusterconsensus.transport.peer import Channel, Peer
 from clusterconsensus.transport.tls import Tls, check_protection
@@ -81,6 +82,7 @@ class ConnectionManager(ABC):
         self._address = address
         self._attachments: dict[str, Attachment] = {}
         self._tls = None if tls is None else tls.for_members(self._member_ids)
+        self._expiry = ExpiryTimer(self._tls)
         self._checked: set[str] = set()
         """The ids of the members for which the local certificate was already checked."""
         self._plain_text = plain_text
@@ -175,6 +177,7 @@ class ConnectionManager(ABC):
         endpoint.address = self._listening
         self._endpoint = endpoint
         self._server = server
+        self._expiry.start()
         return endpoint, server
 
     async def detach(self, cluster: str) -> None:
@@ -213,6 +216,7 @@ class ConnectionManager(ABC):
         server, self._server = self._server, None
         self._endpoint = None
         self._listening = None
+        self._expiry.stop()
         self._peers.clear()
         for peer in peers:
             peer.abort()

@@ -6,7 +6,7 @@ can produce a large one in slices, and it checks permissions against the content
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 
 import msgspec
 
@@ -14,6 +14,7 @@ from clusterconsensus import calls
 from clusterconsensus.calls import Call, Permission
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.transport.base import ClientHandler
+from clusterconsensus.transport.certificate_files import Validity
 from clusterconsensus.transport.http.paths import JSON_TYPE, ClusterInfo
 
 ALL_PERMISSIONS = frozenset(Permission)
@@ -55,6 +56,9 @@ class Responder:
         """Return the cluster information that accompanies each response."""
         return ClusterInfo()
 
+    def note_certificate(self, client: str, period: Validity) -> None:
+        """Record a client's certificate, so that its expiry can be reported."""
+
     def admits(self, kind: type[Call], caller: Caller) -> bool:
         """Return whether the caller may make some call of this kind."""
         return calls.permission(kind) in caller.permissions
@@ -76,3 +80,9 @@ class Responder:
 def responder_of(handler: ClientHandler) -> Responder:
     """Return the handler itself if it is a responder, or else wrap it."""
     return handler if isinstance(handler, Responder) else Responder(handler)
+
+
+def note_certificate(handlers: Mapping[str, ClientHandler], client: str, period: Validity) -> None:
+    """Report a client's certificate to all clusters that share a port."""
+    for handler in handlers.values():
+        responder_of(handler).note_certificate(client, period)

@@ -422,6 +422,16 @@ def common_names_in(certificate: Mapping[str, Any] | None) -> list[str]:
     return [value for part in subject for kind, value in part if kind == "commonName"]
 
 
+def period_in(certificate: Mapping[str, Any]) -> Validity:
+    """Return the validity period of a certificate from ``SSLObject.getpeercert()``.
+
+    Raises:
+        ValueError: a date is malformed.
+    """
+    seconds = ssl.cert_time_to_seconds
+    return Validity(seconds(certificate["notBefore"]), seconds(certificate["notAfter"]))
+
+
 def check_protection(address: str, tls: Tls | None, *, plain_text: bool) -> None:
     """Reject a non-loopback address unless TLS is configured or plain text is explicitly allowed.
 

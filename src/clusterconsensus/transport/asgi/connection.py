@@ -156,6 +156,7 @@ class HttpConnection(HttpToolsProtocol):
         max_body_bytes: The longest body of a request.
         lifetime_seconds: After at most this long, the next response closes the connection.
         admission: Admits the connection and each request.
+        on_certificate: Receives the client's certificate, or None without TLS.
     """
 
     def __init__(
@@ -166,6 +167,7 @@ class HttpConnection(HttpToolsProtocol):
         max_body_bytes: int,
         lifetime_seconds: float,
         admission: Admission,
+        on_certificate: Callable[[Mapping[str, Any] | None], None],
     ) -> None:
         super().__init__(config, state, app_state, asyncio.get_running_loop())
         self.logger = logger
@@ -180,6 +182,7 @@ class HttpConnection(HttpToolsProtocol):
         # Jitter, so that connections made together do not all end together.
         self._ends_at = self.loop.time() + lifetime_seconds * random.uniform(0.9, 1)
         self._admission = admission
+        self._on_certificate = on_certificate
         self._extensions: dict[str, dict[object, object]] = {}
         self._on_next: Callable[[], None] | None = None
         self._around_bytes = 0
@@ -228,6 +231,7 @@ class HttpConnection(HttpToolsProtocol):
             # A response can be stuck below the TLS layer without pausing the writer.
             sock.setsockopt(socket.IPPROTO_TCP, option, int(UNREAD_SECONDS * 1000))
         certificate = transport.get_extra_info("peercert")
+        self._on_certificate(certificate)
         names = names_in(certificate)
         extension: dict[object, object] = {
             "names": names,

@@ -32,11 +32,21 @@ from clusterconsensus.transport.address import (
 )
 from clusterconsensus.transport.asgi.admission import KEPT_PART, Admission
 from clusterconsensus.transport.asgi.connection import HttpConnection
+from clusterconsensus.transport.certificate_files import Validity
+from clusterconsensus.transport.expiry import ExpiryTimer
 from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.forking import drop_at_fork
 from clusterconsensus.transport.http.paths import UNIX_PREFIX
 from clusterconsensus.transport.sockets import Acceptor, open_transport
-from clusterconsensus.transport.tls import CONNECTION_SECONDS, Tls, reason_of
+from clusterconsensus.transport.tls import (
+    CONNECTION_SECONDS,
+    Tls,
+    caller_in,
+    common_names_in,
+    names_in,
+    period_in,
+    reason_of,
+)
 
 try:
     from uvicorn.config import Config
@@ -81,6 +91,7 @@ class Listener:
             many as fit the limit of open files.
         is_member: Returns whether the request with this scope comes from a member, which is
             admitted even when clients have taken all their slots.
+        on_client: Receives the name and validity of each certificate that is not a member's.
         lifespan: Whether to send lifespan events to the application.
 
     Raises:
@@ -99,6 +110,7 @@ class Listener:
         max_body_bytes: int = MAX_BODY_BYTES,
         max_connections: int | None = None,
         is_member: Callable[[Mapping[str, Any]], bool] = lambda _: False,
+        on_client: Callable[[str, Validity], None] = lambda *_: None,
         lifespan: bool = True,
     ) -> None:
         self._is_unix = address.startswith(f"{UNIX_PREFIX}/")
@@ -106,6 +118,8 @@ class Listener:
             parse_address(address)
         self._address = address
         self._tls = tls
+        self._on_client = on_client
+        self._expiry = ExpiryTimer(tls)
         self._max_body_bytes = max_body_bytes
         if max_connections is None:
             max_connections = within_file_limit(MAX_CONNECTIONS, PART_OF_FILES)
@@ -166,6 +180,7 @@ class Listener:
         self._acceptors = [
             Acceptor(bound, on_accepted, self._on_accept_error, self._batch) for bound in sockets
         ]
+        self._expiry.start()
         self._tick()
 
     async def stop(self) -> None:
@@ -176,6 +191,7 @@ class Listener:
         if not acceptors:
             return
         self._listening = None
+        self._expiry.stop()
         for acceptor in acceptors:
             acceptor.close()
         try:
@@ -267,7 +283,15 @@ class Listener:
             self._max_body_bytes,
             math.inf if self._tls is None else CONNECTION_SECONDS,
             self._admission,
+            self._note_certificate,
         )
+
+    def _note_certificate(self, certificate: Mapping[str, Any] | None) -> None:
+        names = names_in(certificate)
+        if certificate and self._tls is not None and self._tls.name_shown(names, "") is None:
+            client = caller_in(common_names_in(certificate), names)
+            with suppress(ValueError):
+                self._on_client(client, period_in(certificate))
 
     def _tick(self) -> None:
         """Enforce deadlines and update the ``Date`` header, once a second."""

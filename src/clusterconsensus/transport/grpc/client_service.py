@@ -36,10 +36,15 @@ from clusterconsensus.transport.client_protocol import check_cluster_id
 from clusterconsensus.transport.endpoint import logger
 from clusterconsensus.transport.grpc import clients_pb2 as pb
 from clusterconsensus.transport.grpc import unary
-from clusterconsensus.transport.grpc.credentials import Context, caller_of, names_of
+from clusterconsensus.transport.grpc.credentials import Context, caller_of, names_of, period_of
 from clusterconsensus.transport.grpc.unread import UnreadResponses
 from clusterconsensus.transport.http.paths import CLUSTER_ID_HEADER
-from clusterconsensus.transport.responder import ALL_PERMISSIONS, Caller, responder_of
+from clusterconsensus.transport.responder import (
+    ALL_PERMISSIONS,
+    Caller,
+    note_certificate,
+    responder_of,
+)
 from clusterconsensus.transport.tls import Tls
 
 FAILURE = "clusterconsensus-failure-bin"
@@ -262,10 +267,14 @@ class ClientService:
 
     async def _serve(self, method: Method, context: Context) -> bytes:
         tls, needed = self._tls, calls.permission(method.call)
-        permissions = ALL_PERMISSIONS if tls is None else tls.permissions(names_of(context))
-        caller = Caller(caller_of(context), permissions)
+        caller = Caller(caller_of(context), ALL_PERMISSIONS)
+        if tls is not None:
+            names = names_of(context)
+            caller = Caller(caller.name, tls.permissions(names))
+            if tls.name_shown(names, "") is None and (period := period_of(context)):
+                note_certificate(self._handlers, caller.name, period)
         # The cluster is named in the request, which is read only if some cluster might accept it.
-        if needed not in permissions and not any(
+        if needed not in caller.permissions and not any(
             responder_of(handler).admits(method.call, caller) for handler in self._handlers.values()
         ):
             await _fail(context, DeniedError(f"the certificate lacks the permission '{needed}'"))

@@ -6,10 +6,12 @@ from a peer's certificate are therefore also checked with the exact match of ``T
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import NamedTuple, TypeAlias
 
 import grpc
 
+from clusterconsensus.transport.certificate_files import Validity, periods
 from clusterconsensus.transport.tls import Pem, Tls, caller_in
 
 Context: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
@@ -25,6 +27,19 @@ def caller_of(context: Context) -> str:
     """Return the identity in the caller's certificate (``tls.caller_in``), or "" without TLS."""
     common = context.auth_context().get("x509_common_name", ())
     return caller_in((name.decode(errors="replace") for name in common), names_of(context))
+
+
+def period_of(context: Context) -> Validity | None:
+    """Return the validity period of the caller's certificate, or None if it is unreadable."""
+    return _first_period(b"".join(context.auth_context().get("x509_pem_cert", ())))
+
+
+@lru_cache(maxsize=64)  # gRPC reports no connections, so this runs for each call
+def _first_period(pem: bytes) -> Validity | None:
+    try:
+        return next(iter(periods(pem)), None)
+    except ValueError:
+        return None
 
 
 class Identity(NamedTuple):

@@ -13,6 +13,7 @@ a log and write with ``curl``.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
@@ -31,6 +32,7 @@ from clusterconsensus.transport.http.bodies import GROWTH, Packer, Reader, max_b
 from clusterconsensus.transport.http.incoming import PATHS, HttpServer, respond
 from clusterconsensus.transport.http.outgoing import OutgoingConnection
 from clusterconsensus.transport.peer import Peer
+from clusterconsensus.transport.responder import note_certificate
 from clusterconsensus.transport.tls import Tls
 
 if TYPE_CHECKING:
@@ -134,6 +136,7 @@ class HttpTransport(ConnectionManager):
                 max_body_bytes=most,
                 max_connections=within_file_limit(self._settings.max_connections),
                 is_member=self._is_member,
+                on_client=partial(note_certificate, self._handlers),
                 lifespan=False,
             )
         self._members = HttpServer(endpoint, self._reader, listener)
