@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.effects import Effect
 from clusterconsensus.consensus.log import Log, encode_configuration
@@ -49,6 +51,18 @@ def configuration_entry(
         seats.append(seat(learner, Standing.LEARNER, True))
     payload = encode_configuration(Configuration(tuple(sorted(seats)), 0))
     return Entry.make(seq, ballot, EntryKind.CONFIG, 1.0, payload)
+
+
+def with_priorities(*priorities: int, learner: Incarnation | None = None, seq: int = 2) -> Entry:
+    """A CONFIG entry in which a, b and c have these priorities."""
+    seats = [
+        replace(seat(name), priority=priority)
+        for name, priority in zip((A, B, C), priorities, strict=True)
+    ]
+    if learner is not None:
+        seats.append(seat(learner, Standing.LEARNER))
+    payload = encode_configuration(Configuration(tuple(seats), 1))
+    return Entry.make(seq, FIRST, EntryKind.CONFIG, 1.0, payload)
 
 
 def noop(seq: int, ballot: Ballot) -> Entry:

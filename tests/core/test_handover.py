@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.effects import Effect
@@ -38,19 +37,8 @@ from clusterconsensus.consensus.types import (
 )
 from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.settings import Settings
-from tests.core.one import FIRST, A, B, C, One, noop, of_kind, seat, sent
+from tests.core.one import FIRST, A, B, C, One, noop, of_kind, seat, sent, with_priorities
 from tests.runtime.helpers import group, request
-
-
-def with_priorities(*priorities: int, learner: Incarnation | None = None, seq: int = 2) -> Entry:
-    seats = [
-        replace(seat(name), priority=priority)
-        for name, priority in zip((A, B, C), priorities, strict=True)
-    ]
-    if learner is not None:
-        seats.append(seat(learner, Standing.LEARNER))
-    payload = encode_configuration(Configuration(tuple(seats), 1))
-    return Entry.make(seq, FIRST, EntryKind.CONFIG, 1.0, payload)
 
 
 class Led(One):
