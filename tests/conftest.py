@@ -11,8 +11,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.harness.ports import free_ports, port_scope
 from tests.patience import BUSY
 from tests.programs import require
+from tests.released_ports import BindWatch
 
 MOST_WORK_SECONDS = 60.0
 """The CPU time limit of one test, including its subprocesses. It is independent of the machine's
@@ -63,6 +65,26 @@ def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
     spent = sum(os.times()[:4]) - sum(before[:4])
     if not (item.get_closest_marker("search") or item.get_closest_marker("slow")):
         assert spent < MOST_WORK_SECONDS, f"it took {spent:.0f} s of the processor"
+
+
+@pytest.fixture(scope="session", autouse=True)
+def bind_watch() -> Iterator[BindWatch]:
+    """Watch the binds of all tests and fixtures. ``TransportSuite`` gets reserved ports too: it
+    cannot reserve them itself, because a user's transport may bind without ``SO_REUSEADDR``."""
+    with BindWatch().installed() as watch, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            "clusterconsensus.testing.harness.free_address", lambda: f"127.0.0.1:{free_ports(1)[0]}"
+        )
+        yield watch
+
+
+@pytest.fixture(autouse=True)
+def reserved_ports(bind_watch: BindWatch) -> Iterator[None]:
+    """Keep a test's ports reserved, and fail a test that binds a released port."""
+    with port_scope():
+        yield
+    released, bind_watch.released = bind_watch.released, []
+    assert not released, f"ports {released} were bound without a reservation: use Ports"
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])

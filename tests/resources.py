@@ -6,6 +6,8 @@ Compare the sets, not their sizes: a thread or descriptor of an earlier test can
 import contextlib
 import os
 
+from tests.harness.ports import RESERVATIONS
+
 
 def thread_ids():
     """Return the ids of all threads, including those that Python did not start."""
@@ -22,5 +24,7 @@ def descriptors():
 
 
 def open_sockets():
-    """Return the names of the open sockets."""
-    return {name for _, name in descriptors() if name.startswith("socket:")}
+    """Return the names of the open sockets, except those that reserve ports."""
+    reserved = {str(each.fileno()) for each in RESERVATIONS}
+    names = (name for number, name in descriptors() if number not in reserved)
+    return {name for name in names if name.startswith("socket:")}

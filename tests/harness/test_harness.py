@@ -1,12 +1,16 @@
 """The harness leaves no process behind, and its failures say what happened."""
 
+import socket
 import subprocess
 import sys
+from contextlib import ExitStack
 
 import pytest
 
+from tests.harness.ports import RESERVATIONS, Ports, free_ports, is_listening, port_scope
 from tests.harness.processes import PIPES, ROOT, Process
 from tests.harness.waiting import WaitError, until
+from tests.released_ports import BindWatch
 
 
 def test_end_of_a_group_kills_the_children_too():
@@ -31,6 +35,36 @@ def test_silence_and_an_exit_are_reported_with_the_log(tmp_path):
 def test_wait_reports_the_last_ignored_error():
     with pytest.raises(WaitError, match="waited 0 s until it is a number: invalid literal"):
         until(lambda: int("x"), "it is a number", seconds=0, ignoring=ValueError)
+
+
+def test_free_port_stays_reserved_before_and_between_its_servers():
+    [port] = free_ports(1)
+    for _ in range(2):
+        assert not is_listening(f"127.0.0.1:{port}")
+        with socket.socket() as other, pytest.raises(OSError, match="in use"):
+            other.bind(("127.0.0.1", port))
+        socket.create_server(("127.0.0.1", port)).close()
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_port_is_released_when_both_its_scope_and_its_owner_are_closed(order):
+    before = set(RESERVATIONS)
+    with ExitStack() as scope, Ports() as ports:
+        scope.enter_context(port_scope())
+        ports.take()
+        [held] = set(RESERVATIONS) - before
+        for index in order:
+            assert held.fileno() >= 0
+            (scope, ports)[index].close()
+        assert held.fileno() == -1
+
+
+def test_bind_to_a_released_port_is_noticed(bind_watch):
+    [port] = free_ports(1)
+    with BindWatch().installed() as unaware:  # the port stays reserved, but it has not seen that
+        for _ in range(2):
+            socket.create_server(("127.0.0.1", port)).close()
+    assert (unaware.released, bind_watch.released) == ([port, port], [])
 
 
 def test_harness_needs_only_the_standard_library():

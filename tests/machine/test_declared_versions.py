@@ -27,6 +27,7 @@ from clusterconsensus.verification.deploys.versions import (
     Charging,
     deployed,
 )
+from tests.harness.ports import free_ports
 from tests.machine.declared import DECLARED, OUTDATED, WithoutFirst, charges, in_force
 from tests.machine.random_deploys import Unloadable, start_or_roll_back
 from tests.participant.helpers import Book, cluster, run
@@ -390,11 +391,7 @@ def test_restored_backup_keeps_the_version(tmp_path):
         ) as member:
             return await member.submit(["x", 1])
 
-    async def free_address():
-        async with cluster(tmp_path) as members:
-            return members.member("a").address
-
-    address, backup = run(free_address()), str(tmp_path / "backup")
+    address, backup = f"127.0.0.1:{free_ports(1)[0]}", str(tmp_path / "backup")
     assert run(start(tmp_path / "old", Doubling())) == 2
     assert command_line(["snapshot", "save", str(tmp_path / "old"), backup]) == 0
     new = ["--cluster", "c", "--member", "a", "--address", address]

@@ -61,7 +61,7 @@ def run(main: Coroutine[None, None, T]) -> T:
 
 
 def free_port() -> int:
-    """Return a port that is currently free."""
+    """Return a port that stays reserved until the end of the test."""
     return free_ports(1)[0]
 
 

@@ -23,6 +23,7 @@ from clusterconsensus.transport.address import (
     listen,
     parse_address,
 )
+from tests.transport.helpers import free_port
 
 
 @pytest.mark.parametrize(
@@ -112,9 +113,9 @@ async def test_connect_tries_next_address_if_first_hangs(
     loop = asyncio.get_running_loop()
     with contextlib.ExitStack() as opened:
         silent = opened.enter_context(socket.socket())
-        silent.bind(("127.0.0.2", 0))
+        port = free_port()
+        silent.bind(("127.0.0.2", port))
         silent.listen(0)
-        port = silent.getsockname()[1]
         for _ in range(3):  # its queue is full: the system drops each further dial
             filling = opened.enter_context(socket.socket())
             filling.setblocking(False)

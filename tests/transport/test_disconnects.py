@@ -162,6 +162,7 @@ def test_tcp_self_connection_is_treated_as_refused(monkeypatch: pytest.MonkeyPat
         real = loop.sock_connect
 
         async def from_the_same_port(sock: socket.socket, address: tuple[str, int]) -> None:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # the port is reserved
             sock.bind(address)
             await real(sock, address)
 

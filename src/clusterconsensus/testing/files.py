@@ -22,7 +22,6 @@ from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.storage.files import Files, LockHeldError, WritableFile
 from clusterconsensus.testing.cluster import QUICK, Written
 from clusterconsensus.testing.peer_process import START_SECONDS
-from clusterconsensus.testing.proxies import free_address
 from clusterconsensus.testing.suite import ConformanceError, Suite, require
 from clusterconsensus.transport.tcp import TcpTransport
 
@@ -222,7 +221,7 @@ class FilesSuite(Suite):
             expected = [f"change {number}" * 50 for number in range(200)]
 
             async def live(begin: int, end: int) -> list[str]:
-                member = Member("a", free_address())
+                member = Member("a", "127.0.0.1:0")
                 async with Participant(
                     cluster="suite",
                     member=member,
