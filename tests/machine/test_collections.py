@@ -240,6 +240,7 @@ class Plain:
 @dataclass
 class Holder:
     held: Plain | None = None
+    path: typing.Annotated[Path, "a supported class"] = Path()
 
 
 class Lenient(pydantic.BaseModel, arbitrary_types_allowed=True):

@@ -47,7 +47,7 @@ def _unsupported(annotation: Any) -> list[type]:
         if is_model(kind):
             continue
         with suppress(TypeError, NameError):  # not a complete type, or a Protocol
-            is_custom = isinstance(kind, type) and isinstance(type_info(each), CustomType)
+            is_custom = isinstance(kind, type) and type_info(each) == CustomType(kind)
             if is_custom and not (
                 is_text_type(kind) or any(issubclass(one, kind) for one in _PLAIN)
             ):
