@@ -8,10 +8,16 @@ import clusterconsensus.django
 
 PUBLIC = {f"clusterconsensus{name}" for name in ("", ".store", ".sync", ".jobs")}
 SHARED = {
-    "clusterconsensus_worker.py": {"cli.commands.worker", "cli.parsers"},  # the worker process
+    "clusterconsensus_worker.py": {"cli.commands.worker", "cli.parsers", "cli.worker_child"},
     "clusterconsensus_failed.py": {"util.printable"},
     "records.py": {"store.model.layout"},  # to add a queue entry in a conditional transaction
-    "time_limit.py": {"util.clock"},  # which freezegun does not move
+    "execution.py": {"util.clock"},  # which freezegun does not move
+    "limits.py": {  # a job has one limit and one backoff, but the tasks of a queue have their own
+        "jobs.runner",
+        "jobs.time_limit",
+        "store.recipes.queue",
+        "util.clock",
+    },
     "schedules.py": {
         "store.model.schedule_record",  # to find a tick whose runner has died
         "store.recipes.timetable",  # to check a cron rule without a store

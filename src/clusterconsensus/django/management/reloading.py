@@ -26,23 +26,22 @@ class Reloader:
         self._command = [*map(str, autoreload.get_child_arguments())]
         manage = self._command[: 1 - len(sys.argv)]
         self._check = [*manage, "check", f"--pythonpath={pythonpath or ''}"]
-        self._has_changed = False
+        self.has_changed = False
         autoreload.file_changed.connect(self._on_change, weak=False)
         watch = autoreload.get_reloader().run
         threading.Thread(target=watch, args=[threading.main_thread()], daemon=True).start()
 
-    def restart_if_changed(self) -> None:
-        """Replace this process if a change has stopped the worker."""
-        if self._has_changed:
-            sys.stdout.flush()
-            os.execv(self._command[0], self._command)
+    def restart(self) -> None:
+        """Replace this process, after a change has stopped the worker."""
+        sys.stdout.flush()
+        os.execv(self._command[0], self._command)
 
     def _on_change(self, file_path: Path, **details: object) -> bool:
-        if not self._has_changed:
+        if not self.has_changed:
             if subprocess.run(self._check, stdout=subprocess.DEVNULL, check=False).returncode:
                 logger.error("%s has changed, but `check` failed: keeping the old code", file_path)
             else:
                 logger.warning("%s has changed: restarting", file_path)
-                self._has_changed = True
+                self.has_changed = True
                 os.kill(os.getpid(), signal.SIGTERM)
         return True  # or else Django would end the watching thread

@@ -2,7 +2,7 @@
 
 ``backend`` has the class and ``options`` its options. ``records`` keeps the state of each task in
 the store, ``results`` shows a record to Django, ``execution`` runs a task within its
-``time_limit``, and ``schedules`` enqueues periodic ones. ``framework`` selects Django's or the
+``limits``, and ``schedules`` enqueues periodic ones. ``framework`` selects Django's or the
 backport's classes.
 """
 

@@ -8,7 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from types import FrameType
+from typing import Any
+
+CANCEL_SECONDS = 1.0
 
 
 def refresh() -> None:
@@ -18,6 +22,37 @@ def refresh() -> None:
             if not connection.in_atomic_block:  # such as the transaction of a test
                 connection.queries_log.clear()
                 connection.close_if_unusable_or_obsolete()
+
+
+def of_thread() -> list[Any]:
+    """Return this thread's connection objects, which connect at their first query."""
+    return list(sys.modules["django.db"].connections.all()) if _is_in_use() else []
+
+
+def cancel_queries(connections: list[Any], frames: Iterable[FrameType]) -> None:
+    """Cancel the query for which another thread waits, if its frames show one.
+
+    The thread then wakes up. Even after a kill, the server would go on, and keep its locks.
+    """
+    if not any(each.f_globals.get("__name__") == "django.db.backends.utils" for each in frames):
+        return
+    for each in connections:
+        with contextlib.suppress(Exception):  # it is closed, or the server is unreachable
+            if each.vendor == "sqlite":
+                each.connection.interrupt()
+            elif hasattr(each.connection, "cancel_safe"):  # psycopg 3.2
+                each.connection.cancel_safe(timeout=CANCEL_SECONDS)
+            elif each.vendor == "postgresql":
+                each.connection.cancel()
+
+
+def discard(connections: list[Any]) -> None:
+    """Close and forget this thread's connections, which an interruption can leave in any state."""
+    for each in connections:
+        with contextlib.suppress(Exception):
+            each.close()
+        with contextlib.suppress(AttributeError):
+            del sys.modules["django.db"].connections[each.alias]
 
 
 @contextlib.contextmanager

@@ -71,6 +71,11 @@ def checked_time_limit(time_limit: Duration | None) -> float | None:
     return seconds
 
 
+def limit_reason(time_limit: float) -> str:
+    """Return the error text of a job that has exceeded its time limit."""
+    return f"the job exceeded its time limit of {time_limit:g} s"
+
+
 class Executor:
     """Runs the jobs of one loop, one at a time, in the loop's own task.
 
@@ -82,6 +87,10 @@ class Executor:
     def __init__(self, job: Callable[[Any], object], time_limit: Duration | None) -> None:
         self.job = job
         self.time_limit = checked_time_limit(time_limit)
+        self.limit_of: Callable[[Any], float | None] | None = None
+        """Returns the time limit of each entry, if they differ."""
+        self.keeps_lease = False
+        """Whether a job that ignores its cancellation keeps its entry or tick."""
 
     @property
     def is_running(self) -> bool:
@@ -100,15 +109,19 @@ class Executor:
 
     async def perform(self, argument: Any, lease: LeaseState) -> None:
         """Run one job. At the time limit, cancel it and raise ``TimeoutError``."""
+        if self.limit_of is not None:
+            self.time_limit = self.limit_of(argument)
         with background(False):
             if self.time_limit is None:
                 await self.call(argument)
                 return
-            reason = f"the job exceeded its time limit of {self.time_limit:g} s"
+            reason = limit_reason(self.time_limit)
             # A job that ignores the cancellation must not keep its lease alive.
             backstop = asyncio.get_running_loop().call_later(
                 self.time_limit + CANCEL_SECONDS, lease.lose, reason
             )
+            if self.keeps_lease:
+                backstop.cancel()
             try:
                 async with asyncio.timeout(self.time_limit) as limit:
                     await self.call(argument)

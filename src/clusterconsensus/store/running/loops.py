@@ -56,7 +56,7 @@ class Loops(ABC):
         self.group = LoopGroup()
         STATEFUL[id(self)] = self
         self._claim = claim
-        self._lease = lease
+        self.lease_of = lease
 
     async def run(self, loop: JobLoop, executor: Executor, *groups: LoopGroup) -> None:
         """Run one loop until this object, the store or one of the groups stops it."""
@@ -88,11 +88,14 @@ class Loops(ABC):
                 async with claim as work:
                     until_acknowledged.enter_context(loop.busy())
                     try:
-                        await executor.perform(work, self._lease(work))
+                        await executor.perform(work, self.lease_of(work))
                     except (Exception, asyncio.CancelledError):
+                        if loop.is_interrupted and loop.overdue:  # the stop is not to blame
+                            self._on_overdue(claim)
+                            raise TimeoutError(loop.overdue) from None
                         if loop.is_interrupted:
                             if executor.is_running:
-                                _let_expire(self._lease(work))
+                                _let_expire(self.lease_of(work))
                             await self._on_interrupted(claim, work, executor.is_running)
                         raise
                     has_finished = True
@@ -114,6 +117,13 @@ class Loops(ABC):
     async def stop(self) -> None:
         """Stop all loops, and wait for their jobs."""
         await self.store.internals.drain.stop_group(self.group)
+
+    @abstractmethod
+    def describe(self, work: Any) -> str:
+        """Name the job of an entry or a tick, for messages."""
+
+    def _on_overdue(self, claim: Any) -> None:  # noqa: B027
+        """Handle a job that is still running beyond its time limit when its grace period ends."""
 
     @abstractmethod
     def _report_failure(self, work: Any) -> None:
@@ -141,6 +151,8 @@ class JobLoop:
         """Whether the loop must take no more work."""
         self.task: asyncio.Task[Any] | None = None
         self.is_busy = False
+        self.overdue = ""
+        """The error of the latest job, if it has exceeded a time limit that stops it."""
         self.deadline = math.inf
         """The event loop's time at which a running job is cancelled."""
         self.ended = asyncio.Event()
@@ -178,7 +190,7 @@ class JobLoop:
     @contextlib.contextmanager
     def busy(self) -> Iterator[None]:
         """Mark a block that a stop lets finish."""
-        self.is_busy = True
+        self.is_busy, self.overdue = True, ""
         self._set_alarm()
         try:
             yield

@@ -1,0 +1,120 @@
+"""The worker's side of ``worker_parent``: starts that parent, and reports running jobs to it."""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Callable, Iterable
+from typing import Any, NoReturn
+
+import msgspec
+
+from clusterconsensus.cli import supervisor, worker_parent
+from clusterconsensus.jobs.attempts import STAY_SECONDS, Attempt
+from clusterconsensus.jobs.handover import Claim, claim_of
+
+BLOCKED_SHARE = 0.5
+"""The part of its TTL for which a job may block the process. A claim that was due for renewal then
+lasts long enough for the successor to settle it."""
+
+_DIRECTORY = os.getcwd()  # before the program is imported
+
+
+class Parent:
+    """The connection to the parent process. It observes this process's attempts."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._socket = socket.socket(fileno=descriptor)
+        self._socket.set_inheritable(False)
+        self._socket.setblocking(True)
+        self._lock = threading.Lock()
+        self._attempts: set[Attempt] = set()
+        self.has_hang = False
+        with self._socket.makefile("rb") as file:  # nothing follows before the first report
+            self.claims = msgspec.json.decode(file.readline(), type=list[Claim])
+            """The claims that the previous process has left."""
+        supervisor.prctl(supervisor.PR_SET_PDEATHSIG, signal.SIGKILL)  # needs no interpreter lock
+        with contextlib.suppress(AttributeError, OSError, RuntimeError):  # stderr may not be a file
+            faulthandler.register(worker_parent.DUMP_SIGNAL, chain=True)
+        Attempt.observer = self
+        os.register_at_fork(after_in_child=lambda: setattr(Attempt, "observer", None))
+
+    def listen(self, on_stop: Callable[[], None]) -> None:
+        """Call a function for each stop signal of the parent, and die with the parent."""
+
+        def run() -> None:
+            with contextlib.suppress(ConnectionError):
+                while self._socket.recv(1):
+                    on_stop()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+        threading.Thread(target=run, name="clusterconsensus parent", daemon=True).start()
+
+    def on_change(self, attempt: Attempt) -> None:
+        """Report the start of an attempt or of its limit, or their end."""
+        with self._lock:
+            (self._attempts.add if attempt.is_running else self._attempts.discard)(attempt)
+            self._send([attempt])
+
+    def on_hang(self) -> None:
+        """Note that the process must be replaced."""
+        self.has_hang = True
+
+    def report(self, **fields: float) -> None:
+        """Show that the process is not blocked. ``replace_in`` asks for a successor."""
+        with self._lock:
+            self._send(self._attempts, **fields)
+
+    def end_reports(self) -> None:
+        """Withdraw all attempts, because their loops have ended, and silence is now no hang."""
+        Attempt.observer = None
+        with self._lock:
+            for each in self._attempts:
+                each.is_running = False
+            self._send(self._attempts)
+
+    def hanging_loops(self) -> set[object]:
+        """Return the loops whose jobs hang."""
+        with self._lock:
+            return {each.loop for each in self._attempts if each.hangs}
+
+    def _send(self, attempts: Iterable[Attempt], **fields: float) -> None:
+        runs = {str(id(each)): _describe(each) if each.is_running else None for each in attempts}
+        with contextlib.suppress(OSError):  # the parent has died
+            self._socket.sendall(msgspec.json.encode({"runs": runs, **fields}) + b"\n")
+
+
+def _describe(attempt: Attempt) -> dict[str, Any]:
+    deadline = attempt.deadline
+    return {
+        "thread": attempt.thread,
+        "hangs_at": None if deadline is None else deadline + STAY_SECONDS,
+        "max_silence": attempt.ttl * BLOCKED_SHARE,
+        "grace": attempt.loop.grace,
+        "is_overdue": bool(attempt.loop.overdue),
+        "claim": claim_of(attempt),
+    }
+
+
+def find_parent() -> Parent | None:
+    """Connect to the parent, if ``start_parent`` has started this process."""
+    pid, _, descriptor = os.environ.pop(worker_parent.VARIABLE, "").partition(":")
+    if not pid:
+        return None
+    if int(pid) != os.getppid():
+        raise SystemExit("clusterconsensus: the worker command has ended during its start")
+    return Parent(int(descriptor))
+
+
+def start_parent() -> NoReturn:
+    """Turn this process into the parent, which runs the same command line again."""
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os.chdir(_DIRECTORY)
+    python = sys.executable
+    os.execv(python, [python, "-P", worker_parent.__file__, python, *sys.orig_argv[1:]])

@@ -1,0 +1,82 @@
+"""The running jobs of a process that stops jobs at their time limits, and those that hang."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Protocol
+
+from clusterconsensus.store.running.loops import JobLoop
+
+logger = logging.getLogger("clusterconsensus.jobs")
+
+STAY_SECONDS = 2.0
+"""A job that still runs this long after its limit hangs."""
+
+current_attempt = ContextVar["Attempt | None"]("clusterconsensus.attempt", default=None)
+
+
+class Observer(Protocol):
+    """The worker command, which can replace its process. It is called from any thread."""
+
+    def on_change(self, attempt: Attempt) -> None: ...
+
+    def on_hang(self) -> None: ...
+
+
+@dataclass(eq=False)
+class Attempt:
+    """One run of a job. It is created in the job's thread."""
+
+    observer: ClassVar[Observer | None] = None
+
+    title: str
+    work: Any
+    """The entry or tick."""
+    ttl: float
+    loop: JobLoop
+    replace_loop: Callable[[], object]
+    """Starts a successor for the loop, which keeps the entry or tick while its job hangs."""
+    id: str = ""
+    """Identifies the entry to ``OwnLimits.on_timeout``."""
+    thread: int = field(default_factory=threading.get_native_id)
+    deadline: float | None = None
+    """When the job is stopped, in ``steady_seconds``."""
+    reason: str = ""
+    is_running: bool = True
+    hangs: bool = False
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[Attempt]:
+        """Enclose the job, in its own context."""
+        current_attempt.set(self)
+        self._announce()
+        try:
+            yield self
+        finally:
+            self.is_running = False
+            self._announce()
+
+    def limit(self, deadline: float | None, reason: str) -> None:
+        """Note the start of the time limit with the text of its error, or its end with None."""
+        self.deadline, self.reason = deadline, reason
+        self._announce()
+
+    def report_hang(self, error: TimeoutError) -> None:
+        """Log where the job hangs, and replace the process or else the job's loop."""
+        self.hangs, self.loop.overdue = True, self.reason
+        observer = Attempt.observer
+        remedy = "replacing the worker" if observer else "it is not retried until it ends"
+        logger.error("%s hangs after its time limit; %s", self.title, remedy, exc_info=error)
+        if observer is not None:
+            observer.on_hang()
+        else:
+            self.replace_loop()
+
+    def _announce(self) -> None:
+        if Attempt.observer is not None:
+            Attempt.observer.on_change(self)

@@ -1,0 +1,62 @@
+"""Settles the entries of a worker process that was killed because a job had blocked it.
+
+Their claims outlive the process by most of their TTL. Its successor uses that time to count a
+failed try for the job to blame, and to return the other entries without counting theirs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import msgspec
+from msgspec.structs import replace
+
+from clusterconsensus.errors import ConsensusError
+from clusterconsensus.jobs.attempts import Attempt, logger
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.model.atomic_operations import Applied, Reject, Settle, Verdict
+from clusterconsensus.store.recipes.queue import Entry, failure_of
+
+SETTLE_SECONDS = 5.0
+
+OnTimeout = Callable[[str, int, TimeoutError], None]
+"""Saves the failure of a blocked job, given its attempt's ``id`` and its fencing token."""
+
+
+class Claim(msgspec.Struct):
+    """What a successor must know about a running job."""
+
+    title: str
+    reason: str
+    failure: Settle | Reject | None = None
+    """The change that fails its try; None for a tick, or for an entry that is no longer held."""
+    id: str = ""
+    token: int = 0
+    has_failed: bool = False
+
+
+def claim_of(attempt: Attempt) -> Claim:
+    """Describe a running job."""
+    claim, work = Claim(attempt.title, attempt.reason), attempt.work
+    if not isinstance(work, Entry):
+        return claim
+    return replace(claim, failure=failure_of(work), id=attempt.id, token=work.token)
+
+
+async def settle(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) -> None:
+    """End a claim of the previous process. If that fails, the claim expires as after a crash."""
+    change, error = claim.failure, TimeoutError(f"{claim.reason}, or blocked its worker too long")
+    try:
+        if claim.has_failed:
+            logger.error("%s failed in the previous process: %s", claim.title, error)
+            if on_timeout is not None and claim.id:
+                await asyncio.to_thread(on_timeout, claim.id, claim.token, error)
+            if isinstance(change, Reject):
+                change = replace(change, error=f"TimeoutError: {error}")
+        elif change is not None:
+            change = Settle(change.queue, change.name, change.lease, Verdict.UNSEEN)
+        if change is not None:
+            await store.internals.atomic(change, Applied, SETTLE_SECONDS)
+    except ConsensusError as failure:
+        logger.warning("failed to settle %s of the previous process: %s", claim.title, failure)
