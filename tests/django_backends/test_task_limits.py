@@ -46,6 +46,7 @@ def test_async_task_is_cancelled_at_a_limit_that_stops(app):
     assert (refreshed(result).status, app.calls) == ("FAILED", ["waiting", "cancelled"] * 2)
 
 
+@pytest.mark.slow
 def test_slow_receivers_are_neither_stopped_nor_counted(app):
     def receive(**kwargs):
         time.sleep(1)
@@ -97,6 +98,7 @@ def test_task_with_a_longer_limit_outlasts_the_common_one(app, monkeypatch, stop
     assert (refreshed(result).status, result.attempts) == ("SUCCESSFUL", 1)
 
 
+@pytest.mark.slow
 def test_task_with_its_own_limit_frees_its_queue(app):
     app.hook, woken = lambda context: woken.wait(PATIENCE), threading.Event()
     with configured(PER_TASK={HOOK: {"TIME_LIMIT": 0.05}}), backend(app).jobs(["default"]):

@@ -56,7 +56,7 @@ def site(tmp_path):
 
 def install(site, path, source, **mail):
     assert len([line for line in source.splitlines() if line]) <= 12
-    source = source.replace("max_tries=8", "max_tries=8, backoff=0.01")
+    source = source.replace("max_tries=10", "max_tries=10, backoff=0.01")
     source = source.replace("    print(", "    deliver(mail)\n    print(")  # fails at first
     site.write(path, f"from shop.mail import deliver\n{source}")
     site.write("shop/mail.py", MAIL.format(**mail))

@@ -1,6 +1,7 @@
 """``stop_at_limit`` in a process that is no worker command, and so never exits."""
 
 import asyncio
+import functools
 import io
 import itertools
 import logging
@@ -187,7 +188,7 @@ async def test_async_job_that_ignores_its_cancellation_keeps_its_entry(
 
 @pytest.mark.slow
 def test_exception_harms_no_lock_log_or_later_job(store, caplog, request):
-    request.addfinalizer(lambda old=sys.getswitchinterval(): sys.setswitchinterval(old))
+    request.addfinalizer(functools.partial(sys.setswitchinterval, sys.getswitchinterval()))
     sys.setswitchinterval(1e-4)
     caplog.set_level(logging.CRITICAL, "clusterconsensus")
     log, handler = logging.Logger("busy"), logging.StreamHandler(io.StringIO())

@@ -38,6 +38,7 @@ LOGGING = {
     "root": {"handlers": ["console"]},
 }
 TASKS["default"]["OPTIONS"]["SCHEDULES"]["shop.tasks.report"] = "* * * * *"
+TASKS["default"]["OPTIONS"]["MAX_BACKOFF"] = 1
 """
 URLS = """
 from shop import tasks

@@ -1,0 +1,243 @@
+"""A worker command whose jobs stop at their limits: its parent process, and its replacement."""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.harness.members import member_pid, stop_member
+from tests.harness.processes import Process, read_text
+from tests.jobs.processes import Site
+from tests.patience import BUSY, PATIENCE
+from tests.sync.helpers import served, until
+
+pytestmark = pytest.mark.slow
+
+needs_proc = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+
+PROGRAM = r"""
+import asyncio, os, re, time
+from clusterconsensus import store, sync
+from clusterconsensus.jobs import Jobs
+
+jobs = Jobs({store})
+STOP = dict(time_limit={limit}, stop_at_limit={stops})
+
+def note(path, *words):
+    with open(path, "a") as file:
+        file.write(" ".join(map(str, [*words, os.getpid()])) + "\n")
+
+def misbehave(how):
+    if how == "sleep":
+        time.sleep(1000)
+    elif how == "regex":
+        re.fullmatch(r"(\w+\s?)+", "a" * 60 + "!")
+    elif how == "crash":
+        os.kill(os.getpid(), 9)
+    elif how == "exit":
+        os._exit(7)
+
+@jobs.queue("bad", max_tries=2, backoff=0, ttl={ttl}, **STOP)
+{kind}def bad(how: str, entry):
+    note("bad", entry.tries)
+    {stubborn}
+    misbehave(how)
+
+@jobs.queue("held", max_tries=1, ttl={ttl})
+def held(_, entry):
+    note("held", entry.tries)
+    while not os.path.exists("release"):
+        time.sleep(0.01)
+    note("done", entry.tries)
+
+@jobs.schedule("tick", every=1, **STOP)
+def tick():
+    if os.path.exists("hang-once"):
+        os.remove("hang-once")
+        misbehave("sleep")
+    note("ticks")
+"""
+
+WEB_SERVER = """
+import time
+from clusterconsensus.sync import Store
+store = Store.from_env()
+time.sleep(1000)
+"""
+
+STUBBORN = """while how == "stubborn":
+        try:
+            await asyncio.sleep(1000)
+        except asyncio.CancelledError:
+            pass"""
+
+
+@pytest.fixture
+def site(tmp_path):
+    with served(tmp_path) as (store, address), Site(tmp_path) as site:
+        site.store, site.address = store, address
+        site.bad, site.held = store.queue("bad", str), store.queue("held")
+        yield site
+
+
+def start(site, *arguments, is_async=False, limit=1.0, ttl=600, stops=True, store=None):
+    store = store or f"{'store' if is_async else 'sync'}.StoreClient([{site.address!r}])"
+    kind, stubborn = ("async ", STUBBORN) if is_async else ("", "")
+    values = {"limit": limit, "ttl": ttl, "stops": stops, "kind": kind, "stubborn": stubborn}
+    site.write("shop.py", PROGRAM.format(store=store, **values))
+    command = [sys.executable, "-m", "clusterconsensus", "worker", "shop", *arguments]
+    options = {"cwd": site.directory, "env": site.environment, "is_group": True}
+    return site.enter_context(Process(command, site.directory / "log", **options))
+
+
+def noted(site, path):
+    """Return the numbers of each line: the try, and the process id."""
+    return [tuple(map(int, line.split())) for line in site.lines(path)]
+
+
+def holding(site):
+    """Wait until a healthy job runs, and return its process."""
+    site.held.put("")
+    until(lambda: noted(site, "held"))
+    return noted(site, "held")[0][1]
+
+
+def is_gone(pid):
+    return read_text(Path(f"/proc/{pid}/stat")).rpartition(") ")[2][:1] in ("", "Z")
+
+
+def check_two_failed_tries(site):
+    until(site.bad.dead, seconds=2 * PATIENCE)
+    [(first, one), (second, other)] = noted(site, "bad")
+    assert (first, second, one != other) == (1, 2, True)
+    assert "exceeded its time limit" in site.bad.dead_letters()[0].error
+
+
+def test_thread_that_stays_is_logged_and_replaced_after_the_other_jobs(site):
+    worker = start(site, "--grace", "1h")
+    child = holding(site)
+    site.bad.put("sleep")
+    until(lambda: site.logged("waiting up to 3600 s"))
+    assert site.logged("hangs after its time limit; replacing the worker")
+    assert site.logged("time.sleep(1000)")
+    assert site.store.range("queue/bad/claims/").kvs[0].lease
+    site.write("release", "")
+    check_two_failed_tries(site)
+    assert noted(site, "done") == [(1, child)]
+    worker.terminate()
+    assert worker.wait(PATIENCE) in (0, -signal.SIGTERM)  # the successor may still be starting
+
+
+def test_job_that_outlasts_the_grace_period_of_a_replacement_keeps_its_only_try(site):
+    start(site, "--grace", "0s", ttl=4 * BUSY)
+    holding(site)
+    site.bad.put("sleep")
+    check_two_failed_tries(site)
+    site.write("release", "")
+    until(lambda: noted(site, "done"))
+    assert (noted(site, "done")[0][0], site.held.dead()) == (1, [])
+
+
+@needs_proc
+def test_regular_expression_uses_its_own_tries_and_none_of_its_neighbour(site):
+    worker = start(site)
+    holding(site)
+    site.bad.put("regex")
+    check_two_failed_tries(site)
+    site.write("release", "")
+    until(lambda: noted(site, "done"))
+    assert {tries for tries, _ in noted(site, "held")} == {1}
+    assert site.logged("has blocked the worker") == site.logged(" in misbehave") == 2
+    worker.terminate()
+    assert worker.wait(PATIENCE) == 0
+
+
+@needs_proc
+def test_blocked_worker_is_replaced_before_its_claim_expires_despite_a_long_limit(site):
+    start(site, limit=3600, ttl=10)
+    site.bad.put("regex")
+    until(lambda: len(noted(site, "bad")) == 2)
+    assert is_gone(noted(site, "bad")[0][1])
+    assert site.logged("has blocked the worker for 5 s")
+
+
+@pytest.mark.parametrize("how", ["stubborn", "sleep"])
+def test_async_job_that_ignores_its_cancellation_or_blocks_its_loop_is_replaced(site, how):
+    start(site, is_async=True)
+    site.bad.put(how)
+    check_two_failed_tries(site)
+
+
+def test_tick_that_hangs_fails_and_the_successor_runs_the_next(site):
+    start(site)
+    until(lambda: noted(site, "ticks"))
+    site.write("hang-once", "")
+    until(lambda: len(set(noted(site, "ticks"))) == 2)
+    assert site.logged("TimeoutError: the job exceeded its time limit")
+    assert not site.logged("a stop interrupted")
+
+
+def test_shared_member_outlives_a_replacement(site):
+    site.environment["CLUSTERCONSENSUS_DIRECTORY"] = str(data := site.directory / "shared")
+    site.callback(stop_member, data)
+    site.python("-c", WEB_SERVER)
+    start(site, store="sync.Store.from_env()")
+    until(lambda: noted(site, "ticks"))
+    member = member_pid(data)
+    site.write("hang-once", "")
+    until(lambda: len(set(noted(site, "ticks"))) == 2)
+    assert member_pid(data) == member
+
+
+def test_worker_without_the_option_has_no_parent(site):
+    worker = start(site, stops=False)
+    assert holding(site) == worker.pid
+
+
+@pytest.mark.parametrize("send", [os.kill, os.killpg])
+def test_one_signal_lets_the_job_finish_also_if_both_processes_get_it(site, send):
+    worker = start(site, "--grace", "1h")
+    holding(site)
+    send(worker.pid, signal.SIGINT)
+    until(lambda: site.logged("waiting up to 3600 s") and not site.store.range(".consumers/").kvs)
+    site.write("release", "")
+    assert (worker.wait(PATIENCE), len(noted(site, "done")), site.held.size()) == (0, 1, 0)
+    assert not site.logged("a stop interrupted")
+
+
+@pytest.mark.parametrize("send", [os.kill, os.killpg])
+def test_second_signal_ends_the_grace_period(site, send):
+    worker = start(site, "--grace", "1h")
+    holding(site)
+    send(worker.pid, signal.SIGTERM)
+    until(lambda: site.logged("waiting up to 3600 s"))
+    send(worker.pid, signal.SIGTERM)
+    assert (worker.wait(PATIENCE), noted(site, "done")) == (0, [])
+
+
+@pytest.mark.parametrize(("how", "status"), [("sleep", 0), ("regex", 1)])
+def test_stopped_worker_whose_job_hangs_exits_without_a_successor(site, how, status):
+    worker = start(site, "--grace", "1h")
+    site.bad.put(how)
+    until(lambda: noted(site, "bad"))
+    worker.terminate()
+    assert (worker.wait(PATIENCE), site.logged("running queue 'bad'")) == (status, 1)
+
+
+@needs_proc
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGHUP])
+def test_fatal_signal_to_the_command_ends_even_a_blocked_worker(site, number):
+    worker = start(site, limit=3600)
+    site.bad.put("regex")
+    until(lambda: noted(site, "bad"))
+    worker.send_signal(number)
+    assert worker.wait(PATIENCE) == -number
+    until(lambda: is_gone(noted(site, "bad")[0][1]))
+
+
+@pytest.mark.parametrize(("how", "status"), [("crash", -9), ("exit", 7)])
+def test_command_ends_as_its_worker_does(site, how, status):
+    site.bad.put(how)
+    assert start(site).wait(PATIENCE) == status
