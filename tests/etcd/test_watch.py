@@ -72,6 +72,22 @@ def test_only_started_watches_with_progress_notify_get_progress(
     run(main())
 
 
+def test_idle_watch_gets_progress_once_per_period(tmp_path, monkeypatch):
+    monkeypatch.setattr(watch, "PROGRESS_CHECK_SECONDS", 0.002)
+
+    async def main():
+        clock = asyncio.get_running_loop().time
+        async with watching(tmp_path, 0.05) as (_, send, responses):
+            began = clock()
+            send(create_request={"progress_notify": True})
+            assert (await anext(responses)).created
+            for count in range(1, 4):
+                assert not (await anext(responses)).events
+                assert clock() - began >= count * 0.045
+
+    run(main())
+
+
 def test_invalid_and_compacted_watches_leave_the_stream_open(tmp_path, monkeypatch):
     monkeypatch.setattr(watch, "WATCHES_BYTES", 200_000)
 

@@ -118,6 +118,22 @@ def test_an_outage_is_reported_and_the_watch_continues_afterwards():
     simulate(main)
 
 
+def test_lasting_outage_is_reported_once_per_timeout():
+    async def main(rig):
+        await rig.cluster("a")
+        client, times = await rig.client(), []
+        watch = client.watch("k")
+        await client.get("k")
+        client.route = lambda _: None
+        for _ in range(3):
+            with pytest.raises(NotAppliedError, match="refused"):
+                await anext(watch)
+            times.append(asyncio.get_running_loop().time())
+        assert all(10 <= later - earlier < 13 for earlier, later in itertools.pairwise(times))
+
+    simulate(main)
+
+
 def test_later_calls_wait_until_a_watch_has_started():
     async def main(rig):
         await rig.cluster("a")

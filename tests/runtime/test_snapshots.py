@@ -29,6 +29,7 @@ from clusterconsensus.storage.files import RealFiles, WritableFile
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 from clusterconsensus.storage.snapshot_store import SnapshotStore
 from clusterconsensus.verification.mutants.fake_host import FakeHost
+from tests import virtual_time
 from tests.runtime.helpers import (
     CODEC,
     Member,
@@ -161,6 +162,20 @@ def test_deferred_snapshot_is_taken_after_burst(
         assert stand.taken == [(12, 0)]
 
     run(main())
+
+
+def test_each_snapshot_defers_the_next_one_of_a_burst(tmp_path: Path) -> None:
+    async def main() -> None:
+        stand = Stand(tmp_path, snapshot_log_bytes=10_000)
+        for seq in (11, 25, 55):
+            await asyncio.sleep(snapshotter.SPACING_SECONDS / 2)
+            stand.apply(seq, size=1_000)
+            await asyncio.sleep(snapshotter.SPACING_SECONDS / 4)
+            assert not stand.hand.jobs
+            await asyncio.sleep(snapshotter.SPACING_SECONDS / 3)
+            assert stand.hand.steps() == 1
+
+    virtual_time.run(main())
 
 
 class Costly(Recorder):
