@@ -43,6 +43,8 @@ MAX_FIELDS = 500_000
 """The maximum total number of object fields in a client's request."""
 CHUNK_BYTES = 256 * 1024
 """Both are counted in chunks of this size, so that counting can stop early."""
+READ_OPTIONS = frozenset(("consistency", "max_staleness_seconds", "timeout"))
+"""The named arguments of ``Client.read`` that it does not pass to a query."""
 EARLIER_ATTEMPTS = "; whether request "
 """In the text of a refused attempt, separates the reason from the doubt about earlier attempts."""
 
@@ -70,12 +72,15 @@ class Submit(_Call, frozen=True, kw_only=True, omit_defaults=True):
     once. The session comes from ``OpenSession``. The client numbers its batches from 1, and must
     not use a number for two different batches. ``acked_below`` lets the cluster forget the results
     of all lower numbers.
+
+    With ``packed``, the changes and results of a ``Machine`` are MessagePack in base64.
     """
 
     changes: list[Any]
     session: int = 0
     number: int = 0
     acked_below: int = 0
+    packed: bool = False
 
 
 class OpenSession(_Call, frozen=True, kw_only=True):
@@ -95,11 +100,16 @@ class CloseSession(_Call, frozen=True, kw_only=True):
 
 
 class Read(_Call, frozen=True, kw_only=True):
-    """Call the state's ``query(question)``, and return its result."""
+    """Call the state's ``query(question)``, and return its result.
+
+    For a ``Machine`` without that method, or with ``packed`` (see ``Submit``), the question is
+    ``[method, arguments, named arguments]`` and names a method that is marked as a query.
+    """
 
     question: Any = None
     consistency: Literal["linearizable", "lease", "local"] = "linearizable"
     max_staleness_seconds: float | None = None
+    packed: bool | UnsetType = UNSET
 
 
 class Status(_Call, frozen=True, kw_only=True):

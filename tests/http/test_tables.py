@@ -48,7 +48,7 @@ def test_every_call_has_a_method():
 def test_method_puts_each_argument_into_its_field(name):
     client, method = AsyncMock(), getattr(Client, name)
     client.call.return_value = 1.0
-    given = markers(method)
+    given = markers([method, *typing.get_overloads(method)][-1])
     if "member" in inspect.signature(method).parameters:
         given["member"] = Member("the-member_id", "the-address")
     asyncio.run(method(client, **given))
@@ -56,4 +56,5 @@ def test_method_puts_each_argument_into_its_field(name):
     assert (type(call), options) == (CALLS[name], {"timeout": "the-timeout"})
     expected = {field: f"the-{field}" for field in call.__struct_fields__}
     expected |= {"timeout_seconds": None} | ({"id": "the-member_id"} if "id" in expected else {})
+    expected |= {"packed": msgspec.UNSET} if "packed" in expected else {}
     assert msgspec.structs.asdict(call) == expected

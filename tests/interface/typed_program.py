@@ -1,9 +1,10 @@
 """A program that `make check` passes to mypy. An ignored error that does not occur fails too."""
 
-from typing import assert_type
+from typing import Any, assert_type
 
-from clusterconsensus import TcpTransport, sync
+from clusterconsensus import Machine, TcpTransport, calls, query, sync
 from clusterconsensus.admin import Admin
+from clusterconsensus.client import Client
 from clusterconsensus.store import Lock, SharedStore, Store, StoreClient
 
 M = {"a": "127.0.0.1:7001"}
@@ -65,3 +66,29 @@ async def blocks(store: Store, blocking: sync.StoreClient) -> None:
     with blocking.lock("x").holding() as view, blocking.lease(10) as lease:
         assert_type(view.lease, sync.Lease)
         blocking.put("k", "v", lease=lease)
+
+
+class Till(Machine):
+    sold: int = 0
+
+    def sell(self, count: int = 1, timeout: float = 0) -> int:
+        self.sold += count
+        return self.sold
+
+    @query
+    def left(self, item: str, reserve: int = 0) -> list[str]:
+        return [item] * (10 - self.sold - reserve)
+
+
+async def typed_calls(client: Client, blocking: sync.Client) -> None:
+    assert_type(await client.call(Till.sell, 2), int)
+    assert_type(await client.read(Till.left, "apple"), list[str])
+    assert_type(await client.read(Till.left, "apple", consistency="local"), list[str])
+    assert_type(blocking.call(Till.sell, count=2, timeout=1), int)
+    assert_type(blocking.read(Till.left, item="apple", reserve=1), list[str])
+    assert_type(blocking.read(Till.left, "apple", 1, timeout=1), list[str])
+    assert_type(blocking.call(calls.Status(), timeout=1), Any)
+    assert_type(blocking.read("apple", timeout=1), Any)
+    await client.call(Till.sell, "two")  # type: ignore[call-overload]
+    blocking.call(Till.sell, cont=2)  # type: ignore[call-overload]
+    blocking.read(Till.left, 5)  # type: ignore[arg-type]

@@ -51,6 +51,10 @@ def decode_results(answer: Answer) -> list[Any]:
     ]
 
 
+class PackedChanges(list[Any]):
+    """Changes that are already encoded; see ``calls.Submit``."""
+
+
 class ClientSession:
     """The session of one client instance in one process. It is opened on first use.
 
@@ -238,7 +242,11 @@ class ClientSession:
     async def _send(self, session: int, number: int, changes: list[Any], deadline: float) -> Answer:
         acked_below = min([number, *self._in_flight, *self._unknown.get(session, ())])
         call = calls.Submit(
-            changes=changes, session=session, number=number, acked_below=acked_below
+            changes=changes,
+            session=session,
+            number=number,
+            acked_below=acked_below,
+            packed=isinstance(changes, PackedChanges),
         )
         try:
             answer = await self._failover.ask(call, deadline, patience=PATIENCE)

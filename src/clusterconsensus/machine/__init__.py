@@ -8,5 +8,6 @@ that would lose or rewrite the data of an earlier one.
 from clusterconsensus.machine.base import Machine, call, check_machine
 from clusterconsensus.machine.guard import screen
 from clusterconsensus.machine.methods import Method
+from clusterconsensus.machine.queries import query
 
-__all__ = ["Machine", "Method", "call", "check_machine", "screen"]
+__all__ = ["Machine", "Method", "call", "check_machine", "query", "screen"]

@@ -30,7 +30,7 @@ GROUP_COST = 50
 Undo = Callable[[], None]
 
 _DICTS = frozenset((dict, OrderedDict, defaultdict, Counter))
-_CONTAINERS = _DICTS | {list, deque, bytearray, set, frozenset}
+CONTAINERS = _DICTS | {list, deque, bytearray, set, frozenset}
 """Other subclasses are left out, because reading them may run code of the application."""
 _ITEM_COSTS: dict[Any, int] = {**dict.fromkeys(_DICTS, 2), set: 3, frozenset: 3}
 """Iterating over a set misses the CPU cache often."""
@@ -41,23 +41,26 @@ _flatten = chain.from_iterable
 
 
 class ShallowCopy:
-    """The references within a machine's attributes, up to ``MAX_COST``. Small groups come first.
+    """The references within a machine or a part of it, up to ``max_cost``. Small groups come first.
 
     Raises:
         RuntimeError: another thread changed a container during the copy or the comparison.
     """
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, root: object, max_cost: int | None = None) -> None:
         self._parts: list[_Field | _Items] = []
-        self._remaining = MAX_COST
+        self._remaining = max_cost or MAX_COST
         self._pending: list[tuple[int, int, list[Any]]] = []
         """A heap of groups of objects of one type, each with its cost and a serial number."""
         self._serial = count()
-        self._add_group([machine])
+        self._schedule([root])
+        is_truncated = False
         while self._pending and self._remaining > 0:
             cost, _, group = heapq.heappop(self._pending)
+            is_truncated |= cost > self._remaining
             self._add_group(group if cost <= self._remaining else self._affordable(group))
             self._remaining -= GROUP_COST
+        self.is_complete = not (is_truncated or self._pending)
 
     def changes(self) -> list[Undo]:
         """Return, for each object that has changed, a function that restores it."""
@@ -112,7 +115,7 @@ def _cost(group: list[Any]) -> int:
 @lru_cache(maxsize=1024)
 def _field_names(kind: Any) -> tuple[str, ...] | None:
     """Return the stored fields of a type, which are none for a scalar; None for a container."""
-    if kind in _CONTAINERS or issubclass(kind, tuple):
+    if kind in CONTAINERS or issubclass(kind, tuple):
         return None
     if issubclass(kind, Machine):
         declared = list(attributes_of(kind).initial)

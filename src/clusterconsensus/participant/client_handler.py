@@ -4,15 +4,26 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from inspect import isawaitable
 from typing import Any, Protocol
 
 import msgspec
 
 from clusterconsensus import calls
+from clusterconsensus.codec.models import encode_canonical
 from clusterconsensus.consensus.types import Member
-from clusterconsensus.errors import ApplyError, ConsensusError, QueryError, SettingsError
+from clusterconsensus.errors import (
+    ApplyError,
+    ConsensusError,
+    InvalidChangeError,
+    QueryError,
+    SettingsError,
+)
+from clusterconsensus.machine import Machine
+from clusterconsensus.machine.queries import run_query
 from clusterconsensus.participant.client_access import ClientAccess
+from clusterconsensus.settings import Settings
 from clusterconsensus.state import hooks_of
 from clusterconsensus.transport.certificate_files import Validity
 from clusterconsensus.transport.http.paths import ClusterInfo
@@ -26,6 +37,8 @@ class ServedParticipant(Protocol):
 
     @property
     def state(self) -> Any: ...
+    @property
+    def settings(self) -> Settings: ...
     def status(self) -> object: ...
     async def snapshot(self) -> object: ...
     async def read(
@@ -146,23 +159,48 @@ class ParticipantClientHandler(Responder):
     async def _submit(self, call: calls.Submit, caller: Caller) -> list[calls.Result]:
         """Submit without a ``StateService``. A store's state still decides on the permissions."""
         _check_timeout(call)
+        if call.packed:
+            call = msgspec.structs.replace(call, changes=self._unpack(call.changes))
         if (needed := hooks_of(self._participant.state).permissions_for) is not None:
             self._access.check_batch(call)
             for change in call.changes:
                 calls.demand_all(needed(change), caller.permissions)
-        return [_result(result) for result in await self._access.submit(call, caller.name)]
+        return [
+            _result(result, encode_canonical if call.packed else plain)
+            for result in await self._access.submit(call, caller.name)
+        ]
+
+    def _unpack(self, packed: list[Any]) -> list[Any]:
+        """Decode the calls that ``client.typed`` has encoded."""
+        state, limit = self._participant.state, self._participant.settings.max_change_bytes
+        if not isinstance(state, Machine):
+            raise InvalidChangeError(f"{type(state).__name__} is not a Machine: use submit or read")
+        try:
+            encoded = msgspec.convert(packed, list[bytes])
+            if (size := sum(map(len, encoded))) > limit:  # decoding could block the event loop
+                raise ValueError(f"it has {size} bytes encoded; max_change_bytes is {limit}")
+            return [msgspec.msgpack.decode(each) for each in encoded]
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise InvalidChangeError(f"invalid call of {type(state).__name__}: {error}") from None
+
+    def _query_of(self, call: calls.Read) -> Callable[[Any], object]:
+        if call.packed:
+            return partial(run_query, question=self._unpack([call.question])[0])
+        state = self._participant.state
+        if callable(getattr(state, "query", None)):
+            return lambda state: state.query(call.question)
+        if isinstance(state, Machine):
+            return lambda state: msgspec.msgpack.decode(run_query(state, call.question))
+        raise SettingsError(
+            f"the state {type(state).__name__} has no method 'query', so only members can read it"
+        )
 
     async def _read(self, call: calls.Read) -> object:
-        query = getattr(self._participant.state, "query", None)
-        if not callable(query):
-            raise SettingsError(
-                f"the state {type(self._participant.state).__name__} has no method 'query', so "
-                "only members can read it"
-            )
+        query = self._query_of(call)
 
         def ask(state: Any) -> object:
             try:
-                found = state.query(call.question)
+                found = query(state)
                 return found if isawaitable(found) else plain(found)
             except ConsensusError:
                 raise
@@ -191,11 +229,11 @@ def _check_timeout(call: calls.Call) -> None:
         raise SettingsError(f"timeout_seconds must be a number above 0, not {seconds}")
 
 
-def _result(found: object) -> calls.Result:
+def _result(found: object, convert: Callable[[object], Any]) -> calls.Result:
     if isinstance(found, ApplyError):
         return calls.Result(error=calls.failure(found))
     try:
-        return calls.Result(value=plain(found))
+        return calls.Result(value=convert(found))
     except TypeError as error:
         # The client must learn that the change was applied, even without its result.
         failure = ApplyError(

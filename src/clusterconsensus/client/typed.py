@@ -1,0 +1,76 @@
+"""A client's calls of the methods of a ``Machine``.
+
+JSON would change bytes, keys, times and some floats, so arguments and results are *packed*: they
+travel as MessagePack, in base64.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+
+from clusterconsensus import machine
+from clusterconsensus.codec.models import encode
+from clusterconsensus.errors import ApplyError, ConsensusError, InvalidChangeError, QueryError
+from clusterconsensus.machine.queries import check_query
+
+
+@lru_cache(maxsize=1024)
+def _machine_with(function: Callable[..., Any]) -> machine.Machine:
+    """Return a machine that has only this method: a function does not know its class."""
+    owner = function.__qualname__.rpartition(".")[0].rpartition(".")[2]
+    return object.__new__(type(owner, (machine.Machine,), {function.__name__: function}))
+
+
+class TypedCall:
+    """One call of a method, validated as by ``Participant.call``.
+
+    Raises:
+        InvalidChangeError: the method or its arguments are invalid.
+    """
+
+    def __init__(
+        self, function: Any, args: Sequence[Any], named: Mapping[str, Any], *, is_query: bool
+    ) -> None:
+        if not inspect.isfunction(function):
+            raise InvalidChangeError(
+                f"{function!r:.80} is not a method of a class: pass it as in Till.sell"
+            )
+        if is_query:
+            check_query(function)
+        self._method, change = machine.call(_machine_with(function), function, args, named)
+        self.packed = encode(change)
+
+    def result(self, results: list[Any]) -> Any:
+        """Return the typed result of a submit, or raise its error."""
+        [found] = results
+        if not isinstance(found, ApplyError):
+            return self._method.result(msgspec.msgpack.decode(msgspec.convert(found, bytes)))
+        if found.kind == InvalidChangeError.__name__ and found.detail.startswith("invalid call of"):
+            raise InvalidChangeError(found.detail)  # the member's class differs from this one
+        raise found
+
+    def query_result(self, found: Any) -> Any:
+        """Return the typed result of a read."""
+        try:
+            return self.result([found])
+        except ApplyError as error:
+            raise QueryError(error.detail) from None
+
+    @contextmanager
+    def naming_old_members(self) -> Iterator[None]:
+        """Explain the error with which members before 0.8.0 refuse a packed call."""
+        try:
+            yield
+        except ConsensusError as error:
+            if error.code == ConsensusError.code and "unknown field `packed`" in str(error):
+                raise InvalidChangeError(
+                    "the member is too old for typed calls: upgrade all members to 0.8.0, "
+                    'or use submit(["method", [arguments], {}])'
+                ) from None
+            raise

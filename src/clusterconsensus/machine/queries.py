@@ -1,0 +1,59 @@
+"""The methods of a ``Machine`` that external clients may read."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from clusterconsensus.calls import READ_OPTIONS
+from clusterconsensus.errors import InvalidChangeError
+from clusterconsensus.machine.base import BIND_ERRORS, Machine, resolve
+from clusterconsensus.machine.read_only import run_read_only
+
+FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+
+_MARK = "_clusterconsensus_query"
+
+
+def query(method: FunctionT) -> FunctionT:
+    """Mark a method of a ``Machine`` that only reads, so that ``Client.read`` can call it.
+
+    A query runs on one member and is not logged, so it has no ``context`` and need not be
+    deterministic. If it changes the state for a client, the change is undone and the read fails.
+
+    Raises:
+        TypeError: this is not a plain method, or a parameter is named like an option of ``read``.
+    """
+    if not inspect.isfunction(method):
+        raise TypeError(f"@query must be applied to a plain method, not to {method!r:.80}")
+    if taken := READ_OPTIONS & inspect.signature(method).parameters.keys():
+        raise TypeError(
+            f"the query {method.__qualname__} must not have the parameter {min(taken)!r}, which "
+            "is an option of Client.read: rename it"
+        )
+    setattr(method, _MARK, True)
+    return method
+
+
+def check_query(function: Callable[..., Any]) -> None:
+    """Raise ``InvalidChangeError`` unless a function is marked as a query."""
+    if not hasattr(function, _MARK):
+        raise InvalidChangeError(
+            f"{function.__qualname__} is not a query: a client can read only the methods that are "
+            "marked with @query. Use call for a method that changes the state"
+        )
+
+
+def run_query(machine: Machine, question: Any) -> bytes:
+    """Call a query, given as ``[method, arguments, named arguments]``, and encode its result.
+
+    Raises:
+        InvalidChangeError: the call is invalid, or has tried to change the machine.
+    """
+    try:
+        method, (args, named) = resolve(machine, question)
+    except BIND_ERRORS as error:
+        raise InvalidChangeError(f"invalid query of {type(machine).__name__}: {error}") from None
+    check_query(getattr(machine, question[0]))
+    return run_read_only(machine, question[0], lambda own: method.function(own, *args[1:], **named))

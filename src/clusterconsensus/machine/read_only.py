@@ -1,0 +1,159 @@
+"""Runs a function on a machine, and undoes whatever it changes.
+
+Unlike ``ownership``, this checks every call, so the cost must not grow with the whole state. The
+function receives a small object as it is, after a ``ShallowCopy``. For a large one it receives a
+stand-in, which passes lookups on without a copy. Any other use of a large object copies it.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict
+from collections.abc import Callable
+from inspect import getattr_static
+from types import MethodType
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.codec.canonical import canonical
+from clusterconsensus.codec.models import encode_canonical
+from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.machine.base import Machine
+from clusterconsensus.machine.interception import refusal
+from clusterconsensus.machine.shallow_copy import CONTAINERS, ShallowCopy
+
+SMALL_COST = 2_000
+"""The largest copy that is made in advance; see ``shallow_copy.MAX_COST``."""
+
+
+def run_read_only(machine: Machine, name: str, function: Callable[[Any], Any]) -> bytes:
+    """Call a function with a machine, and return its encoded result. It may be called twice.
+
+    Raises:
+        InvalidChangeError: the function changed the machine, which has been restored.
+    """
+
+    def attempt(provide: Callable[[_Copies, Any], Any]) -> bytes:
+        copies = _Copies()
+        try:
+            return _encode(canonical(function(provide(copies, machine)), _encode))
+        finally:
+            if copies.undo_changes():
+                raise refusal(machine, f"the query {name} tried to change {type(machine).__name__}")
+
+    try:
+        return attempt(_Copies.lazily)
+    except Exception as error:
+        # An operator, or a function that is written in C, may have refused a stand-in.
+        if not (isinstance(error, TypeError) or _LargeObject.__name__ in str(error)):
+            raise
+    return attempt(_Copies.completely)
+
+
+class _Copies:
+    """The copies of the objects that one call has received."""
+
+    def __init__(self) -> None:
+        self._copies: list[ShallowCopy] = []
+        self._provided: dict[int, Any] = {}
+        """What the call has received for each object, by its id. That keeps the object alive."""
+
+    def lazily(self, value: Any) -> Any:
+        """Return a small object after copying it, or a stand-in for a large one."""
+        if type(value) in SIMPLE:
+            return value
+        if id(value) not in self._provided:
+            copy = ShallowCopy(value, SMALL_COST)
+            self._copies.append(copy)
+            self._provided[id(value)] = value if copy.is_complete else _LargeObject(value, self)
+        return self._provided[id(value)]
+
+    def completely(self, value: Any) -> Any:
+        """Return an object of any size after copying it."""
+        if self._provided.get(id(value)) is not value:
+            self._copies.append(ShallowCopy(value, sys.maxsize))
+            self._provided[id(value)] = value
+        return value
+
+    def undo_changes(self) -> bool:
+        """Restore all objects, and return whether any had changed."""
+        has_changed = False
+        while self._copies:  # the oldest copy of an object comes last
+            for undo in self._copies.pop().changes():
+                undo()
+                has_changed = True
+        self._provided.clear()  # or a reference cycle would remain
+        return has_changed
+
+
+class _LargeObject:
+    """The stand-in for a container, a record or a machine."""
+
+    __slots__ = ("parts",)
+
+    def __init__(self, target: Any, copies: _Copies) -> None:
+        self.parts = target, copies
+
+    def __getattribute__(self, name: str) -> Any:
+        target, copies = _parts(self)
+        if type(target) in CONTAINERS and name != "__class__":
+            if name == "get" and isinstance(target, dict):
+                return lambda key, default=None: self[key] if key in target else default
+            return getattr(_actual(self), name)
+        if isinstance(declared := getattr_static(type(target), name, None), property):
+            return declared.__get__(self)
+        found = getattr(target, name)
+        if type(found) is MethodType and found.__self__ is target:
+            return MethodType(found.__func__, self)
+        if getattr(found, "__self__", None) is target:  # a method that is written in C
+            copies.completely(target)
+        return copies.lazily(found)
+
+    def __getitem__(self, key: Any) -> Any:
+        target, copies = _parts(self)
+        may_insert = type(target) is defaultdict and key not in target
+        if may_insert or type(target) not in CONTAINERS:
+            return _actual(self)[key]
+        return copies.lazily(target[key])
+
+    def __contains__(self, key: Any) -> bool:
+        return key in _parts(self)[0]
+
+    def __len__(self) -> int:
+        return len(_parts(self)[0])
+
+    def __bool__(self) -> bool:
+        return bool(_parts(self)[0])
+
+    def __iter__(self) -> Any:
+        return iter(_actual(self))
+
+    def __reversed__(self) -> Any:
+        return reversed(_actual(self))
+
+    def __eq__(self, other: object) -> Any:
+        return _actual(self) == other
+
+    def __repr__(self) -> str:
+        return repr(_actual(self))
+
+    def __str__(self) -> str:
+        return str(_actual(self))
+
+
+def _parts(stand_in: _LargeObject) -> tuple[Any, _Copies]:
+    parts: tuple[Any, _Copies] = object.__getattribute__(stand_in, "parts")
+    return parts
+
+
+def _actual(stand_in: _LargeObject) -> Any:
+    target, copies = _parts(stand_in)
+    return copies.completely(target)
+
+
+def _dump(value: Any) -> msgspec.Raw:
+    return msgspec.Raw(encode_canonical(_parts(value)[0] if type(value) is _LargeObject else value))
+
+
+_encode = msgspec.msgpack.Encoder(enc_hook=_dump).encode
