@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from clusterconsensus.testing import harness
 from tests.harness.ports import free_ports, port_scope
 from tests.patience import BUSY
 from tests.programs import require
@@ -72,9 +73,7 @@ def bind_watch() -> Iterator[BindWatch]:
     """Watch the binds of all tests and fixtures. ``TransportSuite`` gets reserved ports too: it
     cannot reserve them itself, because a user's transport may bind without ``SO_REUSEADDR``."""
     with BindWatch().installed() as watch, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            "clusterconsensus.testing.harness.free_address", lambda: f"127.0.0.1:{free_ports(1)[0]}"
-        )
+        patch.setattr(harness, "free_address", lambda: f"127.0.0.1:{free_ports(1)[0]}")
         yield watch
 
 

@@ -56,7 +56,7 @@ def test_small_limit_passes_the_check_and_applies(store, entry):
     ("key", "value"),
     [
         *(("MAX_ENTRIES", value) for value in ("500,000", "", 0, -1, True, [5], math.nan)),
-        *(("MAX_BYTES", value) for value in ("256 MiB", 0)),
+        *(("MAX_BYTES", value) for value in ("256 MiB", 0, 10**400)),
         *(("CULL_FREQUENCY", value) for value in ("a third", -3, 1 / 3)),
     ],
 )

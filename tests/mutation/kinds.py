@@ -3,7 +3,7 @@
 import ast
 import re
 
-from tests.mutation.mutants import EXTREMES
+from tests.mutation.mutants import EXTREMES, is_suppress
 
 ORDERINGS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
 CLOCKS = re.compile(r"\bnow\b|clock\(|\.time\(\)|monotonic\(|steady_seconds\(|call_later\(")
@@ -32,6 +32,8 @@ def drops_condition(mutant):
 
 def drops_error(mutant):
     """Whether a handler, or a check of an error's class, has lost one of its classes."""
+    if isinstance(mutant.old, ast.Call) and is_suppress(mutant.old.func):
+        return True
     for node in ast.walk(mutant.statement):
         match node:
             case ast.ExceptHandler(classes) | ast.Call(ast.Name("isinstance"), [_, classes]):

@@ -100,6 +100,11 @@ def mutants_of(path):
                         yield Mutant(path, tree, function, statement, old, new)
 
 
+def is_suppress(callee):
+    """Whether a node names ``contextlib.suppress``."""
+    return ast.unparse(callee) in ("suppress", "contextlib.suppress")
+
+
 def _key(code):
     return code.co_filename, code.co_name, code.co_firstlineno
 
@@ -152,6 +157,12 @@ def _replacements(node, function):
                 for kept in args:
                     if not isinstance(kept, ast.Starred):
                         yield node, copy.copy(kept)
+        case ast.Call(callee, [_, _, *_] as args) if is_suppress(callee):
+            for arg in args:
+                yield node, ast.Call(callee, [each for each in args if each is not arg], [])
+        case ast.Call(ast.Name("isinstance"), [_, ast.BinOp(left, ast.BitOr(), right) as classes]):
+            yield classes, copy.copy(left)
+            yield classes, copy.copy(right)
         case ast.Call(callee, args, keywords):
             for keyword in keywords:
                 yield (

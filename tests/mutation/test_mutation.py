@@ -50,6 +50,8 @@ def update(self, seq, error):
         return isinstance(error, (KeyError, OSError)), (seq, error)
     except (TypeError, ValueError):
         self.due_at = self.now + 1
+    with suppress(A, B):
+        return isinstance(error, C | D)
 """
 
 
@@ -69,6 +71,7 @@ def test_kinds_select_only_their_mutants(tmp_path):
             (11, "(KeyError,)"),
             (12, "(ValueError,)"),
             (12, "(TypeError,)"),
+            *((14, "suppress(B)"), (14, "suppress(A)"), (15, "C"), (15, "D")),
         ],
         "timer": [(13, "pass")],
     }
