@@ -172,7 +172,8 @@ class InvalidChangeError(ConsensusError):
 class ApplyError(ConsensusError):
     """``State.apply`` raised or returned an unencodable value, identically on every member.
 
-    ``kind`` is the name of the exception's class, ``detail`` its text.
+    ``kind`` is the name of the exception's class, ``detail`` its text. For a caller in a member's
+    process, the exception's traceback is attached as a note.
     """
 
     code = "apply"

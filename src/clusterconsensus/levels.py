@@ -96,3 +96,6 @@ REPLACE_LEVEL = 8
 
 COLLECTIONS_LEVEL = 8
 """The result of a ``Machine`` may hold a ``deque``, and keeps the order of an ``OrderedDict``."""
+
+TRACEBACK_LEVEL = 8
+"""A member accepts a traceback with a failure in the master's response (``runtime.tracebacks``)."""

@@ -174,6 +174,8 @@ class Diverged(msgspec.Struct, frozen=True, gc=False):
     reason: str
     is_replayable: bool = False
     """See ``CopyFailed``."""
+    difference: str = ""
+    """See ``Quarantine``."""
 
 
 class Repaired(msgspec.Struct, frozen=True, gc=False):
@@ -182,6 +184,9 @@ class Repaired(msgspec.Struct, frozen=True, gc=False):
 
 class Matched(msgspec.Struct, frozen=True, gc=False):
     """The master found that the local copy equals its own (V3)."""
+
+    program: int = 0
+    """The master's program."""
 
 
 class Compare(msgspec.Struct, frozen=True, gc=False):

@@ -23,6 +23,7 @@ from clusterconsensus.errors import (
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.queries import run_query
 from clusterconsensus.participant.client_access import ClientAccess
+from clusterconsensus.runtime.tracebacks import TracebackLog
 from clusterconsensus.settings import Settings
 from clusterconsensus.state import hooks_of
 from clusterconsensus.transport.certificate_files import Validity
@@ -77,6 +78,7 @@ class ParticipantClientHandler(Responder):
         super().__init__(self)
         self._participant = participant
         self._access = participant.client_access
+        self._tracebacks = TracebackLog()
         self._answers: dict[type[Any], Callable[[Any], Awaitable[object]]] = {
             calls.Read: self._read,
             calls.Status: self._status,
@@ -165,10 +167,10 @@ class ParticipantClientHandler(Responder):
             self._access.check_batch(call)
             for change in call.changes:
                 calls.demand_all(needed(change), caller.permissions)
-        return [
-            _result(result, encode_canonical if call.packed else plain)
-            for result in await self._access.submit(call, caller.name)
-        ]
+        results = await self._access.submit(call, caller.name)
+        if (driver := self._access.driver()) is not None:
+            self._tracebacks.report(results, driver.parts.logger, driver.clock())
+        return [_result(result, encode_canonical if call.packed else plain) for result in results]
 
     def _unpack(self, packed: list[Any]) -> list[Any]:
         """Decode the calls that ``client.typed`` has encoded."""

@@ -1,7 +1,8 @@
 """Encoded outcomes of changes, as stored in session tables and sent to submitters.
 
 The first byte is the kind: a result (the codec's bytes follow), a failure (the exception's class
-name and text), or a batch (the outcomes of its changes).
+name and text), or a batch (the outcomes of its changes). On its way to the submitter, a failure may
+also have a traceback; see ``tracebacks``.
 """
 
 from __future__ import annotations
@@ -30,24 +31,43 @@ FORMER_NAMES = {b"PatternError": b"error"}
 """
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_failure = msgspec.msgpack.Decoder(tuple[bytes, bytes]).decode
-_decode_batch = msgspec.msgpack.Decoder(list[bytes]).decode
+_decode_failure = _decode_batch = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 def failure(error: Exception) -> bytes:
     """Encode the outcome of a change whose ``apply`` raised."""
+    return named_failure(type(error).__name__, detail_of(error))
+
+
+def detail_of(error: BaseException) -> str:
+    """Return the shortened text of an exception."""
     try:
-        detail = str(error)[:MAX_DETAIL_CHARACTERS]
+        return str(error)[:MAX_DETAIL_CHARACTERS]
     except Exception as unspeakable:
-        detail = f"(str() of the exception failed: {type(unspeakable).__name__})"
-    return named_failure(type(error).__name__, detail)
+        return f"(str() of the exception failed: {type(unspeakable).__name__})"
 
 
 def named_failure(kind: str, detail: str) -> bytes:
     """Encode a failure from the name of an exception class and a text."""
-    parts = (kind, detail)
+    return FAILURE + _encode([_utf8(kind), _utf8(detail)])
+
+
+def with_note(outcome: bytes, note: str) -> bytes:
+    """Add a note for the submitter's ``ApplyError`` to a failure."""
+    return FAILURE + _encode([*_decode_failure(outcome[1:]), _utf8(note)])
+
+
+def _utf8(text: str) -> bytes:
     # Encoding must not fail, even for lone surrogates such as those in undecodable file names.
-    return FAILURE + _encode([part.encode("utf-8", "backslashreplace") for part in parts])
+    return text.encode("utf-8", "backslashreplace")
+
+
+def _error_of(outcome: bytes) -> ApplyError:
+    kind, detail, *notes = map(bytes.decode, _decode_failure(outcome[1:]))
+    error = ApplyError(kind, detail)
+    for note in notes:
+        error.add_note(note)
+    return error
 
 
 def batch(outcomes: list[bytes]) -> bytes:
@@ -67,8 +87,7 @@ def unpack(outcome: bytes, decode_result: Callable[[bytes], Any]) -> Any:
         ApplyError: ``apply`` raised, or the codec cannot decode what it returned.
     """
     if outcome[:1] == FAILURE:
-        kind, detail = _decode_failure(outcome[1:])
-        raise ApplyError(kind.decode(), detail.decode())
+        raise _error_of(outcome)
     try:
         return decode_result(outcome[1:])
     except Exception as error:

@@ -21,7 +21,7 @@ from clusterconsensus.consensus.tokens import NO_TOKENS, Tokens
 from clusterconsensus.consensus.types import SnapshotId
 from clusterconsensus.errors import BrokenInvariantError, ReplayError, SnapshotError, StorageError
 from clusterconsensus.machine import Machine
-from clusterconsensus.machine.base import snapshot_steps
+from clusterconsensus.machine.base import methods_of, snapshot_steps
 from clusterconsensus.machine.ownership import Ownership
 from clusterconsensus.runtime.sliced_steps import SlicedSteps
 from clusterconsensus.state import Readable, State, versions_of
@@ -109,6 +109,8 @@ class ReplicatedData:
         """Keeps the application from changing a ``Machine``; see ``own``."""
         self.writing: contextlib.AbstractContextManager[object] = contextlib.nullcontext()
         """Allows the current thread to change the state."""
+        self.last_calls: dict[str, int] = {}
+        """For each method of an owned ``Machine``, the last entry that called it here, or 0."""
         self._sliced: SlicedSteps[list[bytes]] | None = None
         self.clock = clock
         self.slice_seconds = slice_seconds
@@ -147,6 +149,7 @@ class ReplicatedData:
         """
         if isinstance(self.state, Machine):
             self.writing = self.ownership = Ownership(self.state)
+            self.last_calls = dict.fromkeys(methods_of(type(self.state)), 0)
 
     def release(self) -> None:
         """Return a ``Machine`` to the application."""

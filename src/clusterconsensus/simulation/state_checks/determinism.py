@@ -78,7 +78,7 @@ def compare_processes(
         names: The import names of the factory and the workload. The second may be "".
         seed: The seed of the changes.
         hash_seeds: The hash seed of each subprocess. The first is used twice.
-        hints: The locations at which the user's code calls ``hash`` and ``id``.
+        hints: The locations at which the user's code calls ``hash``, ``id`` and ``set.pop``.
     """
     environments = [
         ProcessEnvironment(hash_seeds[0]),
@@ -120,7 +120,7 @@ def _compare(
     other: tuple[ProcessEnvironment, list[ChildReply]],
 ) -> Finding | None:
     advice = _WORLD_ADVICE if other[0].elsewhere else _HASH_ADVICE
-    for name in ("id",) if other[0].elsewhere else ("hash", "id"):
+    for name in ("id",) if other[0].elsewhere else ("hash", "id", "set.pop"):
         if name in hints:
             advice += f" {name}() is called at {hints[name]}."
     severity: Literal["error", "warning"] = "error"

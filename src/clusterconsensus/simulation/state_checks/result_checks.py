@@ -11,6 +11,7 @@ import msgspec
 
 from clusterconsensus.codec import result_encoder
 from clusterconsensus.machine import Machine
+from clusterconsensus.machine.forbidden_calls import ADVICE, CallDetector, place
 from clusterconsensus.simulation.state_checks.apply import (
     Answer,
     FoundError,
@@ -19,7 +20,6 @@ from clusterconsensus.simulation.state_checks.apply import (
     perform,
 )
 from clusterconsensus.simulation.state_checks.findings import Finding
-from clusterconsensus.simulation.state_checks.forbidden_calls import ADVICE, CallDetector, place
 from clusterconsensus.simulation.state_checks.loading import LoadedState
 from clusterconsensus.state import State, whole
 
@@ -218,6 +218,7 @@ def check_sentinels(trial: Trial, detector: CallDetector) -> list[Finding]:
     checks.
     """
     state, codec = trial.fresh(), trial.loaded.codec
+    detector.owner = type(state)
     first_seen: list[Step] = []
     for step in trial.steps:
         perform(_Monitored(state, detector), codec, step)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from clusterconsensus.machine.forbidden_calls import CallDetector
 from clusterconsensus.simulation.state_checks.apply import FoundError, draw, place_in_log
 from clusterconsensus.simulation.state_checks.determinism import compare_processes
 from clusterconsensus.simulation.state_checks.findings import Finding, Findings
-from clusterconsensus.simulation.state_checks.forbidden_calls import CallDetector
 from clusterconsensus.simulation.state_checks.loading import (
     Workload,
     import_name,

@@ -5,14 +5,14 @@ would miss ``from time import time``, and ``datetime.now`` cannot be patched bec
 in C. This module uses ``sys.setprofile`` instead, which reports every call of a C function, however
 it was imported.
 
-The profiler cannot see iteration over sets, or calls made by C code, as in ``map(time.time, ...)``
-or a msgspec ``default_factory``. The ``determinism`` check finds those.
+The profiler cannot see iteration over sets, or C functions that C code calls, such as a msgspec
+``default_factory=time.time``. Only a comparison of two copies finds those.
 
-Some calls are allowed: imports, logging and warnings, which do not affect the state; a seeded
-``random.Random``; and ``time.gmtime`` and ``strftime``, which read the clock only if no time is
-passed.
+Some calls are allowed: imports, logging, metrics and tracing, which do not affect the state; those
+of finalizers and signal handlers; a seeded ``random.Random``; and ``time.gmtime`` and ``strftime``,
+which read the clock only if no time is passed.
 
-Profiling makes code many times slower, so use this only in tests.
+Profiling makes code many times slower, so a running member gives the detector a time limit.
 """
 
 from __future__ import annotations
@@ -21,13 +21,17 @@ import _socket
 import datetime
 import gc
 import io
+import math
 import os
 import random
+import signal
 import sys
 import sysconfig
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from enum import StrEnum
-from types import FrameType
+from functools import partial
+from time import thread_time
+from types import BuiltinFunctionType, FrameType
 from typing import Any, ParamSpec, TypeVar
 
 import msgspec
@@ -51,8 +55,8 @@ ADVICE = {
         "specify the time zone, because members may have different ones."
     ),
     Forbidden.CHANCE: (
-        "Generate the value before submitting and put it into the change, or derive it from "
-        "context.sequence and context.index, which together are unique."
+        "Use context.uuid() or context.random. They are predictable, so generate a secret before "
+        "submitting and put it into the change."
     ),
     Forbidden.OUTSIDE: (
         "Read external data before submitting and put it into the change. Perform side "
@@ -84,17 +88,28 @@ class ForbiddenCall(msgspec.Struct, frozen=True):
 class CallDetector:
     """A profiler that records forbidden calls.
 
+    Arguments:
+        owner: The class of the state, whose package is the user's code wherever it is installed.
+        limit_seconds: The CPU time after which ``run`` lets the function continue unobserved.
+
     Attributes:
         calls: The forbidden calls, once per location, in order of first occurrence.
-        hints: The locations at which the user's code called ``hash()`` and ``id()``. These are
-            allowed, but often explain differences between processes.
+        hints: The first locations at which the user's code called ``hash``, ``id`` and ``set.pop``.
+            These are allowed, but often explain differences between processes.
+        seconds: The CPU time that the last run was observed for.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, owner: type = object, limit_seconds: float = math.inf) -> None:
+        self.owner = owner
         self.calls: list[ForbiddenCall] = []
         self.hints: dict[str, str] = {}
+        self.seconds = 0.0
+        self._limit_seconds = limit_seconds
         self._known: set[tuple[str, str]] = set()
         self._method = ""
+        self._began = 0.0
+        self._is_observing = self._collects = False
+        self._previous: Any = None
 
     def run(
         self,
@@ -107,58 +122,109 @@ class CallDetector:
         The garbage collector is disabled meanwhile, so that calls from its callbacks and from
         finalizers are not blamed on the state machine.
         """
-        before = sys.getprofile()
-        collects = gc.isenabled()
         self._method = getattr(function, "__name__", "apply")
-        gc.disable()
-        sys.setprofile(self._on_profile_event)
+        self._previous, self._collects = sys.getprofile(), gc.isenabled()
+        self._began, self._is_observing = thread_time(), True
         try:
+            gc.disable()
+            sys.setprofile(self._on_profile_event)
+            # A loop without calls is slowed down too, and only a tracer can interrupt it. An
+            # existing tracer belongs to a debugger or to coverage.
+            if self._limit_seconds < math.inf and sys.gettrace() is None:
+                sys.settrace(self._check_limit)
             return function(*arguments, **named)
         finally:
-            sys.setprofile(before)
-            if collects:
-                gc.enable()
+            self._stop()
+
+    def _stop(self) -> None:
+        """Remove the hooks, except those that the function has replaced. Idempotent."""
+        if not self._is_observing:
+            return
+        if sys.getprofile() in (None, self._on_profile_event):
+            sys.setprofile(self._previous)
+        if sys.gettrace() == self._check_limit:
+            sys.settrace(None)
+        if self._collects:
+            gc.enable()
+        self.seconds, self._is_observing = thread_time() - self._began, False
+
+    def _check_limit(self, *_: object) -> Any:
+        if thread_time() - self._began >= self._limit_seconds:
+            self._stop()
+        return self._check_limit if self._is_observing else None
 
     def _on_profile_event(self, frame: FrameType, event: str, called: Any) -> None:
-        if event == "c_call":
-            kind = _classify(called)
-            if kind is not None:
-                self._note(kind, frame, _name_of(called), getattr(called, "__self__", None))
-            elif called is _ID or called is _HASH:
-                self._note_hint(frame, called.__name__)
-        elif event == "call" and frame.f_code.co_name in _PYTHON_NAMES:
-            if frame.f_code in _ENVIRONMENT:
-                self._note(Forbidden.OUTSIDE, frame, "os.environ", os.environ)
-            elif frame.f_code is _SEED and frame.f_locals.get("a") is None:
-                self._note(Forbidden.CHANCE, frame, "random.Random() without a seed", None)
+        try:
+            if event == "c_call":
+                self._on_c_call(frame, called)
+            elif event == "call" and frame.f_code.co_name in _PYTHON_NAMES:
+                if frame.f_code in _ENVIRONMENT:
+                    self._note(Forbidden.OUTSIDE, frame, "os.environ", os.environ)
+                elif frame.f_code is _SEED and frame.f_locals.get("a") is None:
+                    self._note(Forbidden.CHANCE, frame, "random.Random() without a seed", None)
+            elif event == "return" and frame.f_code.co_qualname == "BaseModel.__init__":
+                for factory in _used_c_factories(frame):
+                    self._on_c_call(frame, factory)
+            self._check_limit()
+        except Exception:  # or the function would raise it, and only on this member
+            self._stop()
+
+    def _on_c_call(self, frame: FrameType, called: Any) -> None:
+        owner = getattr(called, "__self__", None)
+        if (kind := _classify(called)) is not None:
+            self._note(kind, frame, _name_of(called), owner)
+        elif called is _ID or (called is _HASH and frame.f_code.co_name != "__hash__"):
+            self._note_hint(frame, called.__name__)
+        elif type(owner) is set and called.__name__ == "pop" and len(owner) > 1:
+            self._note_hint(frame, "set.pop")
 
     def _note_hint(self, frame: FrameType, name: str) -> None:
-        is_library = frame.f_globals.get("__name__", "").startswith("clusterconsensus.machine")
-        if name not in self.hints and not is_library and _distance(frame.f_code.co_filename) == 0:
+        if name not in self.hints and self._distance(frame) == 0 and self._stack(frame):
             self.hints[name] = _place(frame)
 
     def _note(self, kind: Forbidden, frame: FrameType, called: str, owner: object) -> None:
-        frames: list[FrameType] = []
-        walker: FrameType | None = frame
-        while walker is not None and walker.f_code is not _RUN:
-            if _is_tolerated(walker.f_code.co_filename):
-                return
-            frames.append(walker)
-            walker = walker.f_back
+        frames = self._stack(frame)
         if not frames:
             return
         # Use the innermost frame of the user's code, or else of a third-party library.
-        chosen = min(
-            range(len(frames)), key=lambda place: _distance(frames[place].f_code.co_filename)
-        )
-        for inner in reversed(frames[:chosen]):
-            if not inner.f_code.co_filename.startswith("<string"):
+        chosen = min(frames, key=self._distance)
+        for inner in reversed(frames[: frames.index(chosen)]):
+            if not (_is_generated(inner) or _module(inner).startswith("pydantic.")):
                 called = _public_name(inner, called, owner)
                 break
-        call = ForbiddenCall(kind, called, _place(frames[chosen]), self._method)
+        call = ForbiddenCall(kind, called, _place(chosen), self._method)
         if (call.called, call.where) not in self._known:
             self._known.add((call.called, call.where))
             self.calls.append(call)
+
+    def _stack(self, frame: FrameType) -> list[FrameType]:
+        """Return the frames inside ``run``, innermost first, or [] if their calls are allowed."""
+        frames: list[FrameType] = []
+        is_inside_method = True  # further out, a tracing library may be the method's decorator
+        while frame.f_code is not _RUN:
+            is_inside_method = is_inside_method and not self._is_method(frame)
+            is_tolerated = is_inside_method and f"{_module(frame)}.".startswith(_TOLERATED)
+            if is_tolerated or frame.f_code.co_name == "__del__" or frame.f_back is None:
+                return []
+            frames.append(frame)
+            frame = frame.f_back
+        unrelated = set(_unrelated_code()) if frames else ()
+        return [] if any(each.f_code in unrelated for each in frames) else frames
+
+    def _is_method(self, frame: FrameType) -> bool:
+        name = frame.f_code.co_qualname.rpartition(".")[0]
+        return any(name == base.__qualname__ for base in self.owner.__mro__)
+
+    def _distance(self, frame: FrameType) -> int:
+        """Classify a frame: 0 for the user's code, 1 for a third party's, and 2 for the rest."""
+        filename, module = frame.f_code.co_filename, _module(frame)
+        if module.startswith(_OWN_MODULES) or (filename[:1] == "<" and not self._is_method(frame)):
+            return 2
+        if module.partition(".")[0] == self.owner.__module__.partition(".")[0]:
+            return 0
+        if "site-packages" in filename or "dist-packages" in filename:
+            return 1
+        return 2 if filename.startswith(_STANDARD_LIBRARY) else 0
 
 
 _RUN = CallDetector.run.__code__
@@ -246,28 +312,51 @@ def _is_real_file(stream: Any) -> bool:
         return False
 
 
+def _used_c_factories(frame: FrameType) -> Iterator[BuiltinFunctionType]:
+    """Yield the C functions that a pydantic constructor has called for defaults, unobserved."""
+    model = frame.f_locals.get("self") if _module(frame) == "pydantic.main" else None
+    given = getattr(model, "__pydantic_fields_set__", None)
+    if model is not None and given is not None:
+        for name, field in type(model).model_fields.items():
+            if name not in given and isinstance(field.default_factory, BuiltinFunctionType):
+                yield field.default_factory
+
+
+def _unrelated_code() -> Iterator[object]:
+    """Yield the code of the signal handlers, and of a replacement of the standard streams."""
+    functions: list[Any] = [*filter(callable, map(signal.getsignal, _SIGNALS))]
+    for stream in (sys.stdout, sys.stderr):
+        functions += (getattr(stream, name, None) for name in ("write", "flush"))
+    for function in functions:
+        while isinstance(function, partial):
+            function = function.func
+        yield getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", 0)
+
+
 # -- names and locations
 
-_TOLERATED_MODULES = ("warnings.py", "traceback.py", "linecache.py", "_strptime.py")
+_SIGNALS = [*map(int, signal.valid_signals())]
 _STANDARD_LIBRARY = tuple(sysconfig.get_path(which) + os.sep for which in ("stdlib", "platstdlib"))
+_OWN_MODULES = tuple(f"clusterconsensus.{name}." for name in ("codec", "machine", "runtime"))
 _TOLERATED = tuple(
-    root + name
-    for root in _STANDARD_LIBRARY
-    for name in (*_TOLERATED_MODULES, "logging" + os.sep, "importlib" + os.sep)
+    f"{name}."
+    for names in (
+        ("importlib", "_frozen_importlib", "_strptime", "zoneinfo", "pydantic.plugin"),
+        ("warnings", "_py_warnings", "traceback", "linecache", "weakref", "pdb", "bdb"),
+        ("logging", "structlog", "loguru", "sentry_sdk", "logfire", "rich"),
+        ("prometheus_client", "opentelemetry", "statsd", "datadog", "ddtrace", "newrelic"),
+    )
+    for name in names
 )
+"""Modules that load code and data on first use, or only report what a program does."""
 
 
-def _is_tolerated(filename: str) -> bool:
-    return filename.startswith(("<frozen importlib", *_TOLERATED))
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))
 
 
-def _distance(filename: str) -> int:
-    """Classify a file: 0 for the user's code, 1 for a third party's, 2 for the standard library."""
-    if filename.startswith("<"):
-        return 2
-    if "site-packages" in filename or "dist-packages" in filename:
-        return 1
-    return 2 if filename.startswith(_STANDARD_LIBRARY) else 0
+def _is_generated(frame: FrameType) -> bool:
+    return frame.f_code.co_filename.startswith(("<string", "<attrs"))
 
 
 def _place(frame: FrameType) -> str:
@@ -295,7 +384,7 @@ def _name_of(called: Any) -> str:
 
 def _public_name(frame: FrameType, called: str, owner: object) -> str:
     """Return the name of the library function through which the user's code reached ``called``."""
-    name = f"{frame.f_globals.get('__name__', '')}.{frame.f_code.co_qualname}"
+    name = f"{_module(frame)}.{frame.f_code.co_qualname}"
     if owner is os.environ and frame.f_locals.get("self") is owner:
         return "os.environ"
     if name.startswith("random.Random."):

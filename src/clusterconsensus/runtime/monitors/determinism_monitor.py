@@ -1,0 +1,104 @@
+"""Reports the calls by which a method of a ``Machine`` gives each member another result.
+
+The first calls of each method run under a ``CallDetector``. Later ones do within half of the time
+budget that the check for mutations has, divided equally among the methods, so that a busy method
+starves neither that check nor a rare method. Findings are only logged.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import sys
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from clusterconsensus.machine.forbidden_calls import CallDetector, Forbidden
+from clusterconsensus.machine.time_budget import SHARE, TimeBudget
+from clusterconsensus.runtime.applier import Applier
+from clusterconsensus.state import Context
+
+FIRST_CALLS = 20
+LIMIT_SECONDS = 0.005
+"""The CPU time for which one call is observed. The rest of it runs at full speed."""
+SWITCH_SECONDS = 0.0001
+"""An estimate of the unmeasured cost of a check, such as optimising the method's code again."""
+PROFILER_PAUSE_SECONDS = 1.0
+MAX_PLACES = 50
+
+STOPWATCHES = ("time.perf_counter", "time.process_time", "time.thread_time")
+"""The clocks that programs use only to measure durations, for logs and metrics."""
+
+REMEDIES = {
+    Forbidden.CLOCK: (
+        "Use self.context.time, or datetime.fromtimestamp(self.context.time, UTC), also in place "
+        "of a default_factory"
+    ),
+    Forbidden.CHANCE: (
+        "Use self.context.uuid() or self.context.random, also in place of a default_factory. They "
+        "are predictable, so pass secrets as arguments"
+    ),
+    Forbidden.OUTSIDE: (
+        "Pass external data as an argument, and perform side effects after the call has returned"
+    ),
+    Forbidden.WAITING: "Wait before or after the call",
+}
+HINTS = {
+    "hash": ("whose value for a string differs between processes", "Use zlib.crc32 or hashlib"),
+    "set.pop": ("whose order differs between processes", "Remove min(items), or use a dict"),
+}
+
+
+class DeterminismMonitor:
+    """The ``CallMonitor`` of a running member; ``budget`` is that of the check for mutations."""
+
+    def __init__(
+        self, applier: Applier, budget: TimeBudget, logger: logging.LoggerAdapter[logging.Logger]
+    ) -> None:
+        self._class = type(applier.state)
+        self._clock = applier.clock
+        self._budget = budget
+        self._logger = logger
+        self.due_at = dict.fromkeys(applier.last_calls, -math.inf)
+        self._checks: Counter[str] = Counter()
+        self._places: set[str] = set()
+
+    def run(self, name: str, apply: Callable[..., Any], change: Any, context: Context) -> Any:
+        """Apply a call under a detector, unless the application has its own profiler."""
+        if sys.getprofile() is not None:
+            self.due_at[name] = self._clock() + PROFILER_PAUSE_SECONDS
+            return apply(change, context)
+        detector = CallDetector(self._class, LIMIT_SECONDS)
+        try:
+            return detector.run(apply, change, context)
+        finally:
+            self._schedule(name, detector.seconds + SWITCH_SECONDS)
+            for call in detector.calls:
+                if not call.called.startswith(STOPWATCHES):
+                    self._report(name, call.called, call.where, call.kind, REMEDIES[call.kind])
+            for called, where in detector.hints.items():
+                if called in HINTS:
+                    self._report(name, called, where, *HINTS[called])
+
+    def _schedule(self, name: str, seconds: float) -> None:
+        self._checks[name] += 1
+        if self._checks[name] >= FIRST_CALLS:
+            self._budget.spend(seconds)
+            self.due_at[name] = self._clock() + seconds * len(self.due_at) / (SHARE / 2)
+
+    def _report(self, name: str, called: str, where: str, kind: str, remedy: str) -> None:
+        if where in self._places or len(self._places) >= MAX_PLACES:
+            return
+        self._places.add(where)
+        with contextlib.suppress(Exception):  # a failing handler must not become the call's result
+            self._logger.error(
+                "%s is not deterministic: it calls %s, %s, at %s. Members and replays can compute "
+                "other values, and a crash can then replace acknowledged results. %s",
+                f"{self._class.__name__}.{name}",
+                called,
+                kind,
+                where,
+                remedy,
+            )
