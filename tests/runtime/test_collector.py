@@ -1,6 +1,7 @@
 """A member's own process collects cyclic garbage, but rarely in full."""
 
 import gc
+import os
 import platform
 import subprocess
 import sys
@@ -19,7 +20,9 @@ pytestmark = pytest.mark.skipif(
 PRELUDE = """
 import asyncio, gc, weakref
 from clusterconsensus.runtime import collector
+from clusterconsensus.util import footprint
 
+MIB = 2**20
 collector.INTERVAL_SECONDS = collector.COUNT_SECONDS = 0
 collector.MAX_TRIM_SHARE = float("inf")
 generations = []
@@ -32,9 +35,13 @@ class Cycle:
 async def tick():
     for _ in range(3):
         await asyncio.sleep(0)
+    while running._steps:
+        await asyncio.sleep(0)
 
 async def main():
-    with collector.Collector(asyncio.get_running_loop()):
+    global running
+    running = collector.Collector(asyncio.get_running_loop())
+    with running:
         generations.clear()
         await scenario()
     assert gc.isenabled()
@@ -48,8 +55,9 @@ def run_alone(scenario):
     subprocess.run([sys.executable, "-c", program], check=True, timeout=PATIENCE)
 
 
-def test_growing_store_and_short_lived_garbage_cause_no_full_collection():
+def test_many_keys_and_short_lived_garbage_cause_no_full_collection():
     run_alone("""
+        collector.MIN_SPARE_BYTES = 1024 * MIB
         keys = []
         for _ in range(20):
             keys += [(b"%d" % number,) for number in range(15_000)]
@@ -124,17 +132,132 @@ def test_state_is_counted_once_after_it_is_loaded():
     """)
 
 
-def test_little_garbage_is_collected_after_a_day():
+def test_little_garbage_is_collected_once_a_day():
     run_alone("""
-        cycle = Cycle()
-        reference = weakref.ref(cycle)
-        gc.collect(0)
-        del cycle
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        loop.time = lambda: now
+        for day in range(1, 4):
+            cycle = Cycle()
+            reference = weakref.ref(cycle)
+            gc.collect(0)
+            del cycle
+            now += collector.FULL_SECONDS - 1
+            await tick()
+            assert reference() and generations.count(2) == day - 1
+            now += 2
+            await tick()
+            await tick()
+            assert not reference() and generations.count(2) == day
+    """)
+
+
+has_proc = pytest.mark.skipif(not os.path.exists("/proc/self/statm"), reason="needs /proc")
+LEAK = """
+        import mmap, os
+        statm = os.open("/proc/self/statm", os.O_RDONLY)
+        def resident():
+            return int(os.pread(statm, 100, 0).split()[1]) * mmap.PAGESIZE
+        async def leak(rounds, make):
+            '''Return the most that cycles add which outlive a young collection.'''
+            before = most = resident()
+            for _ in range(rounds):
+                cycle = Cycle()
+                cycle.content = make()
+                gc.collect(0)
+                await asyncio.sleep(0)
+                most = max(most, resident())
+            return most - before
+        collector.COUNT_SECONDS = 1000"""
+
+
+@has_proc
+@pytest.mark.parametrize(
+    ("live", "freed", "gauge"),
+    [(0, 0, "/proc"), (160, 0, "/proc"), (0, 300, "/proc"), (0, 100, "page faults")],
+)
+def test_cycles_add_at_most_half_of_the_memory_or_64_mib(live, freed, gauge):
+    run_alone(f"""{LEAK}
+        if {gauge != "/proc"}:
+            footprint.open = lambda *_: open("/no such file")
+            running._bytes = running._lowest = running._highest = footprint.current_bytes()
+        kept = b"x" * ({live + freed} * MIB)
         await tick()
-        assert reference()
-        collector.FULL_SECONDS = 0
+        kept = kept[: {live} * MIB]
+        await tick()
+        allowed = max(64 * MIB, resident() / 2)
+        assert await leak(200, lambda: b"x" * MIB) < allowed
+    """)
+
+
+@has_proc
+@pytest.mark.slow
+def test_cycles_of_small_objects_do_not_add_more_with_each_collection():
+    """A few objects outlive each round, so that Python cannot return the memory around them."""
+    run_alone(f"""{LEAK}
+        collector.MIN_SPARE_BYTES, pins = 8 * MIB, []
+        def make():
+            pins.append(bytes(400))
+            return [bytes(400) for _ in range(500)]
+        assert await leak(400, make) < 16 * MIB
+    """)
+
+
+@has_proc
+def test_garbage_is_collected_when_the_store_shrinks():
+    run_alone("""
+        kept, cycle = b"x" * (50 * MIB), Cycle()
+        await tick()
+        reference = weakref.ref(cycle)
+        del kept, cycle
         await tick()
         assert not reference()
+    """)
+
+
+def test_full_collection_does_not_visit_lists_of_keys_but_frees_cycles_through_lists():
+    run_alone("""
+        blocks, visited = [[b"key"] * 1000 for _ in range(200)], []
+        def note(phase, info):
+            if info["generation"] == 2:
+                visited.extend(filter(gc.is_tracked, blocks))
+        gc.callbacks.append(note)
+        cycles = [Cycle(), Cycle()]
+        cycles[0].itself = [*range(100), cycles[0], *range(100)]
+        cycles[1].keys = [b"key"] * 100
+        references = list(map(weakref.ref, cycles))
+        gc.collect(0)
+        del cycles
+        collector.FULL_SECONDS = 0
+        while not running._steps:
+            await asyncio.sleep(0)
+        collector.FULL_SECONDS = 1000
+        await tick()
+        assert generations.count(2) == 1 and not visited
+        assert all(map(gc.is_tracked, blocks)) and not any(each() for each in references)
+    """)
+
+
+def test_loading_a_state_interrupts_a_full_collection():
+    run_alone("""
+        from clusterconsensus.util.memory import long_lived_allocations
+        blocks = [[b"key"] * 1000 for _ in range(1000)]
+        collector.FULL_SECONDS = 0
+        while all(map(gc.is_tracked, blocks)):
+            await asyncio.sleep(0)
+        with long_lived_allocations():
+            await tick()
+            assert all(map(gc.is_tracked, blocks)) and 2 not in generations
+    """)
+
+
+def test_collections_continue_without_a_free_file_descriptor():
+    run_alone("""
+        import resource
+        resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
+        garbage = [weakref.ref(Cycle()) for _ in range(1000)]
+        await tick()
+        assert not any(each() for each in garbage)
     """)
 
 
@@ -204,6 +327,13 @@ def test_failing_proxy_does_not_prevent_collections(proxy):
             garbage = [weakref.ref(Cycle()) for _ in range(1000)]
             await tick()
             assert not any(each() for each in garbage)
+        cycle = Cycle()
+        reference = weakref.ref(cycle)
+        gc.collect(0)
+        del cycle
+        kept = b"x" * (40 * MIB)
+        await tick()
+        assert not reference()
     """)
 
 
@@ -211,6 +341,7 @@ def test_failing_proxy_does_not_prevent_collections(proxy):
 def test_gaps_in_the_heap_are_returned_to_the_system():
     run_alone("""
         import mmap, pathlib
+        collector.MIN_SPARE_BYTES = 1024 * MIB
         def resident_mib():
             pages = pathlib.Path("/proc/self/statm").read_text().split()[1]
             return int(pages) * mmap.PAGESIZE / 2**20
@@ -252,5 +383,7 @@ def test_collections_continue_without_ctypes_or_glibc(ctypes):
         sys.modules["ctypes"] = {ctypes}
         garbage = [weakref.ref(Cycle()) for _ in range(1000)]
         await tick()
-        assert not errors and not any(each() for each in garbage)
+        kept = b"x" * (40 * MIB)
+        await tick()
+        assert not errors and not any(each() for each in garbage) and 2 in generations
     """)

@@ -4,8 +4,9 @@ A full collection visits every key of a store. Python schedules it by the number
 tracks, which keys are not, so it runs as often as for a small heap. Its thresholds mean different
 things in different versions, so a timer takes over instead.
 
-Cyclic garbage consists of tracked objects, and counting those does not visit the keys. A member
-that leaves no such garbage therefore needs no full collection, however much its store grows.
+A few objects of garbage can hold much memory, so a full collection is due whenever the memory has
+changed by a quarter. A steady store needs none, and a growing one logarithmically many. Shrinking
+counts too, because the garbage that a large member may keep is too much for a small one.
 
 The same timer returns free memory to the system. glibc's ``malloc`` shrinks a heap only at its end,
 so the gaps that each snapshot's copies leave would otherwise stay resident.
@@ -15,27 +16,40 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
+import sys
 import sysconfig
 import time
+from collections.abc import Generator
 from contextlib import suppress
 from itertools import chain
 from operator import call
 
+from clusterconsensus.util import footprint
+from clusterconsensus.util.full_collection import collect_in_steps
 from clusterconsensus.util.memory import is_building, promote
 
 INTERVAL_SECONDS = 0.1
+QUICK_BYTES = 1024 * 1024
+"""After a change by this much, the next interval is a tenth as long."""
 YOUNG_OBJECTS = 700
 """Fewer new objects than this are not worth a collection."""
 MAX_YOUNG_ITEMS = 100_000
 """If new lists have more items, all new objects are promoted without a collection, which would
 visit each item. That happens after a snapshot, when writes replace blocks of keys with copies."""
 
+SPARE_SHARE, MIN_SPARE_BYTES = 0.25, 32 * 1024 * 1024
+"""A full collection is due when the memory has changed by this share, and by at least this much.
+That is half of what garbage may add; the rest allows for the time until the collection ends."""
+BLOCK_BYTES = 512
+"""The largest block of Python's allocator for small objects."""
+
 COUNT_SECONDS = 10.0
 """How often the tracked objects are counted."""
 SPARE_OBJECTS = 100_000
-"""A full collection is due when the tracked objects have doubled, and grown by this many more."""
+"""It is also due when the tracked objects have doubled, and grown by this many more."""
 FULL_SECONDS = 24 * 3600.0
-"""It is also due after this time, because a few objects of garbage can hold much memory."""
+"""It is also due after this time."""
 MAX_TRIM_SHARE = 0.001
 """The share of time for returning free memory, which takes longer in a heap with more gaps."""
 
@@ -47,7 +61,12 @@ class Collector:
         self._loop = loop
         self._counted_at = self._collected_at = self._trim_at = loop.time()
         self._survivors = _count_tracked()
+        self._bytes = self._lowest = self._highest = footprint.current_bytes()
+        """The memory now, and its extremes since the last full collection."""
+        self._max_blocks = math.inf
         self._has_built = False
+        self._steps: Generator[None, None, None] | None = None
+        """The full collection in progress."""
         self._timer: asyncio.TimerHandle | None = None
 
     def __enter__(self) -> None:
@@ -59,29 +78,74 @@ class Collector:
     def __exit__(self, *_: object) -> None:
         if self._timer is not None:
             self._timer.cancel()
+            self._steps = None
             gc.enable()
 
     def _tick(self) -> None:
-        self._timer = self._loop.call_later(INTERVAL_SECONDS, self._tick)
-        if is_building():  # a state's new containers are large, and none of them is garbage
-            self._has_built = True
-            return
+        before = self._bytes
+        try:
+            self._measure()
+            if is_building():  # a state's new containers are large, and none of them is garbage
+                self._has_built, self._steps = True, None
+            elif self._steps is None:
+                self._check()
+            else:
+                self._advance(self._steps)
+        finally:
+            seconds = INTERVAL_SECONDS / (10 if abs(self._bytes - before) > QUICK_BYTES else 1)
+            self._timer = self._loop.call_later(0 if self._steps else seconds, self._tick)
+
+    def _measure(self) -> None:
+        with suppress(OSError):
+            self._bytes = footprint.current_bytes()
+        self._lowest = min(self._lowest, self._bytes)
+        self._highest = max(self._highest, self._bytes)
+
+    def _check(self) -> None:
+        """Collect the young objects, and begin a full collection if it is due."""
         now = self._loop.time()
         if self._has_built:
             promote()
             self._has_built, self._survivors, self._counted_at = False, _count_tracked(), now
         if gc.get_count()[0] >= YOUNG_OBJECTS:
             _collect_young()
+        is_due = self._highest - self._lowest > _spare_bytes(self._lowest)
+        if self._max_blocks < math.inf:  # counting takes a millisecond in a large heap
+            is_due |= sys.getallocatedblocks() > self._max_blocks
         if now - self._counted_at >= COUNT_SECONDS:
             self._counted_at = now
-            has_grown = _count_tracked() > 2 * self._survivors + SPARE_OBJECTS
-            if has_grown or now - self._collected_at >= FULL_SECONDS:
-                gc.collect()
-                self._survivors, self._collected_at = _count_tracked(), now
+            is_due |= _count_tracked() > 2 * self._survivors + SPARE_OBJECTS
+            is_due |= now - self._collected_at >= FULL_SECONDS
             if now >= self._trim_at:
                 started = time.thread_time()  # a freeze must not count
                 _trim_heap()
                 self._trim_at = now + (time.thread_time() - started) / MAX_TRIM_SHARE
+        if is_due:
+            self._steps, self._lowest = self._collect(), self._bytes
+
+    def _advance(self, steps: Generator[None, None, None]) -> None:
+        """Take one step, or all of them if the memory grows too fast to wait."""
+        is_urgent = self._bytes - self._lowest > _spare_bytes(self._lowest) / 2
+        for _ in steps:
+            if not is_urgent:
+                return
+        self._steps = None
+
+    def _collect(self) -> Generator[None, None, None]:
+        before = sys.getallocatedblocks()
+        yield from collect_in_steps()
+        _trim_heap()
+        self._measure()
+        self._lowest = self._highest = self._bytes
+        self._survivors, self._collected_at = _count_tracked(), self._loop.time()
+        # Small objects leave gaps that stay resident. Further garbage would fill those unnoticed,
+        # and then add as much again. So after such garbage, the number of blocks has a limit too.
+        blocks, spare = sys.getallocatedblocks(), _spare_bytes(self._bytes) / BLOCK_BYTES
+        self._max_blocks = blocks + spare if before - blocks > spare / 4 else math.inf
+
+
+def _spare_bytes(size: int) -> float:
+    return max(MIN_SPARE_BYTES, SPARE_SHARE * min(size, footprint.at_most_bytes()))
 
 
 def _trim_heap() -> None:

@@ -1,0 +1,38 @@
+"""Measures the memory of this process."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import re
+import resource
+from contextlib import suppress
+
+_MACOS_FOOTPRINT = 9
+"""The index of ``ri_phys_footprint`` among the twelve words of ``rusage_info_v0``."""
+
+
+def current_bytes() -> int:
+    """Return the memory in use, including what is swapped out.
+
+    On other systems than Linux and macOS, return the size of all pages that were ever mapped in.
+    That figure never falls, but unlike the peak it rises whenever the memory does.
+
+    Raises:
+        OSError: the process is out of file descriptors.
+    """
+    with suppress(FileNotFoundError, PermissionError), open("/proc/self/status", "rb") as file:
+        if sizes := re.findall(rb"Vm(?:RSS|Swap):\s*(\d+)", file.read()):
+            return 1024 * sum(map(int, sizes))
+    with suppress(ImportError, AttributeError):
+        import ctypes
+
+        usage = (ctypes.c_uint64 * 12)()
+        if ctypes.pythonapi.proc_pid_rusage(os.getpid(), 0, usage) == 0:
+            return int(usage[_MACOS_FOOTPRINT])
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt * mmap.PAGESIZE
+
+
+def at_most_bytes() -> int:
+    """Return an upper bound of the memory in use: its peak, or on macOS 1,024 times that."""
+    return 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
