@@ -1,8 +1,10 @@
 """HTTP tells a body that keeps moving from one that has stalled. The tests supply the time."""
 
 import asyncio
+import itertools
 import math
 import socket
+import sys
 from unittest.mock import Mock
 
 import pytest
@@ -146,6 +148,61 @@ def test_response_is_kept_while_its_client_reads(
     address = f"unix:{tmp_path_factory.mktemp('s')}/s" if family == "unix" else "127.0.0.1:0"
     server = listener.Listener(app, address, lifespan=False)
     run(serve())
+
+
+@either
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the progress")
+@pytest.mark.parametrize("kind", ["keep-alive", "close"])
+@pytest.mark.parametrize("tail", [0, MIB], ids=["one write", "blocked"])
+def test_tls_response_is_kept_while_its_client_reads(
+    stalls, kind, tail, tmp_path, each_loop, monkeypatch
+):
+    """The TLS layer reports no progress until all of the first write has been sent."""
+    monkeypatch.setattr(listener, "GRACE_SECONDS", 0.001)  # for the TLS shutdown
+    size, tls = 8 * MIB, write(tmp_path, names_of("a"))
+    context = tls.client_context()
+    context.check_hostname = False
+
+    async def app(scope, receive, send):
+        length = (b"content-length", b"%d" % (size + tail))
+        await send({"type": "http.response.start", "status": 200, "headers": [length]})
+        await send({"type": "http.response.body", "body": bytes(size), "more_body": True})
+        await send({"type": "http.response.body", "body": bytes(tail)})
+
+    def read(client, count):
+        while count > 0 and (chunk := client.recv(min(count, 2**16))):
+            count -= len(chunk)
+        assert not count, "the response was truncated"
+
+    async def main(client):
+        loop = asyncio.get_running_loop()
+        async with listening(app, lifespan=False, tls=tls) as server:
+            await asyncio.to_thread(client.connect, parse_address(server.address))
+            client.sendall(f"GET / HTTP/1.1\r\nConnection: {kind}\r\n\r\n".encode())
+            await until(lambda: any(not each.is_busy and each.cycle for each in server.connections))
+            [served] = server.connections
+            now = loop.time()
+            for _ in range(4):
+                await asyncio.to_thread(read, client, MIB // 4)
+                await asyncio.sleep(0.002)
+                now += 0.9 * connection.UNREAD_SECONDS
+                served.expire(now)
+            assert server.connections
+            if not stalls:
+                await asyncio.to_thread(read, client, size + tail - MIB)
+            elif not tail:  # the kernel ends this connection, in real time
+                served.transport.get_extra_info("socket").setsockopt(
+                    socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1
+                )
+            if stalls or kind == "close":
+                times = itertools.count(now, connection.UNREAD_SECONDS if stalls and tail else 0)
+                await until(lambda: not server.connections or served.expire(next(times)))
+                assert next(times) < now + connection.CONNECTION_SECONDS
+
+    with context.wrap_socket(socket.socket()) as client:
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2**15)
+        client.settimeout(PATIENCE)
+        run(main(client))
 
 
 @pytest.mark.parametrize("then", ["waits", "expires", "stops"])

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 from starlette.responses import StreamingResponse
-from starlette.types import Send
+from starlette.types import Receive, Scope, Send
 
 from clusterconsensus.admin.history import History, Row
 from clusterconsensus.errors import ParticipantClosedError
@@ -55,8 +55,11 @@ class EventStreamResponse(StreamingResponse):
         self._closing = closing
         self._running = running
 
-    async def stream_response(self, send: Send) -> None:
-        """Send events as they occur. A slow client delays only its own stream."""
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Send events as they occur. A slow client delays only its own stream.
+
+        The inherited method would leave the connection in a reference cycle when it ends.
+        """
 
         async def put(event: bytes) -> None:
             await send({"type": "http.response.body", "body": event, "more_body": True})
@@ -70,14 +73,15 @@ class EventStreamResponse(StreamingResponse):
                     group.create_task(_send_local_events(self._history, put)),
                     group.create_task(self._relay(put)),
                 )
-                await asyncio.wait({self._closing})
-                for task in senders:
+                disconnect = group.create_task(self.listen_for_disconnect(receive))
+                await asyncio.wait({self._closing, disconnect}, return_when=asyncio.FIRST_COMPLETED)
+                for task in (*senders, disconnect):
                     task.cancel()
+            await send({"type": "http.response.body", "body": b"", "more_body": False})
         except* OSError:
             pass  # the client has disconnected
         finally:
             self._running.discard(self)
-        await send({"type": "http.response.body", "body": b"", "more_body": False})
 
 
 def encode(event: str, source: Mapping[str, str], **data: object) -> bytes:

@@ -22,7 +22,7 @@ from clusterconsensus.transport.expiry import ExpiryTimer
 from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.forking import drop_at_fork
 from clusterconsensus.transport.http.paths import JSON_TYPE, UNIX_PREFIX, path_of
-from clusterconsensus.transport.sockets import open_transport
+from clusterconsensus.transport.sockets import disown, open_transport
 from clusterconsensus.transport.tls import Tls, names_in
 
 try:
@@ -305,6 +305,8 @@ class _Connection(asyncio.BufferedProtocol):
                 self._failure += "; if it is running, it may require TLS, or another certificate"
         self._pool.idle.pop(self, None)
         self._pool.connections.discard(self)
+        disown(self._transport)
+        del self._parser  # each refers to the other
         if not self.closed.done():
             self.closed.set_result(None)
         self._wake()

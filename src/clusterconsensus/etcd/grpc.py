@@ -13,10 +13,11 @@ from google.protobuf.message import DecodeError, Message
 from clusterconsensus.etcd.budget import PACED_BYTES
 from clusterconsensus.etcd.dispatch import Call, Peer
 from clusterconsensus.etcd.errors import Code, EtcdError
-from clusterconsensus.etcd.http2 import Connection, Stream, block
+from clusterconsensus.etcd.http2 import Connection, Request, Stream, block
 from clusterconsensus.etcd.methods import Method
 from clusterconsensus.etcd.responses import SLICE_BYTES, Sliced, grpc_chunks, grpc_prefix
 from clusterconsensus.transport.asgi.connection import UNREAD_SECONDS
+from clusterconsensus.transport.sockets import delivery_of
 
 OVERHEAD_BYTES = 512 * 1024
 """By how much a request message may exceed ``max_change_bytes``."""
@@ -24,6 +25,8 @@ OVERHEAD_BYTES = 512 * 1024
 MAX_ERROR_CHARACTERS = 1000
 """Clients limit the size of trailers."""
 
+_ENDED = Request()
+"""Replaces the receiver of a stream that has ended, since each refers to the other."""
 _PREFIX_BYTES = 5
 _HEADERS = block((":status", "200"), ("content-type", "application/grpc"))
 _OK = block(("grpc-status", "0"))
@@ -60,7 +63,7 @@ def _trailers(error: EtcdError) -> bytes:
     return block(("grpc-status", str(int(error.code))), ("grpc-message", text))
 
 
-class _GrpcCall(Call):
+class _GrpcCall(Call, Request):
     """A call on one stream. The client may send more only while the handler waits for a request."""
 
     def __init__(self, peer: Peer, method: Method, connection: Connection, stream: Stream) -> None:
@@ -94,6 +97,7 @@ class _GrpcCall(Call):
 
     def _release(self) -> None:
         super()._release()
+        self._stream.request = _ENDED
         if self._buffer:
             self._peer.backlog.release(len(self._buffer))
             self._buffer.clear()
@@ -181,16 +185,19 @@ class _GrpcCall(Call):
             self._stall.cancel()
 
     def _watch_for_stall(self) -> None:
-        self._stall = asyncio.get_running_loop().call_later(
-            UNREAD_SECONDS, self._check_stall, self._connection.sent_bytes, self._stream.sent_bytes
-        )
+        acknowledged, _ = delivery_of(self._connection.transport)
+        counts = self._connection.sent_bytes, self._stream.sent_bytes, acknowledged
+        loop = asyncio.get_running_loop()
+        self._stall = loop.call_later(UNREAD_SECONDS, self._check_stall, *counts)
 
-    def _check_stall(self, connection_sent: int, stream_sent: int) -> None:
+    def _check_stall(self, connection_sent: int, stream_sent: int, acknowledged: int) -> None:
         connection, stream = self._connection, self._stream
         connection_moves = connection.sent_bytes - connection_sent >= SLICE_BYTES
+        buffers_drain = delivery_of(connection.transport)[0] - acknowledged >= SLICE_BYTES
         if (
             stream.sent_bytes - stream_sent >= SLICE_BYTES
             or (connection_moves and stream.window > 0)  # other responses go first
+            or (buffers_drain and not connection_moves)  # so does earlier output
             # A watcher may be slow for as long as it delays no other call.
             or (self.method.gives_stream and not self._peer.encoding.is_contended)
         ):

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum
 from struct import Struct, iter_unpack
-from typing import Protocol, cast
+from typing import cast
 
 from hpack import Decoder, Encoder, HPACKError, NeverIndexedHeaderTuple
 
@@ -100,8 +100,8 @@ def block(*headers: tuple[str, str]) -> bytes:
     return Encoder().encode(NeverIndexedHeaderTuple(*header) for header in headers)
 
 
-class Request(Protocol):
-    """The receiver of a stream's events."""
+class Request:
+    """The receiver of a stream's events. This base class ignores them."""
 
     def data_received(self, data: bytes) -> None:
         """Handle a chunk of the request body."""
@@ -408,7 +408,7 @@ class Connection(asyncio.Protocol):
                 self.reset(id, Code.REFUSED_STREAM)
                 return
             stream = self.streams[id] = Stream(self, id, headers, self._initial_window)
-            if (request := self._accept(self, stream)) is None:
+            if (request := self._accept(self, stream)) is None or id not in self.streams:
                 return
             stream.request = request
         if flags & END_STREAM:

@@ -23,6 +23,7 @@ import msgspec
 from clusterconsensus import calls
 from clusterconsensus.transport.asgi.admission import Admission
 from clusterconsensus.transport.extras import needs_extra
+from clusterconsensus.transport.sockets import delivery_of
 from clusterconsensus.transport.tls import (
     CONNECTION_SECONDS,
     caller_in,
@@ -131,21 +132,28 @@ def _head(
     return STATUS_LINE[status] + b"".join(b"%b: %b\r\n" % field for field in fields)
 
 
-class _ClosesOnce:
-    """A transport that ignores a second ``close``, which uvicorn sends if an application fails.
+class _TlsTransport:
+    """A TLS transport whose ``close`` waits for unsent output, and may be repeated.
 
-    After a second one, most methods of asyncio's TLS transport raise ``AttributeError``.
+    The TLS layer would discard that output after its shutdown timeout. uvicorn closes twice if an
+    application fails, and then most methods of asyncio's TLS transport raise ``AttributeError``.
     """
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
+        self.must_close = False
+        """Whether ``close`` was called. The connection repeats the call until it takes effect."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._transport, name)
 
     def close(self) -> None:
-        if not self._transport.is_closing():
+        self.must_close = True
+        if not self._transport.is_closing() and not delivery_of(self._transport)[1]:
             self._transport.close()
+
+    def is_closing(self) -> bool:
+        return self.must_close or self._transport.is_closing()
 
 
 class HttpConnection(HttpToolsProtocol):
@@ -196,6 +204,8 @@ class HttpConnection(HttpToolsProtocol):
         self._unread_since = math.inf
         self._unread_bytes = 0
         """The size of the write buffer at ``_unread_since``; 0 unless writing is paused."""
+        self._acknowledged_bytes = 0
+        self._tls: _TlsTransport | None = None
         self._earlier: deque[RequestResponseCycle] = deque()
         """Requests that were unanswered when a pipelined one arrived, oldest first."""
 
@@ -223,8 +233,9 @@ class HttpConnection(HttpToolsProtocol):
         return bool(poll.poll(0))
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        is_tls = transport.get_extra_info("sslcontext") is not None
-        super().connection_made(cast(Any, _ClosesOnce(transport)) if is_tls else transport)
+        if transport.get_extra_info("sslcontext") is not None:
+            self._tls = _TlsTransport(transport)
+        super().connection_made(cast(Any, self._tls or transport))
         sock = transport.get_extra_info("socket")
         option = getattr(socket, "TCP_USER_TIMEOUT", None)
         if option is not None and sock.family != socket.AF_UNIX:
@@ -250,6 +261,12 @@ class HttpConnection(HttpToolsProtocol):
             cycle.message_event.set()
         super().connection_lost(exc)
         self._admission.leave(self)
+        # A timer or a reference cycle would keep the buffers, which are large with TLS.
+        self._unset_keepalive_if_required()
+        self._extensions, self._on_next, self._endless = {}, None, None
+        self.scope = self.cycle = None  # type: ignore[assignment]
+        self._earlier.clear()
+        self.pipeline.clear()
 
     def _mark_endless(self) -> None:
         self._endless = self.cycle
@@ -262,7 +279,7 @@ class HttpConnection(HttpToolsProtocol):
     # -- a request arrives
 
     def data_received(self, data: bytes) -> None:
-        if self._refused:
+        if self._refused or (self._tls is not None and self._tls.must_close):
             return
         self._unset_keepalive_if_required()
         if not self._around_bytes and math.isinf(self.due):
@@ -355,9 +372,14 @@ class HttpConnection(HttpToolsProtocol):
         """Drop the connection if the client missed a deadline, or if its certificate was verified
         too long ago.
         """
-        size = self.transport.get_write_buffer_size() if self._unread_bytes else 0
-        if size < self._unread_bytes:
-            self._unread_since, self._unread_bytes = now, size  # a large response is being read
+        if self._tls is not None and self._tls.must_close:
+            self._tls.close()
+        if self._unread_bytes:
+            size = self.transport.get_write_buffer_size()
+            acknowledged, _ = delivery_of(self.transport)
+            if size < self._unread_bytes or acknowledged > self._acknowledged_bytes:
+                self._unread_since, self._unread_bytes = now, size  # a large response is being read
+            self._acknowledged_bytes = acknowledged
         is_old = now > self._ends_at + CONNECTION_SECONDS  # with TLS, and busy ever since
         if is_old or now - self._unread_since > UNREAD_SECONDS:
             self.transport.abort()

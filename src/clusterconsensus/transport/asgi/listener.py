@@ -257,9 +257,10 @@ class Listener:
         except OSError:  # the client left before it was accepted, as health checks do
             accepted.close()
             return
+        connection: asyncio.Protocol = self._connection()
         try:
             opener = asyncio.get_running_loop().connect_accepted_socket
-            await open_transport(opener, self._connection(), accepted, **options)
+            await open_transport(opener, connection, accepted, **options)
         except OSError as error:
             accepted.close()
             if isinstance(error, ssl.SSLError):
@@ -270,6 +271,9 @@ class Listener:
             self._admission.log.warn(
                 host, "greet", f"failed to connect to {self.address}: {reason}{advice}"
             )
+        finally:
+            if isinstance(connection, HttpConnection) and connection not in self.connections:
+                connection.parser = None  # type: ignore[assignment]  # each refers to the other
 
     def _handshake_advice(self, error: OSError) -> str:
         """Return a remedy to append to the log line of a failed handshake, or ""."""

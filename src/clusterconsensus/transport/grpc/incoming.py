@@ -26,6 +26,7 @@ from clusterconsensus.transport.grpc import members_pb2 as pb
 from clusterconsensus.transport.grpc.batches import Reader, Source, received, unpack
 from clusterconsensus.transport.grpc.credentials import Context, Identity, demand_member, identify
 from clusterconsensus.transport.grpc.probe import is_gone
+from clusterconsensus.util.tracebacks import WithoutTraceback
 
 HANDSHAKE_SECONDS = 3.0
 """The time within which a call must send a valid hello."""
@@ -69,6 +70,10 @@ class IncomingCalls:
 
     async def exchange(self, _: object, context: Context) -> None:
         """Serve one call: ``Members.Exchange``."""
+        with WithoutTraceback(grpc.aio.AbortError):
+            await self._exchange(context)
+
+    async def _exchange(self, context: Context) -> None:
         counters = self.endpoint.counters
         counters.accepted += 1
         await demand_member(self.endpoint.tls, context)

@@ -14,6 +14,7 @@ import grpc
 
 from clusterconsensus.transport.grpc.batches import received
 from clusterconsensus.transport.grpc.credentials import Context
+from clusterconsensus.util.tracebacks import WithoutTraceback
 
 ARRIVAL_SECONDS = 60.0
 """The time within which a request must arrive."""
@@ -23,7 +24,8 @@ def handler(serve: Callable[[Context], Awaitable[bytes]]) -> grpc.RpcMethodHandl
     """Return a gRPC handler for ``serve``, which must read its request with ``request_of``."""
 
     async def called(_: object, context: Context) -> bytes:
-        return await serve(context)
+        with WithoutTraceback(grpc.aio.AbortError):
+            return await serve(context)
 
     return grpc.stream_unary_rpc_method_handler(called)
 

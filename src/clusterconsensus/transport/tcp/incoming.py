@@ -49,7 +49,7 @@ from clusterconsensus.transport.frames import (
     encode_control,
     preamble,
 )
-from clusterconsensus.transport.sockets import Acceptor, open_transport
+from clusterconsensus.transport.sockets import Acceptor, disown, open_transport
 from clusterconsensus.transport.tls import LONGEST_CONNECTION_SECONDS, names_in, reason_of
 
 MAX_UNIDENTIFIED = 64
@@ -544,6 +544,8 @@ class IncomingConnection(asyncio.BufferedProtocol):
             self._timer.cancel()
             self._timer = None
         self._server.gone(self)
+        if self._handshaking is None:
+            disown(self.transport)
         silent = exc is not None and not isinstance(exc, ConnectionError)
         channels, self._channels = self._channels, {}
         for channel in channels.values():

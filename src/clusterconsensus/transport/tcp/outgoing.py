@@ -30,6 +30,7 @@ from clusterconsensus.transport.frames import (
     preamble,
 )
 from clusterconsensus.transport.peer import Channel, Peer, SocketConnection
+from clusterconsensus.transport.sockets import disown
 from clusterconsensus.transport.tls import (
     CONNECTION_SECONDS,
     LONGEST_CONNECTION_SECONDS,
@@ -210,4 +211,5 @@ class OutgoingConnection(SocketConnection, asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.stop_timer()
+        disown(self.transport)
         self._peer.lost(self, exc)
