@@ -2,7 +2,7 @@
 
 Three ``serve`` processes hold the sessions, queue entries and task results of a large site. They go
 through each phase with this version, and then with the baseline release from the git history.
-The client is always of this version, so it also clears the baseline's cache in steps.
+The client is always of this version.
 
 Blocks are in CPU time; ``pauses_child`` defines them.
 """
@@ -25,7 +25,7 @@ from clusterconsensus.store.model.layout import QueueKeys, entry_name
 from tests.harness.ports import free_ports
 from tests.harness.processes import ROOT
 
-BASELINE, BASELINE_COMMIT = "0.6.0", "1d1296a3"
+BASELINE, BASELINE_COMMIT = "0.7.0", "762a2140"
 
 SESSIONS = 400_000
 QUICK_SESSIONS = 40_000

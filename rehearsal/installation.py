@@ -10,8 +10,8 @@ from pathlib import Path
 from rehearsal.commands import StepError, run
 from tests.harness.processes import ROOT
 
-FIRST_RELEASE = "1d1296a3"  # 0.6.0
-FIRST_LEVEL = 6
+FIRST_RELEASE = "762a2140"  # 0.7.0
+FIRST_LEVEL = 7
 
 
 class Installation:

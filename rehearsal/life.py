@@ -10,7 +10,7 @@ from pathlib import Path
 
 from rehearsal import findings, resources
 from rehearsal.balancer import Balancer, NotSentError
-from rehearsal.host import WEB_PORT, Host
+from rehearsal.host import ADMIN_PORTS, WEB_PORT, Host
 from rehearsal.installation import Installation
 from rehearsal.load import Load
 from rehearsal.plan import DELAY_SECONDS, Plan
@@ -90,6 +90,10 @@ class Life:
         self._balancer.run(self._fill_pools())
         self._hosts[-1].start_service(
             "churn", f"python -m shop.churn {self._plan.churn_per_second}"
+        )
+        addresses = " ".join(host.address(ADMIN_PORTS["store"]) for host in self._hosts)
+        self._hosts[0].start_service(
+            "visitors", f"python -m shop.visitors {self._plan.visitors_per_second} {addresses}"
         )
         end = time.monotonic() + 60 * minutes
         while time.monotonic() < end:

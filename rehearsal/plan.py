@@ -30,6 +30,8 @@ class Plan:
     requests_per_second: int = 50
     churn_per_second: int = 500
     """Further expiring keys in the long run, so that it spans several compactions of the log."""
+    visitors_per_second: int = 3
+    """Clients in the long run that connect over TLS, write, read and leave."""
     tick_seconds: int = 1
     steady_seconds: float = 5.0
     """How long the load continues after the actions of each step."""
