@@ -23,9 +23,9 @@ from tests.harness.ports import free_ports
 from tests.harness.processes import Process
 from tests.transport.certificates import names_of, write
 
-WRITES = 72_000
-WRITES_PER_CLIENT = 40
-CLIENTS_AT_ONCE = 4
+WRITES = 57_600
+WRITES_PER_CLIENT = 50
+CLIENTS_AT_ONCE = 32
 KEYS = 1000
 VALUE = bytes(1000)
 ROWS = 12
