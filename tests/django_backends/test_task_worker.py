@@ -33,7 +33,8 @@ TASKS = {{
 """
 
 TASKS = f"""
-import asyncio, os, time
+import asyncio, os, re, time
+from django.db import connection, transaction
 from {FRAMEWORK} import task
 
 def note(text):
@@ -61,6 +62,29 @@ def fail():
 @task
 def crash():
     os._exit(9)
+
+@task(takes_context=True)
+def newsletter(context):
+    for reader in range(10_000):
+        time.sleep(0.05)
+        note(context.attempt)
+
+@task
+def render():
+    note("render")
+    re.fullmatch("(a+)+", "a" * 60 + "!")
+
+@task(takes_context=True)
+def charge(context):
+    with transaction.atomic():
+        connection.cursor().execute("update orders set paid = paid + 1")
+        if context.attempt == 1:
+            time.sleep(1000)
+"""
+
+
+OLD_OPTIONS = """
+del TASKS["default"]["OPTIONS"]["STOP_AT_LIMIT"], TASKS["default"]["OPTIONS"]["BACKOFF"]
 """
 
 
@@ -219,12 +243,90 @@ def test_wrong_option_is_explained(site, arguments, options, message):
     assert not site.logged("Traceback")
 
 
+STOP = {"TIME_LIMIT": 1, "STOP_AT_LIMIT": True, "MAX_ATTEMPTS": 2, "BACKOFF": 0, "CLAIM_TTL": 600}
+
+
+def errors(record):
+    return [each["exception_class_path"] for each in record.get("errors", [])]
+
+
 @pytest.mark.slow
-def test_reload_finishes_the_running_task_survives_an_error_and_loads_the_new_code(site):
+def test_slow_task_never_runs_beside_its_retry(site):
+    configure(site, **STOP)
+    worker(site, "--threads", "4")
+    run(site, "newsletter.enqueue()")
+    until(lambda: statuses(site) == ["FAILED"] and site.logged("try 2 of"))
+    mails = site.lines("began")
+    assert (mails == sorted(mails), set(mails)) == (True, {"1", "2"})
+    assert len(mails) <= 2 * 30
+    assert len(set(records(site)[0]["worker_ids"])) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("arguments", [[], ["--reload"]])
+def test_task_that_hangs_in_a_transaction_loses_its_locks_with_its_process(site, arguments):
+    configure(site, **STOP)
+    run(site, "connection.cursor().execute('create table orders as select 0 paid')")
+    process = worker(site, "--threads", "4", *arguments)
+    run(site, "charge.enqueue()")
+    until(lambda: statuses(site) == ["SUCCESSFUL"])
+    run(site, "assert connection.cursor().execute('select paid from orders').fetchone() == (1,)")
+    [record] = records(site)
+    assert (errors(record), len(set(record["worker_ids"]))) == (["builtins.TimeoutError"], 2)
+    assert site.logged("time.sleep(1000)")
+    process.terminate()
+    assert process.wait(PATIENCE) == 0
+
+
+@pytest.mark.slow
+def test_regular_expression_blocks_a_worker_once_for_each_attempt(site):
+    configure(site, **STOP)
+    site.write("release", "")
+    workers = [worker(site) for _ in range(2)]
+    run(site, "render.enqueue()")
+    until(lambda: statuses(site) == ["FAILED"], seconds=2 * PATIENCE)
+    assert errors(records(site)[0]) == ["builtins.TimeoutError"] * 2
+    run(site, "hold.enqueue()")
+    until(lambda: statuses(site) == ["FAILED", "SUCCESSFUL"] and not site.store.range("queue/").kvs)
+    assert site.lines("began") == ["render", "render", "1"]
+    assert [each.poll() for each in workers] == [None, None]
+
+
+@pytest.mark.slow
+def test_worker_of_0_7_0_shares_tasks_and_retries_with_a_new_one(site, tmp_path_factory):
+    released = unpacked(RELEASES[7], tmp_path_factory)
+    site.write("old_settings.py", "from settings import *\n" + OLD_OPTIONS)
+    configure(site, **STOP | {"MAX_ATTEMPTS": 3})
+    run(site, "connection.cursor().execute('create table orders as select 0 paid')")
+    run(site, "charge.enqueue()")
+    new = worker(site)
+    until(lambda: statuses(site) == ["RUNNING"] or errors(records(site)[0]))
+    new.terminate()  # it exits instead of starting a successor
+    variables = {"PYTHONPATH": str(released), "DJANGO_SETTINGS_MODULE": "old_settings"}
+    with mock.patch.dict(site.environment, variables):
+        old = worker(site)
+    assert new.wait(PATIENCE) == 0
+    until(lambda: statuses(site) == ["SUCCESSFUL"])
+    assert records(site)[0]["worker_ids"][1].endswith(f":{old.pid}")
+
+    run(site, "hold.enqueue()")  # the old worker lets each attempt run on
+    until(lambda: site.lines("began"))
+    worker(site)
+    run(site, "for _ in range(20): fail.enqueue()")
+    until(lambda: statuses(site) == ["FAILED"] * 21 + ["SUCCESSFUL"])
+    failed = [each for each in records(site) if each["status"] == "FAILED"]
+    assert {len(each["errors"]) for each in failed} == {3}
+    assert old.poll() is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{}, {"TIME_LIMIT": 3600, "STOP_AT_LIMIT": True}])
+def test_reload_finishes_the_running_task_survives_an_error_and_loads_the_new_code(site, options):
     def save(path, text):
         site.write("draft", text)
         (site.directory / "draft").replace(site.directory / path)
 
+    configure(site, **options)
     process = worker(site, "--reload", "--grace", "1h")
     settings = (site.directory / "settings.py").read_text()
     run(site, "hold.enqueue()")

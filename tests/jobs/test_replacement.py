@@ -127,7 +127,7 @@ def test_thread_that_stays_is_logged_and_replaced_after_the_other_jobs(site):
     check_two_failed_tries(site)
     assert noted(site, "done") == [(1, child)]
     worker.terminate()
-    assert worker.wait(PATIENCE) in (0, -signal.SIGTERM)  # the successor may still be starting
+    assert worker.wait(PATIENCE) == 0  # also if the successor is still starting
 
 
 def test_job_that_outlasts_the_grace_period_of_a_replacement_keeps_its_only_try(site):

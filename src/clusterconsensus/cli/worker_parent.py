@@ -74,7 +74,10 @@ class _Child:
         *lines, self._unread = (self._unread + data).split(b"\n")
         for message in map(json.loads, lines):
             self.is_ready, self._silence, self._spinning = True, 0.0, None
-            self._runs = {key: run for key, run in (self._runs | message["runs"]).items() if run}
+            for key, run in message["runs"].items():
+                self._runs[key] = run
+                if run is None:
+                    del self._runs[key]
             self.kill_at = min(self.kill_at, _now() + message.get("replace_in", math.inf))
         return bool(data)
 
@@ -135,7 +138,7 @@ def _watch(child: _Child, signals: socket.socket, stops: list[int]) -> None:
         has_exited = child.process.poll() is not None
         readable = select.select(sources, [], [], 0 if has_exited else BEAT_SECONDS)[0]
         if has_exited and not readable:
-            return
+            return child.socket.close()
         if child.socket in readable and not child.receive():
             sources.remove(child.socket)
         for number in signals.recv(64) if signals in readable else b"":
@@ -162,15 +165,20 @@ def main(command: list[str]) -> int:
     for number in (*STOPS, *handled, signal.SIGCHLD):
         signal.signal(number, lambda *details: None)
     stops: list[int] = []
-    claims: list[Any] = []
-    while True:
-        child = _Child(command, claims)
-        with child.socket:
-            _watch(child, signals, stops)
-        if stops or child.kill_at == math.inf:
-            break
-        claims = child.claims()
-    status = -stops[2] if len(stops) > 2 else 1 if child.was_killed else child.process.returncode
+    child = first = _Child(command, [])
+    _watch(child, signals, stops)
+    while child.kill_at != math.inf and not stops:
+        child = _Child(command, child.claims())
+        _watch(child, signals, stops)
+    if len(stops) > 2:
+        return _end_with(-stops[2])
+    if stops and not child.is_ready and child is not first:
+        return 0  # a successor that was still starting had no work
+    return _end_with(1 if child.was_killed else child.process.returncode)
+
+
+def _end_with(status: int) -> int:
+    """Return an exit status, or die of the signal for which a negative one stands."""
     if status < 0:
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         if -status != signal.SIGKILL:

@@ -30,6 +30,8 @@ RETRY_SECONDS = 0.01
 _OWNS_LOCKS = {"concurrent", "contextlib", "importlib", "logging", "queue", "threading"}
 _WAITS = {"wait", "join", "_wait_for_tstate_lock", "emit", "flush"}
 """The functions of those modules that block, and whose callers then release their locks."""
+_FRAGILE = {"clusterconsensus", "asgiref", "psycopg_pool"}
+"""Interrupted, asgiref would leave a coroutine running, and the pool could lose a connection."""
 _STORE_WAITS = {"Latch.wait", "ThreadLine.ask"}
 """Where a blocking call waits for its response. A signal handler may raise there too."""
 
@@ -213,8 +215,7 @@ def _is_safe(frame: FrameType) -> bool:
         return False
     packages = (_package(each) for each, _ in traceback.walk_stack(frame))
     caller = next((each for each in packages if each not in sys.stdlib_module_names), "")
-    # asgiref waits there for a coroutine in another thread, which would go on running.
-    return caller not in ("clusterconsensus", "asgiref") or frame.f_code.co_qualname in _STORE_WAITS
+    return caller not in _FRAGILE or frame.f_code.co_qualname in _STORE_WAITS
 
 
 def _package(frame: FrameType) -> str:

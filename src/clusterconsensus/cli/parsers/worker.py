@@ -14,7 +14,8 @@ def add_to(commands: Commands) -> None:
         "run the background jobs of a program",
         "Import a module, open the store of its Jobs object, and run the registered jobs. On "
         "SIGTERM or SIGINT, take no more work and let running jobs finish; a second signal "
-        "interrupts them. If DJANGO_SETTINGS_MODULE is set, Django is set up first.",
+        "interrupts them. If a job with stop_at_limit hangs, replace the worker's process. "
+        "If DJANGO_SETTINGS_MODULE is set, Django is set up first.",
         "Exit status: 0 after a stop; 1 the import or a loop failed, or the stop timed out; "
         "2 no jobs were found.",
     )

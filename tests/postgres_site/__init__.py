@@ -1,0 +1,1 @@
+"""Tasks that hang on a real PostgreSQL server with psycopg's pool. ``make django`` runs them."""
