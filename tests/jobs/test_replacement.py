@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 needs_proc = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
 PROGRAM = r"""
-import asyncio, os, re, time
+import asyncio, os, re, threading, time
 from clusterconsensus import store, sync
 from clusterconsensus.jobs import Jobs
 
@@ -30,9 +30,11 @@ def note(path, *words):
         file.write(" ".join(map(str, [*words, os.getpid()])) + "\n")
 
 def misbehave(how):
+    for _ in range(120 if "threads" in how else 0):
+        threading.Thread(target=time.sleep, args=[1000], daemon=True).start()
     if how == "sleep":
         time.sleep(1000)
-    elif how == "regex":
+    elif "regex" in how:
         re.fullmatch(r"(\w+\s?)+", "a" * 60 + "!")
     elif how == "crash":
         os.kill(os.getpid(), 9)
@@ -152,6 +154,13 @@ def test_regular_expression_uses_its_own_tries_and_none_of_its_neighbour(site):
     assert site.logged("has blocked the worker") == site.logged(" in misbehave") == 2
     worker.terminate()
     assert worker.wait(PATIENCE) == 0
+
+
+@needs_proc
+def test_log_shows_the_regular_expression_among_many_newer_threads(site):
+    start(site)
+    site.bad.put("threads and regex")
+    until(lambda: site.logged(" in misbehave"))
 
 
 @needs_proc

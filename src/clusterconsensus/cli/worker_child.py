@@ -40,6 +40,7 @@ class Parent:
             """The claims that the previous process has left."""
         supervisor.prctl(supervisor.PR_SET_PDEATHSIG, signal.SIGKILL)  # needs no interpreter lock
         with contextlib.suppress(AttributeError, OSError, RuntimeError):  # stderr may not be a file
+            faulthandler.register(worker_parent.THREAD_SIGNAL, all_threads=False, chain=True)
             faulthandler.register(worker_parent.DUMP_SIGNAL, chain=True)
         Attempt.observer = self
         os.register_at_fork(after_in_child=lambda: setattr(Attempt, "observer", None))

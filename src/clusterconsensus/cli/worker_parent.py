@@ -36,6 +36,9 @@ BLOCKED_SECONDS = 3.0
 DUMP_SIGNAL = signal.SIGVTALRM
 """Makes the child print the stacks of its threads, without the interpreter lock, and die."""
 
+THREAD_SIGNAL = getattr(signal, "SIGPWR", DUMP_SIGNAL)
+"""The same for one thread, on Linux. A dump of all threads ends after the newest 100."""
+
 STOPS = (signal.SIGTERM, signal.SIGINT)
 FORWARDED = (signal.SIGHUP, signal.SIGQUIT, signal.SIGABRT, signal.SIGUSR1, signal.SIGUSR2)
 
@@ -95,9 +98,13 @@ class _Child:
             titles = " or ".join(run["claim"]["title"] for run in suspects[:10])
             text = f"{titles} has blocked the worker for {self._silence:g} s; replacing the worker"
             with contextlib.suppress(OSError):
-                print(f"clusterconsensus: {text}. Its threads:", file=sys.stderr, flush=True)
+                print(f"clusterconsensus: {text}", file=sys.stderr, flush=True)
             self._suspects, self.was_killed, self.kill_at = suspects, True, _now() + 1
-            self.process.send_signal(DUMP_SIGNAL)
+            with contextlib.suppress(ProcessLookupError):
+                if len(self._spinning) == 1:
+                    os.kill(min(self._spinning), THREAD_SIGNAL)
+                else:
+                    self.process.send_signal(DUMP_SIGNAL)
 
     def _is_due(self, run: dict[str, Any], is_suspect: bool) -> bool:
         if run["hangs_at"] is None:

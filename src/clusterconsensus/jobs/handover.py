@@ -12,7 +12,6 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from clusterconsensus.errors import ConsensusError
 from clusterconsensus.jobs.attempts import Attempt, logger
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.model.atomic_operations import Applied, Reject, Settle, Verdict
@@ -58,5 +57,5 @@ async def settle(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) ->
             change = Settle(change.queue, change.name, change.lease, Verdict.UNSEEN)
         if change is not None:
             await store.internals.atomic(change, Applied, SETTLE_SECONDS)
-    except ConsensusError as failure:
+    except Exception as failure:  # the new jobs must start in any case
         logger.warning("failed to settle %s of the previous process: %s", claim.title, failure)
