@@ -91,6 +91,9 @@ FINISH_LEVEL = 7
 
 # -- level 8
 
+EXPLAINED_LEVEL = 8
+"""A dead letter keeps the error that a consumer has recorded after it lost its claim."""
+
 REPLACE_LEVEL = 8
 """A store also executes ``CacheReplace``."""
 

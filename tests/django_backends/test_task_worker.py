@@ -9,6 +9,7 @@ from unittest import mock
 import django
 import pytest
 
+from clusterconsensus.store.model.layout import CONSUMER_LOST, Deliveries
 from tests.jobs.processes import Site
 from tests.manual.pages import as_program, stated_output, tabs
 from tests.patience import BUSY, PATIENCE
@@ -191,6 +192,24 @@ def test_task_that_keeps_killing_its_worker_fails_with_the_reason(site):
         until(dead)
     run(site, f"assert crash.get_result({records(site)[0]['id']!r}).status == 'FAILED'")
     assert "the consumer died" in records(site)[0]["errors"][0]["traceback"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("culprits", "status"), [(0, "FAILED"), (1, "SUCCESSFUL")])
+def test_task_with_retries_is_not_abandoned_for_the_deaths_of_a_culprit(site, culprits, status):
+    configure(site, CLAIM_TTL=2 * BUSY, MAX_TRIES=3, MAX_ATTEMPTS=10)
+    run(site, "hold.enqueue()")
+    killed = worker(site)
+    until(lambda: site.lines("began"))
+    killed.end()
+    [record] = site.store.range("queue/django-tasks:default:default/tries/").kvs
+    site.store.put(record.key, Deliveries(6, 0).encode())
+    for _ in range(culprits):
+        site.store.put(record.key + b"0", json.dumps({"tries": 5, "error": CONSUMER_LOST}))
+    site.write("release", "")
+    worker(site)
+    until(lambda: statuses(site) in (["FAILED"], ["SUCCESSFUL"]))
+    assert statuses(site) == [status]
 
 
 @pytest.mark.slow

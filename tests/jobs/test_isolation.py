@@ -1,7 +1,6 @@
 """An entry that kills its process buries no other, in virtual time."""
 
 import asyncio
-import collections
 import contextlib
 import contextvars
 import itertools
@@ -12,104 +11,15 @@ import pytest
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Claim, Take
-from clusterconsensus.store.model.layout import parse_deliveries
 from clusterconsensus.store.model.operations import RevokeLease, SetQuota
 from clusterconsensus.store.running import isolation
 from clusterconsensus.store.running.isolation import WAIT_SECONDS, WINDOW_SECONDS, Isolation
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
+from tests.jobs.suspects import Workers, empty, is_blamed, lose, now, suspect
 from tests.patience import PATIENCE
 from tests.store.virtual import at_levels, hold, only_at_levels, started, stop
 from tests.sync.helpers import until
-
-
-def now():
-    return asyncio.get_running_loop().time()
-
-
-async def empty(queue, job, seconds=0):
-    with contextlib.suppress(WaitTimeoutError):
-        while True:
-            async with queue.take(timeout=seconds) as entry:
-                await job(entry)
-
-
-class Workers:
-    """Supervised processes. An entry is the seconds that its job takes, and a "!" if it kills."""
-
-    def __init__(self, cluster, form="run", max_tries=2):
-        self.cluster, self.form, self.max_tries = cluster, form, max_tries
-        self.store = cluster.process()
-        self.runs = collections.Counter()
-
-    async def supervise(self):
-        while True:
-            await self.live(self.cluster.process())
-
-    async def live(self, store):
-        async def job(entry):
-            if not store.is_partitioned:
-                self.runs[entry.value] += 1
-            await asyncio.sleep(float(entry.value.rstrip(b"!")))
-            if entry.value.endswith(b"!"):
-                store.is_partitioned = True
-                killed.set()
-
-        async def consume(name):
-            queue = store.queue(name, **options)
-            while self.form == "take":
-                async with queue.take() as entry:
-                    await job(entry)
-            while self.form == "poll":
-                await empty(queue, job)
-                await asyncio.sleep(0.5)
-            if self.form == "tick":
-                schedule = store.schedule(name, every=1, ttl=5)
-                await schedule.run(lambda _: empty(queue, job))
-            await queue.run(job)
-
-        async def handle(value, entry):
-            await job(entry)
-
-        killed, options = asyncio.Event(), {"ttl": 5, "max_tries": self.max_tries}
-        if self.form == "jobs":
-            jobs = Jobs(store, concurrency=2, grace=0)
-            for name in "ab":
-                jobs.queue(name, **options)(handle)
-            async with jobs:
-                await killed.wait()
-        else:
-            loops = [asyncio.create_task(consume(name)) for name in "aabb"]
-            try:
-                await killed.wait()
-            finally:
-                await stop(*loops)
-
-    async def empty(self, processes=1, **entries):
-        """Put entries into the queues "a" and "b", process them, and return the dead letters."""
-        for name, values in entries.items():
-            for value in values:
-                await self.store.queue(name).put(value)
-        tasks = [asyncio.create_task(self.supervise()) for _ in range(processes)]
-        first, second = map(self.store.queue, "ab")
-        while await first.size() or await second.size():  # noqa: ASYNC110
-            await asyncio.sleep(5)
-        await stop(*tasks)
-        return [each for name in "ab" for each in await self.store.queue(name).dead_letters()]
-
-
-async def lose(cluster, times=2, name=b"x"):
-    """Have consumers claim the first entry of a queue and die."""
-    for _ in range(times):
-        assert (await cluster.apply(Take(name, 99, 7, 5, isolates=True))).name
-        await cluster.apply(RevokeLease(7))
-
-
-async def suspect(cluster, losses=2, **options):
-    queue = cluster.process().queue("x", **options)
-    await queue.put("suspect")
-    await lose(cluster, losses)
-    return queue
 
 
 @pytest.mark.parametrize("form", ["run", "take", "jobs"])
@@ -551,10 +461,6 @@ async def test_each_death_counts_while_the_cluster_has_an_older_member(cluster):
     workers = Workers(cluster, max_tries=2)
     assert len(await workers.empty(a=["1!"])) == 1
     assert workers.runs == {b"1!": 2}
-
-
-async def is_blamed(cluster, entry):
-    return parse_deliveries(await cluster.processes[0].entry(f"queue/x/tries/{entry.id}")).alone
 
 
 @at_levels(6)

@@ -1,44 +1,46 @@
 """Finds the entry that kills its process, by running suspects one at a time.
 
-When a process dies, its entries are delivered again, and those deliveries do not count towards
-``max_tries``. An entry that has lost two consumers is a *suspect*, and gets a *window* of fixed
-length. No other entry or tick starts in that window. The suspect waits for the running ones, and
-records in the store that it is alone. Only a death after that can bury it.
+When a process dies, each of its entries has a *loss*, and is delivered again. ``charges`` keeps
+that record in the store. This module decides what may start in one process, and which entry is to
+blame if the process dies now. Each further loss changes how an entry is treated:
+
+``SUSPECT_LOSSES``
+    The entry is a *suspect*, and gets a *window* of fixed length, in which no other entry or tick
+    starts. It waits for the running ones, and is to blame only if they have all ended.
+``WINDOW_BLAME_LOSSES``
+    It is to blame during its window, even beside other jobs.
+``APART_LOSSES``
+    It does not run beside another suspect, also after its window. So a long job and a culprit
+    stop sharing their deaths.
+``max_tries + SPARE_LOSSES``, without the losses that other entries explain
+    It is to blame as long as it runs. That bounds the deaths that a culprit can cause.
 
 After a window that has delayed other work, that work gets twice the time before the next. Suspects
 are set aside until their turn, so that their consumers reach the entries behind them.
-
-Some entries are never alone, so each further loss lowers the standard of proof: first a death in
-the window counts, and finally any death. That bounds the deaths that a culprit can cause.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store.caller.acquisition import Acquisition
-from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.waiting import LEAST_SECONDS, OUTAGE_RETRY_SECONDS, Deadline
-from clusterconsensus.store.model.layout import Deliveries, QueueKeys
-from clusterconsensus.store.model.operations import (
-    Compare,
-    CompareResult,
-    CompareTarget,
-    Put,
-    RevokeLease,
-)
+from clusterconsensus.store.model.layout import Deliveries
+from clusterconsensus.store.model.operations import RevokeLease
+from clusterconsensus.store.running.charges import Charges
 from clusterconsensus.util.enclosing_work import enclosing_work
 
-SUSPECT_LOSSES = 2
-"""An entry is a suspect when it has lost this many consumers."""
-
+# The module's docstring explains these thresholds.
+WINDOW_BLAME_LOSSES = 3
+APART_LOSSES = 4
 SPARE_LOSSES = 3
-"""After this many losses more than ``max_tries``, any death counts. A culprit that dies in its
-window is buried before its neighbours get there."""
+
+APART_SECONDS = 900.0
+"""How long a running suspect keeps others out. The limit is for jobs that never end."""
 
 WINDOW_SECONDS = 28.0
 """The length of a window, including the suspect's wait for the running jobs."""
@@ -57,36 +59,40 @@ RECORD_SECONDS = 1.0
 """How much longer others wait for the store to record the end of a window."""
 
 
-class Window:
-    """The turn of one suspect, which has claimed the entry ``name`` under ``lease``."""
+@dataclass(eq=False)
+class Suspect:
+    """A claimed entry that has lost several consumers. ``past`` is its record after the claim."""
 
-    def __init__(
-        self, store: KeyStore, keys: QueueKeys, name: bytes, lease: Acquisition, past: Deliveries
-    ) -> None:
-        self._store, self._keys, self._name, self._past = store, keys, name, past
-        self.lease = lease
-        self.began = _now()
-        self.has_delayed = False
-        """Whether other work, apart from suspects, has waited for it."""
-        self.wanted, self.ended = asyncio.Event(), asyncio.Event()
+    charges: Charges
+    past: Deliveries
+    losses: int
+    is_always_blamed: bool = False
+
+    @property
+    def lease(self) -> Acquisition:
+        """The lease of its claim."""
+        return self.charges.lease
 
     async def blame(self, counts: bool) -> bool:
         """Record whether a death counts against the entry; return False if the request failed."""
-        return await self._record(replace(self._past, alone=int(counts)))
+        return await self.charges.write(replace(self.past, alone=int(counts)))
 
     async def refund(self) -> bool:
         """Decrement the entry's tries, but keep the claim; return False if the request failed."""
-        return await self._record(Deliveries(self._past.tries - 1, self._past.failed))
+        return await self.charges.write(Deliveries(self.past.tries - 1, self.past.failed))
 
-    async def _record(self, deliveries: Deliveries) -> bool:
-        keys, name, lease = self._keys, self._name, self.lease
-        is_mine = Compare(keys.claims + name, CompareTarget.LEASE, CompareResult.EQUAL, lease.id)
-        write = Put(keys.tries + name, deliveries.encode())
-        with contextlib.suppress(ConsensusError):
-            timeout = min(lease.ttl / 2, WAIT_SECONDS)
-            await self._store.transaction([is_mine], [write], timeout=timeout)
-            return True
-        return False
+
+class Window:
+    """The turn of one suspect."""
+
+    def __init__(self, suspect: Suspect) -> None:
+        self.suspect = suspect
+        self.began = _now()
+        self.has_delayed = False
+        """Whether other work, apart from suspects, has waited for it."""
+        self.wanted = asyncio.Event()
+        """Set when other work or another suspect waits. Until then, a suspect can stay alone."""
+        self.ended = asyncio.Event()
 
 
 class Isolation:
@@ -95,6 +101,8 @@ class Isolation:
     def __init__(self) -> None:
         self._window: Window | None = None
         self._running: set[int] = set()
+        self._suspects: dict[Suspect, float] = {}
+        """The suspects that are running, and when their windows began."""
         self._idle = asyncio.Event()
         self._next_suspect = asyncio.Lock()
         self._rest_end = 0.0
@@ -120,7 +128,7 @@ class Isolation:
         What a running job takes is part of that job, and so does not wait for it.
         """
         window, enclosing = self._window, enclosing_work.get()
-        if window is None or window.lease.id in enclosing or enclosing & self._running:
+        if window is None or window.suspect.lease.id in enclosing or enclosing & self._running:
             return True
         window.has_delayed = True
         window.wanted.set()
@@ -131,69 +139,89 @@ class Isolation:
         while self._window is not None and not self.admits():
             await self._window.ended.wait()
 
-    def admits_suspect(self) -> bool:
-        """Return whether a window may begin, or else note that a suspect waits."""
+    def admits_suspect(self, suspect: Suspect) -> bool:
+        """Return whether a suspect's window may begin, or else note that it waits."""
+        if self._is_kept_apart(suspect):
+            return False
         if self._window is None:
             return _now() >= self._rest_end
-        if self._window.lease.id in enclosing_work.get():
+        if self._window.suspect.lease.id in enclosing_work.get():
             return True
         self._window.wanted.set()
         return False
 
-    async def set_aside(self, window: Window) -> None:
+    def _is_kept_apart(self, suspect: Suspect) -> bool:
+        return any(
+            max(suspect.losses, other.losses) >= APART_LOSSES and _now() < began + APART_SECONDS
+            for other, began in self._suspects.items()
+            if other.lease.id not in enclosing_work.get()
+        )
+
+    async def set_aside(self, suspect: Suspect) -> None:
         """Keep a suspect claimed until a window may begin. A death meanwhile is no loss for it."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS):
-                if await window.refund():
-                    window.lease.undo = RevokeLease(window.lease.id)
+                if await suspect.refund():
+                    suspect.lease.undo = RevokeLease(suspect.lease.id)
+                while self._is_kept_apart(suspect):  # noqa: ASYNC110 - time also ends that
+                    await asyncio.sleep(RECORD_SECONDS)
                 async with self._next_suspect:
                     await asyncio.sleep(TURN_SECONDS)
-                    while not self.admits_suspect():
+                    while not (self.admits_suspect(suspect) or self._is_kept_apart(suspect)):
                         if self._window is not None:
                             await self._window.ended.wait()
                         await asyncio.sleep(max(self._rest_end - _now(), LEAST_SECONDS))
-        window.lease.end_soon()
+        suspect.lease.end_soon()
 
-    async def isolate(
-        self, window: Window, losses: int, max_tries: int, deadline: Deadline
-    ) -> None:
+    async def isolate(self, suspect: Suspect, deadline: Deadline) -> None:
         """Begin a suspect's window, and wait until the suspect may start, at most to a deadline."""
+        window = await self._begin(suspect)
+        is_alone = await self._wait_for_running(window, deadline)
+        if is_alone or suspect.losses >= WINDOW_BLAME_LOSSES:
+            await suspect.blame(True)
+        remaining = window.began + WINDOW_SECONDS - _now()
+        suspect.lease.while_alive(remaining, lambda: self._give_way(window, is_alone))
 
-        async def give_way() -> None:
-            if is_alone:
-                await window.wanted.wait()
-            asyncio.get_running_loop().call_later(RECORD_SECONDS, self._end, window)
-            is_temporary = losses < max_tries + SPARE_LOSSES
-            # The lease's end cancels this task, and so ends the retries.
-            while is_temporary and not await window.blame(False):  # noqa: ASYNC110
-                await asyncio.sleep(OUTAGE_RETRY_SECONDS)
-            self._end(window)
-
-        outer, self._window = self._window, window
-        window.lease.on_stop(lambda: self._end_after_lease(window))
+    async def _begin(self, suspect: Suspect) -> Window:
+        outer, window = self._window, Window(suspect)
+        self._window, self._suspects[suspect] = window, window.began
+        suspect.lease.on_stop(lambda: self._end_after_lease(window))
         if outer is not None:  # another suspect's job has taken this one, and cedes its window
             if outer.has_delayed:
                 window.began, window.has_delayed = outer.began, True
                 window.wanted.set()
             self._end(outer)
-            await outer.blame(False)
+            await outer.suspect.blame(False)
+        return window
+
+    async def _wait_for_running(self, window: Window, deadline: Deadline) -> bool:
+        """Give the running jobs time to end, and return whether the suspect is alone."""
         enclosing = enclosing_work.get() & self._running
         may_wait, self._may_wait = self._may_wait and not enclosing, False
-        if may_wait and self._running and window.lease.alive and not deadline.has_passed:
+        if may_wait and self._running and window.suspect.lease.alive and not deadline.has_passed:
             self._idle.clear()
             await _wait(self._idle, window.began + WAIT_SECONDS - _now(), deadline)
             window.has_delayed = True  # the entries behind it
         self._may_wait = True
-        is_alone = self._running <= enclosing
-        if is_alone or losses > SUSPECT_LOSSES:
-            await window.blame(True)
-        window.lease.while_alive(window.began + WINDOW_SECONDS - _now(), give_way)
+        return self._running <= enclosing
+
+    async def _give_way(self, window: Window, is_alone: bool) -> None:
+        """End a window whose time is over, although its suspect is still running."""
+        if is_alone:
+            await window.wanted.wait()
+        asyncio.get_running_loop().call_later(RECORD_SECONDS, self._end, window)
+        if not window.suspect.is_always_blamed:
+            # The lease's end cancels this task, and so ends the retries.
+            while not await window.suspect.blame(False):  # noqa: ASYNC110
+                await asyncio.sleep(OUTAGE_RETRY_SECONDS)
+        self._end(window)
 
     def _end_after_lease(self, window: Window) -> None:
-        if window.lease.was_lost:
+        del self._suspects[window.suspect]
+        if (lease := window.suspect.lease).was_lost:
             self._end(window)
         else:  # until its acknowledgement, a death would still be blamed on the suspect
-            window.lease.end_soon().add_done_callback(lambda _: self._end(window))
+            lease.end_soon().add_done_callback(lambda _: self._end(window))
 
     def _end(self, window: Window) -> None:
         if window.has_delayed and not window.ended.is_set():
