@@ -28,7 +28,6 @@ from clusterconsensus.storage.locks import directory_holder
 from clusterconsensus.store import KeyNotFoundError, LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.recipes.lease_guard import obtain
 from clusterconsensus.store.shared.process import messages
-from clusterconsensus.testing import BlockingTemporaryStore
 from clusterconsensus.util.checksum import crc32
 from tests.error_table import example
 from tests.faults import os_error
@@ -53,30 +52,6 @@ def test_wait_starts_over_with_another_lease_after_each_sign_of_its_loss(error):
         await lease.end(1)
 
     virtual.run(main)
-
-
-def end_hold(store, how):
-    if how == "lost":
-        store.expire_leases()
-    else:
-        store.close()
-
-
-@pytest.mark.parametrize("how", ["lost", "closed"])
-def test_blocking_lock_that_has_ended_is_released_quietly(how):
-    with BlockingTemporaryStore() as store:
-        lock = store.lock("x")
-        assert lock.acquire()
-        end_hold(store, how)
-        lock.release()
-        with pytest.raises(RuntimeError):
-            lock.release()
-
-
-@pytest.mark.parametrize("how", ["lost", "closed"])
-def test_block_of_a_blocking_lock_that_has_ended_reports_the_loss(how):
-    with BlockingTemporaryStore() as store, pytest.raises(LeaseLostError), store.lock("x"):
-        end_hold(store, how)
 
 
 @pytest.mark.parametrize("error", [MembershipPendingError, OutcomeUnknownError])

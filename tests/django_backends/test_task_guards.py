@@ -254,9 +254,18 @@ def test_task_that_has_never_started_runs_however_often_it_was_delivered(app):
 # -- interruptions
 
 
-def test_async_task_is_cancelled_when_its_entry_is_lost(app):
+def test_error_within_the_time_limit_fails_the_task(app):
+    app.hook = lambda context: 1 / 0
+    with configured(TIME_LIMIT=3600):
+        result = app.call_hook.enqueue()
+        deliver(app, result, token=1)
+    assert [each.exception_class for each in refreshed(result).errors] == [ZeroDivisionError]
+
+
+@pytest.mark.parametrize("time_limit", [None, 3600])
+def test_async_task_is_cancelled_when_its_entry_is_lost(app, time_limit):
     def run():
-        with pytest.raises(CancelledError):
+        with configured(TIME_LIMIT=time_limit), pytest.raises(CancelledError):
             deliver(app, result, token=1, held=claim)
         app.calls.append("raised")
 

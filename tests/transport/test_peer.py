@@ -10,7 +10,14 @@ import pytest
 from clusterconsensus import Member, Settings
 from clusterconsensus.transport import peer as peer_module
 from clusterconsensus.transport.endpoint import Attachment, Counters, Endpoint
-from clusterconsensus.transport.peer import Channel, Connection, Peer
+from clusterconsensus.transport.peer import (
+    BACKOFF_SECONDS,
+    STABLE_SECONDS,
+    Channel,
+    Connection,
+    Peer,
+)
+from tests import virtual_time
 from tests.faults import PROVE_EXIT, PROVE_NOTHING, os_error
 from tests.patience import until
 from tests.transport.helpers import Recorder, run
@@ -243,3 +250,35 @@ def test_only_a_closed_or_reset_connection_reports_peer_lost(number: int) -> Non
         assert cluster.lost() == [number not in PROVE_NOTHING] * 2
 
     with_cluster(check)
+
+
+def count_dials(is_welcomed: bool, act: Callable[[Cluster], object]) -> int:
+    """Send for 100 backoffs to a peer whose connections fail at once, and count the dials."""
+
+    async def main() -> int:
+        cluster = Cluster()
+        await asyncio.sleep(10 * STABLE_SECONDS)
+        for _ in range(1000):
+            cluster.send(cluster.shop, b"x")
+            act(cluster)
+            await asyncio.sleep(BACKOFF_SECONDS / 10)
+            for line in [each for each in cluster.lines if not each.is_over]:
+                if is_welcomed:
+                    line.welcome()
+                cluster.peer.failed(line, "reset", is_down=False)
+                line.abort()
+        cluster.peer.abort()
+        await cluster.peer.done
+        return len(cluster.lines)
+
+    return virtual_time.run(main())
+
+
+@pytest.mark.parametrize("is_welcomed", [False, True])
+def test_connections_that_fail_at_once_do_not_reset_the_backoff(is_welcomed: bool) -> None:
+    assert 5 <= count_dials(is_welcomed, lambda cluster: None) <= 15
+
+
+def test_contacts_of_the_peer_do_not_remove_the_pause_between_dials() -> None:
+    """The shortest pause after a failure is half a backoff."""
+    assert 50 <= count_dials(False, lambda cluster: cluster.peer.hurry()) <= 200
