@@ -4,6 +4,7 @@ import dataclasses
 import json
 from collections import OrderedDict, defaultdict, deque
 from dataclasses import dataclass, field
+from functools import cached_property
 
 import msgspec
 import pytest
@@ -25,6 +26,10 @@ class Room:
     @property
     def last(self):
         return self.lines[-1]
+
+    @cached_property
+    def length(self):
+        return len(self.lines)
 
     def say(self, line):
         self.lines.append(line)
@@ -88,6 +93,8 @@ CHANGES = [
     lambda chat: setattr(chat, "total", 1),
     lambda chat: setattr(chat.room("1"), "topic", "x"),
     lambda chat: setattr(chat.room("busy"), "topic", "x"),
+    lambda chat: setattr(chat.room("1"), "undeclared", "x"),
+    lambda chat: chat.room("busy").length,
     lambda chat: chat.rooms.setdefault("new", Room()),
     lambda chat: chat.rooms.get("1").lines.append("x"),
     lambda chat: chat.rooms["busy"].say("x"),
@@ -137,6 +144,7 @@ def test_change_is_undone_and_refused(change, size):
     with pytest.raises(InvalidChangeError, match="the query peek tried to change Chat"):
         run_read_only(machine, "peek", change)
     assert encode_canonical(vars(machine)) == encode_canonical(vars(chat(size)))
+    assert all(vars(room).keys() == {"topic", "lines"} for room in machine.rooms.values())
 
 
 @pytest.mark.parametrize("size", [3, LARGE])

@@ -64,7 +64,7 @@ class _Copies:
         if type(value) in SIMPLE:
             return value
         if id(value) not in self._provided:
-            copy = ShallowCopy(value, SMALL_COST)
+            copy = ShallowCopy(value, SMALL_COST, finds_new_attributes=True)
             self._copies.append(copy)
             self._provided[id(value)] = value if copy.is_complete else _LargeObject(value, self)
         return self._provided[id(value)]
@@ -72,7 +72,7 @@ class _Copies:
     def completely(self, value: Any) -> Any:
         """Return an object of any size after copying it."""
         if self._provided.get(id(value)) is not value:
-            self._copies.append(ShallowCopy(value, sys.maxsize))
+            self._copies.append(ShallowCopy(value, sys.maxsize, finds_new_attributes=True))
             self._provided[id(value)] = value
         return value
 

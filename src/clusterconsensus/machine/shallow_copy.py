@@ -47,7 +47,10 @@ class ShallowCopy:
         RuntimeError: another thread changed a container during the copy or the comparison.
     """
 
-    def __init__(self, root: object, max_cost: int | None = None) -> None:
+    def __init__(
+        self, root: object, max_cost: int | None = None, *, finds_new_attributes: bool = False
+    ) -> None:
+        self._finds_new_attributes = finds_new_attributes
         self._parts: list[_Field | _Items] = []
         self._remaining = max_cost or MAX_COST
         self._pending: list[tuple[int, int, list[Any]]] = []
@@ -75,6 +78,8 @@ class ShallowCopy:
             [_Items(group)] if names is None else [_Field(group, name) for name in names]
         )
         self._parts += parts
+        if names and self._finds_new_attributes and hasattr(group[0], "__dict__"):
+            self._parts.append(_Items(list(map(vars, group))))
         self._remaining -= _cost(group)
         for part in parts:
             for column in part.columns:
