@@ -7,9 +7,12 @@ members are compared with a fresh instance that applies the committed changes in
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from random import Random
 from typing import Any, Protocol
 
+from clusterconsensus.codec import MsgpackCodec
+from clusterconsensus.machine import Machine
 from clusterconsensus.simulation import codec_workload as shapes
 from clusterconsensus.simulation.checkers.models import (
     BankModel,
@@ -22,6 +25,7 @@ from clusterconsensus.simulation.checkers.models import (
     QueueModel,
     QueueState,
 )
+from clusterconsensus.simulation.machine_calls import as_submitted, with_omitted_fields
 from clusterconsensus.state import Codec, State
 
 
@@ -153,12 +157,22 @@ class OwnWorkload:
         self.version = version
         self._make_state = make_state
         self._draw = draw
+        self._default_codec = MsgpackCodec()
+        self._default_codec.be_quiet()
+        self._example: State | None = None
 
     def make_state(self) -> State:
-        return self._make_state()
+        self._example = self._make_state()
+        return self._example
 
     def next(self, chance: Random) -> Any:
-        return self._draw(chance)
+        change = as_submitted(self._example, self._draw(chance))
+        if isinstance(self._example, Machine):
+            codec = self.codec or self._default_codec
+            with suppress(Exception):  # submit reports a change that cannot be encoded
+                data = with_omitted_fields(self._example, codec, codec.encode_change(change))
+                return codec.decode_change(data)
+        return change
 
     def is_read(self, call: Any) -> bool:
         return False

@@ -16,8 +16,9 @@ import msgspec
 from clusterconsensus.codec import result_encoder
 from clusterconsensus.runtime import outcomes
 from clusterconsensus.runtime.applier import MAX_RESULT_BYTES
+from clusterconsensus.simulation.machine_calls import as_submitted
 from clusterconsensus.simulation.state_checks.findings import Finding, shown
-from clusterconsensus.simulation.state_checks.loading import Workload
+from clusterconsensus.simulation.state_checks.loading import LoadedState, Workload
 from clusterconsensus.state import Codec, Context, State
 
 BEGIN_SECONDS = 1_700_000_000.0
@@ -62,13 +63,13 @@ class FoundError(Exception):
         self.finding = finding
 
 
-def draw(workload: Workload, codec: Codec, seed: int, count: int) -> list[bytes]:
+def draw(workload: Workload, loaded: LoadedState, seed: int, count: int) -> list[bytes]:
     """Generate and encode the first ``count`` changes of a seed.
 
     Raises:
         FoundError: the workload raised, or the codec rejected a change.
     """
-    rng = random.Random(seed)
+    rng, codec = random.Random(seed), loaded.codec
     changes: list[bytes] = []
     for number in range(1, count + 1):
         doing, change = "the workload raised", ""
@@ -76,7 +77,7 @@ def draw(workload: Workload, codec: Codec, seed: int, count: int) -> list[bytes]
             made = workload(rng)
             change = f"change {number} of seed {seed}: {shown(made)}"
             doing = "the codec cannot encode a change of the workload"
-            data = codec.encode_change(made)
+            data = codec.encode_change(as_submitted(loaded.example, made))
             doing = "the codec cannot decode a change that it has encoded"
             codec.decode_change(data)
         except Exception as error:

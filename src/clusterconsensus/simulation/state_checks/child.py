@@ -46,7 +46,7 @@ def main() -> None:
         _set_clock_ahead(task.clock_ahead_seconds)
     loaded = load_state(task.state)
     if task.workload:
-        own = draw(load_workload(task.workload), loaded.codec, task.seed, len(task.changes))
+        own = draw(load_workload(task.workload), loaded, task.seed, len(task.changes))
         reply(ChildReply("workload", 0, digest_all(own)))
     state = loaded.factory()
     steps = place_in_log(task.changes, task.seed, task.version)

@@ -94,7 +94,7 @@ def compare_processes(
     found: list[Finding] = []
     for environment, lines in zip(environments, runs, strict=True):
         drawn = [line.digest for line in lines if line.what == "workload"]
-        if drawn and drawn[0] != digest_all(changes):
+        if drawn and drawn[0] != digest_all(trial.drawn):
             found.append(
                 Finding(
                     "workload",

@@ -18,6 +18,7 @@ import msgspec
 
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.errors import SettingsError
+from clusterconsensus.machine import Machine
 from clusterconsensus.state import Codec, State, chosen_version
 
 Workload: TypeAlias = Callable[[random.Random], Any]
@@ -39,12 +40,14 @@ class LoadedState(msgspec.Struct, frozen=True):
         factory: Creates an empty state.
         codec: The ``codec`` attribute of the factory or its module, or the default codec.
         version: The declared version to test.
+        example: A state that the factory has created.
     """
 
     name: str
     factory: Callable[[], State]
     codec: Codec
     version: int = 1
+    example: State | None = None
 
 
 def load_state(name: str | Callable[[], State], version: int | None = None) -> LoadedState:
@@ -89,7 +92,7 @@ def load_state(name: str | Callable[[], State], version: int | None = None) -> L
         version = chosen_version(state, version)
     except SettingsError as error:
         raise LoadError(str(error)) from None
-    return LoadedState(name, factory, _find_codec(name, factory), version)
+    return LoadedState(name, factory, _find_codec(name, factory, state), version, state)
 
 
 def load_workload(name: str | Workload) -> Workload:
@@ -159,7 +162,7 @@ def _find(name: str, what: str, form: str) -> Any:
     return found
 
 
-def _find_codec(name: str, factory: Any) -> Codec:
+def _find_codec(name: str, factory: Any, state: State) -> Codec:
     module = sys.modules.get(getattr(factory, "__module__", None) or "")
     for owner, text in ((factory, name), (module, getattr(module, "__name__", ""))):
         codec = getattr(owner, "codec", None)
@@ -174,4 +177,7 @@ def _find_codec(name: str, factory: Any) -> Codec:
             )
         found: Codec = codec
         return found
-    return MsgpackCodec()
+    default = MsgpackCodec()
+    if isinstance(state, Machine):
+        default.be_quiet()  # its annotations restore the types
+    return default

@@ -36,11 +36,13 @@ class Trial(msgspec.Struct, frozen=True):
         loaded: The state machine.
         steps: The changes.
         foreign: An unrelated sequence of changes, for building a non-empty state.
+        drawn: The changes as the workload generated them, without the defaults of omitted fields.
     """
 
     loaded: LoadedState
     steps: list[Step]
     foreign: list[Step]
+    drawn: list[bytes]
 
     def fresh(self) -> State:
         """Create an empty state."""

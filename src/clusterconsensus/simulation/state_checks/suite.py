@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from clusterconsensus.machine.forbidden_calls import CallDetector
+from clusterconsensus.simulation.machine_calls import with_omitted_fields
 from clusterconsensus.simulation.state_checks.apply import FoundError, draw, place_in_log
 from clusterconsensus.simulation.state_checks.determinism import compare_processes
 from clusterconsensus.simulation.state_checks.findings import Finding, Findings
@@ -76,13 +78,13 @@ def check_state(
     function = load_workload(workload)
     examination = _Examination()
     try:
-        drawn = draw(function, loaded.codec, seed, changes)
-        examination.add(
-            _check_workload(function, drawn, draw(function, loaded.codec, seed, changes))
-        )
-        foreign = draw(function, loaded.codec, seed + 1, min(changes, MAX_FOREIGN_CHANGES))
-        steps = place_in_log(drawn, seed, loaded.version)
-        trial = Trial(loaded, steps, place_in_log(foreign, seed + 1, loaded.version))
+        drawn = draw(function, loaded, seed, changes)
+        examination.add(_check_workload(function, drawn, draw(function, loaded, seed, changes)))
+        foreign = draw(function, loaded, seed + 1, min(changes, MAX_FOREIGN_CHANGES))
+        fill = partial(with_omitted_fields, loaded.example, loaded.codec)
+        steps = place_in_log([*map(fill, drawn)], seed, loaded.version)
+        others = place_in_log([*map(fill, foreign)], seed + 1, loaded.version)
+        trial = Trial(loaded, steps, others, drawn)
         names = (
             factory if isinstance(factory, str) else import_name(factory),
             workload if isinstance(workload, str) else import_name(workload),

@@ -1,0 +1,29 @@
+"""Prepares the calls of a workload as a member would, whose ``Machine`` the simulator wraps."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from clusterconsensus.errors import InvalidChangeError
+from clusterconsensus.machine import Machine, call, screen
+from clusterconsensus.machine.guard import is_call
+from clusterconsensus.state import Codec
+
+
+def as_submitted(state: object, change: Any) -> Any:
+    """Return the change that ``Participant.call`` would submit, or an invalid one unchanged."""
+    if isinstance(state, Machine) and is_call(change):
+        name, args, named = change
+        with suppress(AttributeError, InvalidChangeError):
+            return call(state, getattr(type(state), name), args, named)[1]
+    return change
+
+
+def with_omitted_fields(state: object, codec: Codec, data: bytes) -> bytes:
+    """Return an encoded call with the defaults that the receiving member would log."""
+    if isinstance(state, Machine):
+        with suppress(InvalidChangeError):
+            logged = screen(state, codec, data)
+            return logged if is_call(codec.decode_change(logged)) else data
+    return data
