@@ -160,7 +160,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """
     max_events: int = 1_000
     """Number of events buffered for each reader of ``events()``. On overflow the oldest are
-    dropped, and a ``Trouble`` event reports how many.
+    dropped, and a ``Trouble`` event reports how many. It also limits the pending callbacks of an
+    async ``EventHandler``.
     """
     segment_bytes: int = 16 * MIB
     """Size of each journal segment file. Segments are preallocated."""

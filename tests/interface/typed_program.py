@@ -2,7 +2,7 @@
 
 from typing import Any, assert_type
 
-from clusterconsensus import Machine, TcpTransport, calls, query, sync
+from clusterconsensus import EventHandler, Machine, TcpTransport, calls, query, sync
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 from clusterconsensus.store import Lock, SharedStore, Store, StoreClient
@@ -92,3 +92,9 @@ async def typed_calls(client: Client, blocking: sync.Client) -> None:
     await client.call(Till.sell, "two")  # type: ignore[call-overload]
     blocking.call(Till.sell, cont=2)  # type: ignore[call-overload]
     blocking.read(Till.left, 5)  # type: ignore[arg-type]
+
+
+class Handler(EventHandler):
+    def on_lose_master(self) -> None: ...
+
+    async def on_become_master(self) -> None: ...

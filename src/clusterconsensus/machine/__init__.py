@@ -6,8 +6,9 @@ that would lose or rewrite the data of an earlier one.
 """
 
 from clusterconsensus.machine.base import Machine, call, check_machine
+from clusterconsensus.machine.commits import MethodCall
 from clusterconsensus.machine.guard import screen
 from clusterconsensus.machine.methods import Method
 from clusterconsensus.machine.queries import query
 
-__all__ = ["Machine", "Method", "call", "check_machine", "query", "screen"]
+__all__ = ["Machine", "Method", "MethodCall", "call", "check_machine", "query", "screen"]

@@ -8,8 +8,11 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from clusterconsensus.errors import ApplyError, BrokenInvariantError
+from clusterconsensus.errors import ApplyError
+from clusterconsensus.machine import Machine
+from clusterconsensus.machine.commits import as_method_call
 from clusterconsensus.runtime import outcomes
+from clusterconsensus.runtime.callbacks import Callbacks
 from clusterconsensus.runtime.status import (
     BecameMaster,
     Committed,
@@ -83,13 +86,20 @@ class EventPublisher:
     Arguments:
         handler: The application's handler, called in event order on the event loop.
         decode_result: The codec's function for decoding results.
-        max_events: The buffer size of each stream.
+        max_events: The buffer size of each stream, and of the handler.
+        state: The state machine.
     """
 
     def __init__(
-        self, handler: EventHandler, decode_result: Callable[[bytes], Any], max_events: int
+        self,
+        handler: EventHandler,
+        decode_result: Callable[[bytes], Any],
+        max_events: int,
+        state: object = None,
     ) -> None:
         self._handler = handler
+        self.callbacks = Callbacks(max_events)
+        self._machine = state if isinstance(state, Machine) else None
         self._decode_result = decode_result
         self._max_events = max_events
         self._streams: WeakKeyDictionary[EventStream, asyncio.Event] = WeakKeyDictionary()
@@ -126,21 +136,14 @@ class EventPublisher:
         for stream in self._streams:
             stream.put(event)
         if isinstance(event, BecameMaster):
-            self._call_handler(self._handler.on_become_master)
+            self.callbacks.call(self._handler.on_become_master)
         elif isinstance(event, LostMaster):
-            self._call_handler(self._handler.on_lose_master)
-
-    def _call_handler(self, call: Callable[..., None], *arguments: Any) -> None:
-        """Call a handler method, turning its exceptions into a fatal error that names the cause."""
-        try:
-            call(*arguments)
-        except Exception as error:
-            raise BrokenInvariantError(
-                f"the event handler raised {type(error).__name__}: {error}"
-            ) from error
+            self.callbacks.call(self._handler.on_lose_master)
 
     def publish_commit(self, sequence: int, changes: list[Any], encoded: list[bytes]) -> None:
         """Deliver the changes and results of one committed entry."""
+        if self._machine is not None:
+            changes = [as_method_call(self._machine, change) for change in changes]
         results: list[Any] = []
         for outcome in encoded:
             try:
@@ -150,7 +153,7 @@ class EventPublisher:
         readers = [stream for stream in self._streams if stream.commits]
         for stream in readers:
             stream.put(Committed(sequence, changes, results))
-        self._call_handler(self._handler.on_commit, sequence, changes, results)
+        self.callbacks.call(self._handler.on_commit, sequence, changes, results)
         if not readers:
             self.collect(self._handles_commits)  # no stream subscribes to commits any more
 

@@ -1,0 +1,55 @@
+"""The calls of a ``Machine`` as commit events show them."""
+
+from __future__ import annotations
+
+import inspect
+from functools import cached_property
+from typing import Any
+
+from clusterconsensus.machine.base import Machine, resolve
+
+
+class MethodCall(list[Any]):
+    """A committed call of a ``Machine``'s method, in ``Committed.changes`` and ``on_commit``.
+
+    ::
+
+        match change:
+            case MethodCall("sell", {"count": count}):
+                print("sold", count)
+
+    It is also the list ``[method, arguments, named arguments]`` of plain data that was logged.
+    """
+
+    __match_args__ = ("method", "arguments")
+
+    def __init__(self, change: list[Any], machine: Machine) -> None:
+        super().__init__(change)
+        self._machine = machine
+
+    @property
+    def method(self) -> str:
+        """The name of the method, or ``"_rejected"`` if the call was invalid."""
+        return str(self[0])
+
+    @cached_property
+    def arguments(self) -> dict[str, Any]:
+        """The typed arguments by parameter name, with defaults; empty if the call was invalid."""
+        try:
+            method, (args, named) = resolve(self._machine, self)
+        except Exception:  # the result of the call is this error
+            return {}
+        bound = inspect.signature(method.function).bind(*args, **named)
+        bound.apply_defaults()
+        return dict([*bound.arguments.items()][1:])
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, ([*self],)  # a copy or a pickle must not include the machine
+
+
+def as_method_call(machine: Machine, change: Any) -> Any:
+    """Return a change as a ``MethodCall``, unless it has another form."""
+    match change:
+        case [str(), list(), dict()]:
+            return MethodCall(change, machine)
+    return change

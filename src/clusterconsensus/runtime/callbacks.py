@@ -1,0 +1,108 @@
+"""Runs the callbacks of an event handler one after another, whether or not they are async."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Coroutine
+from inspect import iscoroutine
+from typing import Any
+
+from clusterconsensus.errors import BrokenInvariantError
+
+logger = logging.getLogger("clusterconsensus.runtime")
+
+CLOSE_SECONDS = 5.0
+"""How long a closing member waits for callbacks."""
+
+
+class Callbacks:
+    """A bounded queue of callbacks, which is used only while an async one is running.
+
+    A member cannot wait for room, because a callback may itself wait for the member.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._pending: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
+        """The callbacks and their arguments. Only ``on_commit`` has any."""
+        self._task: asyncio.Task[None] | None = None
+        self._has_dropped = False
+        self.fail: Callable[[Exception], None] | None = None
+        """Stops the member; None while it does not run."""
+
+    def call(self, callback: Callable[..., object], *arguments: Any) -> None:
+        """Run a callback now, or after the earlier ones.
+
+        Raises:
+            BrokenInvariantError: it ran now, and raised.
+        """
+        if self._task is not None:
+            if len(self._pending) >= self._limit:
+                self._drop_oldest()
+            self._pending.append((callback, arguments))
+            return
+        try:
+            result = callback(*arguments)
+        except Exception as error:
+            raise _failure(error) from error
+        if iscoroutine(result):
+            self._task = asyncio.create_task(self._run(result), name="event handler")
+
+    def _drop_oldest(self) -> None:
+        """Drop a commit, or else two callbacks, so that gaining and losing mastership alternate."""
+        if not self._has_dropped:
+            self._has_dropped = True
+            logger.error(
+                "the event handler lags by %d callbacks (max_events), so the oldest are dropped: "
+                "a callback must start a task for long work",
+                self._limit,
+            )
+        index = next((index for index, each in enumerate(self._pending) if each[1]), None)
+        if index is not None:
+            del self._pending[index]
+        elif len(self._pending) > 1:
+            self._pending.popleft()
+            self._pending.popleft()
+
+    async def _run(self, first: Coroutine[Any, Any, object]) -> None:
+        try:
+            await self._finish(lambda: first)
+            while self._pending:
+                callback, arguments = self._pending.popleft()
+                await self._finish(callback, *arguments)
+        finally:
+            self._pending.clear()
+            self._task, self._has_dropped = None, False
+
+    async def _finish(self, callback: Callable[..., object], *arguments: Any) -> None:
+        try:
+            if iscoroutine(result := callback(*arguments)):
+                await result
+        except asyncio.CancelledError:
+            # A callback that awaits a cancelled task, or that ``aclose`` cancels, ends alone.
+            if self.fail is not None and self._task is not None and self._task.cancelling():
+                raise
+        except Exception as error:
+            if self.fail is None:
+                logger.exception("the event handler failed during shutdown")
+            else:
+                self.fail(_failure(error))
+
+    async def aclose(self) -> None:
+        """Wait for the callbacks. Then cancel the slow one, and let a last one report the stop."""
+        for _ in range(2):
+            if self._task is None or (await asyncio.wait([self._task], timeout=CLOSE_SECONDS))[0]:
+                return
+            if self._task is not None:
+                logger.warning("the member is closing, so a slow event callback is cancelled")
+                self._pending = deque(each for each in self._pending if not each[1])
+                self._task.cancel()
+        self._pending.clear()
+
+
+def _failure(error: Exception) -> BrokenInvariantError:
+    failure = BrokenInvariantError(f"the event handler raised {type(error).__name__}: {error}")
+    failure.__cause__ = error
+    return failure
