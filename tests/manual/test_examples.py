@@ -10,6 +10,7 @@ import shlex
 import subprocess
 import sys
 import textwrap
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock, patch
@@ -27,6 +28,7 @@ from clusterconsensus.cli import main
 from clusterconsensus.client import Client
 from clusterconsensus.store import Store
 from clusterconsensus.transport.grpc import GrpcTransport, clients_pb2, clients_pb2_grpc
+from clusterconsensus.transport.http import HttpTransport
 from tests.documents import FENCE, PAGES, ROOT, TEXTS, read
 from tests.http.helpers import running
 from tests.manual.pages import ADDRESS, Page, stated_output
@@ -224,8 +226,58 @@ async def test_store_clients_add_to_a_counter(page, capsys):
     assert capsys.readouterr().out == stated_output(blocking + asynchronous) == "1\n1\n"
 
 
+async def starts_reacts_and_closes(page):
+    def participant(**options):
+        member = Member("a", page.localize("10.0.0.1:7001"))
+        return Participant(
+            cluster="shop", member=member, state=page["Till"](), directory="b", **options
+        )
+
+    await page.arun("wait_for_master")
+    lines, shown = asyncio.Queue(), asyncio.Queue()
+    page.run("class Display", show=shown.put)
+    async with participant(event_handler=page["Display"]()) as first:
+        page.names |= {"shop": first, "print": lambda *words: lines.put_nowait(words)}
+        async with background(page.arun("commits=True")):
+            await page.arun("init_master", name="a")
+            await first.call(page["Till"].sell, 2)
+            assert (await lines.get(), await shown.get()) == (("sell", {"count": 2}), 2)
+    del page.names["print"]
+    second = participant()
+    closing = asyncio.create_task(page.arun("wait_closed", shop=second))
+    await asyncio.to_thread(until, lambda: second.is_master)
+    await page.arun("sold = await")
+    await second.aclose()
+    await closing
+    assert page["sold"] == 2
+
+
+async def sweeps(page):
+    page.execute(page.take("class Seats").replace("sleep(1)", "sleep(0.01)"), time=time)
+    state = page["Seats"]()
+    async with Participant(cluster="shop", state=state, **one_member(page, "seats")) as shop:
+        await shop.call(page["Seats"].hold, 1, 0)
+        await shop.call(page["Seats"].hold, 2, 3600)
+        async with background(page["sweep_seats"](shop)):
+            await asyncio.to_thread(until, lambda: state.held_until.keys() == {2})
+
+
+async def serves_clients(page):
+    page.run("@query")
+    address = page.localize("127.0.0.1:8001")
+    options = {"cluster": "shop", "member": "a", "members": {"a": address}}
+    for form in ("sync import Client", "client import Client"):
+        state, transport = page["Till"](), HttpTransport(address)
+        async with Participant(**options, state=state, directory=form, transport=transport):
+            if coroutine := await asyncio.to_thread(page.execute, page.take(form)):
+                await coroutine
+            else:
+                await asyncio.to_thread(page["client"].close)
+
+
 @examples_of("docs/machine.md")
-def test_replicated_class_accepts_the_generated_calls(page, capsys):
+def test_replicated_class_runs_in_each_way_of_the_guide(page, tls, capsys):
+    page.names |= {name: getattr(clusterconsensus, name) for name in clusterconsensus.__all__}
     page.run("class Till")
     blocking, asynchronous = page.take("sync import"), page.take("async with")
     for _ in range(2):
@@ -233,6 +285,9 @@ def test_replicated_class_accepts_the_generated_calls(page, capsys):
     assert capsys.readouterr().out == stated_output(blocking) + "4\n"
     asyncio.run(page.execute(asynchronous))
     assert capsys.readouterr().out == stated_output(asynchronous) == "2\n"
+    for part in (starts_reacts_and_closes, sweeps, serves_clients):
+        asyncio.run(asyncio.wait_for(part(page), PATIENCE))
+    assert capsys.readouterr().out == "2\n8\n" * 2
     page.run("any_call")
     options = one_member(page, "~/till-data")
     with sync.Participant(cluster="shop", state=page["Till"](), **options) as shop:
@@ -247,7 +302,7 @@ def test_replicated_class_accepts_the_generated_calls(page, capsys):
 
 
 @examples_of("docs/embedding.md")
-async def test_custom_state_starts_submits_reads_and_closes(page, tls, capsys):
+async def test_custom_state_submits_and_restarts(page, capsys):
     page.run("class Stock")
     blocking, asynchronous = page.take("sync import"), page.take("print(await")
     await asyncio.to_thread(page.execute, blocking.replace("stock-data", "other"))
@@ -259,28 +314,12 @@ async def test_custom_state_starts_submits_reads_and_closes(page, tls, capsys):
         page.run(marker)
     claims, context = SimpleNamespace(taken={}), SimpleNamespace(token=7)
     assert [page["apply"](claims, ["job", 1], context) for _ in range(2)] == [7, None]
-    await page.arun("wait_for_master")
-
-    def participant():
-        member = Member("a", page.localize("10.0.0.1:7001"))
-        return Participant(cluster="shop", member=member, state=page["LargeStock"](), directory="b")
-
-    lines = asyncio.Queue()
-    async with participant() as first:
-        page.names |= {"participant": first, "print": lambda *words: lines.put_nowait(words)}
-        async with background(page.arun("events()")):
-            await page.arun("init_master", name="a")
-            while await lines.get() != ("this member is now the master",):
-                pass
-        await page.arun("submit_all")
+    options = {"cluster": "shop", **one_member(page)}
+    async with Participant(state=page["LargeStock"](), **options) as first:
+        await page.arun("submit_all", participant=first)
         assert (page["left"], page["results"]) == (5, [4, 2])
-    second = participant()
-    closing = asyncio.create_task(page.arun("wait_closed", participant=second))
-    await asyncio.to_thread(until, lambda: second.is_master)
-    await page.arun("participant.read")
-    await second.aclose()
-    await closing
-    assert page["apples"] == 4
+    async with Participant(state=page["LargeStock"](), **options) as second:
+        assert await second.read(lambda stock: stock.items["apple"]) == 4
 
 
 @examples_of("docs/threads.md")

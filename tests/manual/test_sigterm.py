@@ -81,7 +81,7 @@ def test_program_stops_cleanly_on_sigterm(path, page, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", ["docs/embedding.md"])
+@pytest.mark.parametrize("path", ["docs/machine.md"])
 def test_handler_for_blocking_programs_stops_cleanly(page, tmp_path):
     [handler] = re.findall(r"`(signal\.signal\(.*?)`", page.text)
     source = f"""
