@@ -1,7 +1,7 @@
 """``python -m bench.plateau``: checks that memory stays level once the bounded caches are full.
 
 Three ``serve`` processes with default settings serve clients that come and go over TLS. The first
-third of the requests fills the caches that docs/operations.md lists by count or size. The run is
+third of the requests fills the history, the log cache and the digests of requests. The run is
 counted in requests, so it needs no idle machine. The exit status is 1 if the memory still grows.
 """
 
