@@ -13,9 +13,12 @@ from pydantic import BaseModel
 from clusterconsensus import InvalidChangeError, Machine
 from clusterconsensus.codec.models import encode_canonical
 from clusterconsensus.machine import read_only, shallow_copy
-from clusterconsensus.machine.read_only import run_read_only
 
 LARGE = 2_500
+
+
+def run_read_only(machine, name, function, budgets=None):
+    return read_only.run_read_only(machine, name, function, {} if budgets is None else budgets)
 
 
 @dataclass
@@ -169,3 +172,36 @@ def test_lookup_copies_no_large_object(read, monkeypatch):
     except KeyError:
         assert read not in LOOKUPS
     assert 0 < sum(copied) < read_only.SMALL_COST
+
+
+def total_lines(chat):
+    return sum(len(room.lines) for room in chat.rooms.values())
+
+
+def test_scans_of_a_query_that_has_passed_are_checked_only_within_the_budget(monkeypatch):
+    def record(value, limit, **options):
+        limits.append(limit)
+        return shallow_copy.ShallowCopy(value, limit, **options)
+
+    machine, budgets, limits = chat(LARGE), {}, []
+    monkeypatch.setattr(read_only, "ShallowCopy", record)
+    expected = run_read_only(machine, "peek", total_lines, budgets)
+    assert max(limits) > shallow_copy.MAX_COST
+    for largest in (shallow_copy.MAX_COST, read_only.SMALL_COST):
+        limits.clear()
+        assert run_read_only(machine, "peek", total_lines, budgets) == expected
+        assert max(limits) == largest
+        budgets["peek"].spend(1000)
+
+
+@pytest.mark.parametrize("change", [assign, extend, lambda chat: chat.tags.pop()])
+def test_change_outside_a_scan_is_refused_without_a_budget_and_ends_the_trust(change):
+    machine, budgets = chat(LARGE), {}
+    run_read_only(machine, "peek", total_lines, budgets)
+    budgets["peek"].spend(1000)
+    with pytest.raises(InvalidChangeError):
+        run_read_only(machine, "peek", change, budgets)
+    run_read_only(machine, "peek", total_lines, budgets)
+    with pytest.raises(InvalidChangeError):
+        run_read_only(machine, "peek", twice, budgets)
+    assert encode_canonical(vars(machine)) == encode_canonical(vars(chat(LARGE)))

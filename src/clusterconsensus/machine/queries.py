@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from clusterconsensus.calls import READ_OPTIONS
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine.base import BIND_ERRORS, Machine, resolve
-from clusterconsensus.machine.read_only import run_read_only
+from clusterconsensus.machine.read_only import Budgets, run_read_only
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
@@ -45,7 +45,7 @@ def check_query(function: Callable[..., Any]) -> None:
         )
 
 
-def run_query(machine: Machine, question: Any) -> bytes:
+def run_query(machine: Machine, question: Any, budgets: Budgets) -> bytes:
     """Call a query, given as ``[method, arguments, named arguments]``, and encode its result.
 
     Raises:
@@ -56,4 +56,6 @@ def run_query(machine: Machine, question: Any) -> bytes:
     except BIND_ERRORS as error:
         raise InvalidChangeError(f"invalid query of {type(machine).__name__}: {error}") from None
     check_query(getattr(machine, question[0]))
-    return run_read_only(machine, question[0], lambda own: method.function(own, *args[1:], **named))
+    return run_read_only(
+        machine, question[0], lambda own: method.function(own, *args[1:], **named), budgets
+    )

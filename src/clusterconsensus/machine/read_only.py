@@ -3,6 +3,9 @@
 Unlike ``ownership``, this checks every call, so the cost must not grow with the whole state. The
 function receives a small object as it is, after a ``ShallowCopy``. For a large one it receives a
 stand-in, which passes lookups on without a copy. Any other use of a large object copies it.
+
+That would make every *scan* of a large container many times slower. So once a function has passed,
+its scans are checked as in ``ownership``: within a time budget, and up to a fixed size.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable
 from inspect import getattr_static
+from time import thread_time
 from types import MethodType
 from typing import Any
 
@@ -21,13 +25,21 @@ from clusterconsensus.codec.models import encode_canonical
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.machine.base import Machine
 from clusterconsensus.machine.interception import refusal
-from clusterconsensus.machine.shallow_copy import CONTAINERS, ShallowCopy
+from clusterconsensus.machine.shallow_copy import CONTAINERS, MAX_COST, ShallowCopy
+from clusterconsensus.machine.time_budget import TimeBudget
 
 SMALL_COST = 2_000
 """The largest copy that is made in advance; see ``shallow_copy.MAX_COST``."""
 
+_SCANS = ("keys", "values", "items", "copy", "count", "index", "most_common", "total")
 
-def run_read_only(machine: Machine, name: str, function: Callable[[Any], Any]) -> bytes:
+Budgets = dict[str, TimeBudget | None]
+"""The time for checking the scans of each function that has run; None if it ever made a change."""
+
+
+def run_read_only(
+    machine: Machine, name: str, function: Callable[[Any], Any], budgets: Budgets
+) -> bytes:
     """Call a function with a machine, and return its encoded result. It may be called twice.
 
     Raises:
@@ -35,12 +47,14 @@ def run_read_only(machine: Machine, name: str, function: Callable[[Any], Any]) -
     """
 
     def attempt(provide: Callable[[_Copies, Any], Any]) -> bytes:
-        copies = _Copies()
+        copies = _Copies(budgets.get(name))
         try:
             return _encode(canonical(function(provide(copies, machine)), _encode))
         finally:
             if copies.undo_changes():
+                budgets[name] = None
                 raise refusal(machine, f"the query {name} tried to change {type(machine).__name__}")
+            budgets.setdefault(name, TimeBudget())
 
     try:
         return attempt(_Copies.lazily)
@@ -52,9 +66,10 @@ def run_read_only(machine: Machine, name: str, function: Callable[[Any], Any]) -
 
 
 class _Copies:
-    """The copies of the objects that one call has received."""
+    """The copies of the objects that one call has received. ``budget`` limits those of scans."""
 
-    def __init__(self) -> None:
+    def __init__(self, budget: TimeBudget | None) -> None:
+        self._budget = budget
         self._copies: list[ShallowCopy] = []
         self._provided: dict[int, Any] = {}
         """What the call has received for each object, by its id. That keeps the object alive."""
@@ -74,6 +89,16 @@ class _Copies:
         if self._provided.get(id(value)) is not value:
             self._copies.append(ShallowCopy(value, sys.maxsize, finds_new_attributes=True))
             self._provided[id(value)] = value
+        return value
+
+    def for_scan(self, value: Any) -> Any:
+        """Return a large object for a loop, after copying as much as the budget allows."""
+        if self._budget is None:
+            return self.completely(value)
+        if self._budget.is_available():
+            began = thread_time()
+            self._copies.append(ShallowCopy(value, MAX_COST))
+            self._budget.spend(2 * (thread_time() - began))  # the comparison takes as long
         return value
 
     def undo_changes(self) -> bool:
@@ -100,7 +125,7 @@ class _LargeObject:
         if type(target) in CONTAINERS and name != "__class__":
             if name == "get" and isinstance(target, dict):
                 return lambda key, default=None: self[key] if key in target else default
-            return getattr(_actual(self), name)
+            return getattr(_scanned(self) if name in _SCANS else _actual(self), name)
         if isinstance(declared := getattr_static(type(target), name, None), property):
             return declared.__get__(self)
         found = getattr(target, name)
@@ -127,10 +152,10 @@ class _LargeObject:
         return bool(_parts(self)[0])
 
     def __iter__(self) -> Any:
-        return iter(_actual(self))
+        return iter(_scanned(self))
 
     def __reversed__(self) -> Any:
-        return reversed(_actual(self))
+        return reversed(_scanned(self))
 
     def __eq__(self, other: object) -> Any:
         return _actual(self) == other
@@ -150,6 +175,11 @@ def _parts(stand_in: _LargeObject) -> tuple[Any, _Copies]:
 def _actual(stand_in: _LargeObject) -> Any:
     target, copies = _parts(stand_in)
     return copies.completely(target)
+
+
+def _scanned(stand_in: _LargeObject) -> Any:
+    target, copies = _parts(stand_in)
+    return copies.for_scan(target)
 
 
 def _dump(value: Any) -> msgspec.Raw:

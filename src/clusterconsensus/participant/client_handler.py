@@ -22,6 +22,7 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.queries import run_query
+from clusterconsensus.machine.read_only import Budgets
 from clusterconsensus.participant.client_access import ClientAccess
 from clusterconsensus.runtime.tracebacks import TracebackLog
 from clusterconsensus.settings import Settings
@@ -79,6 +80,7 @@ class ParticipantClientHandler(Responder):
         self._participant = participant
         self._access = participant.client_access
         self._tracebacks = TracebackLog()
+        self._budgets: Budgets = {}
         self._answers: dict[type[Any], Callable[[Any], Awaitable[object]]] = {
             calls.Read: self._read,
             calls.Status: self._status,
@@ -187,12 +189,16 @@ class ParticipantClientHandler(Responder):
 
     def _query_of(self, call: calls.Read) -> Callable[[Any], object]:
         if call.packed:
-            return partial(run_query, question=self._unpack([call.question])[0])
+            return partial(
+                run_query, question=self._unpack([call.question])[0], budgets=self._budgets
+            )
         state = self._participant.state
         if callable(getattr(state, "query", None)):
             return lambda state: state.query(call.question)
         if isinstance(state, Machine):
-            return lambda state: msgspec.msgpack.decode(run_query(state, call.question))
+            return lambda state: msgspec.msgpack.decode(
+                run_query(state, call.question, self._budgets)
+            )
         raise SettingsError(
             f"the state {type(state).__name__} has no method 'query', so only members can read it"
         )
