@@ -2,10 +2,17 @@
 
 import asyncio
 import contextlib
+import sys
 from contextvars import ContextVar
 
+import pytest
+from asgiref.local import Local
+from flask import Flask, current_app
+
+from clusterconsensus.jobs import Jobs
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.store.virtual import at_levels
+from tests.sync.helpers import until
 
 language = ContextVar("language")
 
@@ -45,3 +52,97 @@ def test_jobs_in_the_calling_thread_see_its_variables_and_leave_them_unchanged()
         store.run_until_empty(store.queue("x"), job)
     assert (seen, language.get()) == (["en", "en"], "en")
     language.reset(with_default)
+
+
+class Connection:
+    def close(self):
+        pass
+
+
+class AsyncConnection:
+    async def close(self):
+        pass
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("kind", [Connection, AsyncConnection, object])
+def test_only_locals_that_hold_connections_outlive_a_job_even_if_it_fails(kind, is_async):
+    def job(_):
+        if not hasattr(local, "value"):
+            local.value = kind()
+        seen.append(local.value)
+        raise KeyError
+
+    async def async_job(_):
+        job(_)
+
+    local, seen = Local(), []
+    with BlockingTemporaryStore() as store:
+        registered = Jobs(store).queue("x", max_tries=3)(async_job if is_async else job)
+        registered.put(b"")
+        store.run_until_empty(registered)
+    assert (len(seen), len(set(seen))) == (3, 1 if kind is Connection else 3)
+
+
+def test_job_that_empties_a_local_leaves_it_unchanged_for_the_next():
+    def job(_):
+        seen.append(local.language)
+        del local.language
+
+    local, seen = Local(), []
+    local.language = "en"
+    with BlockingTemporaryStore() as store:
+        for value in "01":
+            store.queue("x").put(value)
+        store.run_until_empty(store.queue("x"), job)
+    assert seen == ["en", "en"]
+
+
+@pytest.mark.parametrize("kind", ["blocking", "async job", "async context"])
+def test_context_encloses_each_job_and_sees_its_failure(kind):
+    @contextlib.contextmanager
+    def context():
+        language.set("de")
+        try:
+            yield
+        finally:
+            seen.append(sys.exc_info()[0])
+
+    @contextlib.asynccontextmanager
+    async def async_context():
+        with context():
+            yield
+
+    def job(_):
+        seen.append(language.get())
+        if len(seen) == 1:
+            raise KeyError
+
+    async def async_job(_):
+        await asyncio.sleep(0)
+        job(_)
+
+    seen = []
+    with BlockingTemporaryStore() as store:
+        jobs = Jobs(store, context=async_context if kind == "async context" else context)
+        registered = jobs.queue("x")(job if kind == "blocking" else async_job)
+        registered.put(b"")
+        store.run_until_empty(registered)
+    assert seen == ["de", KeyError, "de", None]
+
+
+def test_context_that_is_set_later_encloses_the_job_of_a_schedule():
+    app, seen = Flask("shop"), []
+    with BlockingTemporaryStore() as store:
+        jobs = Jobs(store)
+        jobs.schedule("x", every=0.01)(lambda: seen.append(current_app.name))
+        jobs.context = app.app_context
+        with jobs:
+            until(lambda: seen)
+    assert seen[0] == "shop"
+
+
+@pytest.mark.parametrize("context", ["app", Flask("shop").app_context(), contextlib.ExitStack()])
+def test_context_that_is_not_a_function_is_refused(context):
+    with BlockingTemporaryStore() as store, pytest.raises(TypeError, match="without parentheses"):
+        Jobs(store, context=context)

@@ -280,3 +280,56 @@ def test_async_django_jobs_have_own_connections_which_are_closed(site, module):
     until(site.store.queue("stuck").dead)  # although its query hangs
     site.store.queue("release").put("")
     until(lambda: site.lines("notes") == ["began", "[(1,), (2,)] 3"])
+
+
+@pytest.mark.parametrize("module", ["sync", "store"])
+@pytest.mark.parametrize("prefix", ["", "async "])
+def test_jobs_keep_connections_but_neither_django_state_nor_the_sentry_user(site, module, prefix):
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db", "CONN_MAX_AGE": None}
+    site.write("settings.py", f"DATABASES = {{'default': {database}}}; TIME_ZONE = 'UTC'")
+    site.environment["DJANGO_SETTINGS_MODULE"] = "settings"
+    source = f"""
+        import sentry_sdk
+        from asgiref.sync import sync_to_async
+        from django.core.cache import caches
+        from django.core.files.storage import storages
+        from django.db import connection
+        from django.utils import timezone, translation
+
+        class Transport(sentry_sdk.transport.Transport):
+            def capture_envelope(self, envelope):
+                if event := envelope.get_event():
+                    note(event["message"], event.get("user"), event["tags"])
+
+        sentry_sdk.init(
+            "http://key@127.0.0.1/1", transport=Transport, auto_enabling_integrations=False
+        )
+        sentry_sdk.get_global_scope().set_tag("site", "shop")
+        sentry_sdk.set_user(None)  # creates a scope that the loops can inherit
+        used, opened = set(), []
+
+        def work():
+            connection.ensure_connection()
+            used.update([caches["default"], storages["default"]])
+            with open("connections", "a") as file:
+                print(id(connection.connection), file=file)
+            opened.append(connection.connection)  # so that its id stays unique
+            state = translation.get_language(), timezone.get_current_timezone_name()
+            sentry_sdk.capture_message(" ".join([*state, str(len(used))]))
+            translation.activate("de")
+            timezone.activate("Asia/Tokyo")
+            sentry_sdk.set_user({{"id": "ada"}})
+            sentry_sdk.set_tag("site", "other")
+
+        @jobs.queue("x", concurrency=1)
+        {prefix}def job(_):
+            {"await sync_to_async(work)()" if prefix else "work()"}
+    """
+    site.install(source, module)
+    for _ in range(10):
+        site.store.queue("x").put("")
+    site.worker("shop")
+    until(lambda: len(site.lines("notes")) == 10)
+    assert site.lines("notes") == ["en-us UTC 2 None {'site': 'shop'}"] * 10
+    # An async job opens another if the previous job's thread has not become idle yet.
+    assert len(set(site.lines("connections"))) <= (3 if prefix else 1)

@@ -121,6 +121,11 @@ def test_worker_outlives_the_termination_of_a_child_and_exits_despite_a_hanging_
         ("a = Jobs(store)", "program:b", 2, "program has no Jobs object named 'b'"),
         ("a = b = Jobs(store)", "program", 2, "must import the modules that register them"),
         ("a, b = Jobs(store), Jobs(store)", "program", 2, "select program:a or program:b"),
+        ("", "program:make()", 2, "'make()' is not a factory of program"),
+        ("def make(name): pass", "program:make('a')", 2, "without arguments"),
+        ("def make(): pass", "program:make()", 2, "create one in app.extensions"),
+        ("a, b = Jobs(store), Jobs(store); make = list", "program:make()", 2, "that returns one"),
+        ("def make(): raise KeyError", "program:make()", 1, "in make"),
         ("import rich.absent", "program", 1, 'program.py", line 4'),
     ],
 )

@@ -22,7 +22,8 @@ def add_to(commands: Commands) -> None:
     worker.add_argument(
         "module",
         metavar="MODULE[:NAME]",
-        help="module that has the Jobs object, such as shop.jobs; NAME selects one of several",
+        help="module that has the Jobs object, such as shop.jobs; NAME selects one of several, "
+        "or calls a factory, such as create_app()",
     )
     worker.add_argument(
         "--threads",

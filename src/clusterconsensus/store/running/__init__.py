@@ -1,5 +1,6 @@
 """The machinery that runs the jobs of queues and schedules, in the calling process.
 
-``loops`` claims work and acknowledges it, ``executor`` calls each job, and ``isolation`` decides
-when a job must run alone, which ``charges`` records in the store. The recipes supply the claims.
+``loops`` claims work and acknowledges it, and ``executor`` calls each job in its ``job_context``.
+``isolation`` decides when a job must run alone, which ``charges`` records in the store. The recipes
+supply the claims.
 """

@@ -7,12 +7,17 @@ Django is never imported here: a program that has not imported its ORM has no co
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
 from types import FrameType
 from typing import Any
 
 CANCEL_SECONDS = 1.0
+
+idle_threads = ContextVar[dict[int, list[Any]]]("clusterconsensus.idle_threads")
+"""By process id, asgiref's handles of the threads that a loop keeps for their open connections."""
 
 
 def refresh() -> None:
@@ -48,6 +53,8 @@ def cancel_queries(connections: list[Any], frames: Iterable[FrameType]) -> None:
 
 def discard(connections: list[Any]) -> None:
     """Close and forget this thread's connections, which an interruption can leave in any state."""
+    with contextlib.suppress(Exception):  # a response may be left unread
+        sys.modules["django.core.cache"].caches.close_all()
     for each in connections:
         with contextlib.suppress(Exception):
             each.close()
@@ -57,23 +64,42 @@ def discard(connections: list[Any]) -> None:
 
 @contextlib.contextmanager
 def own_thread() -> Iterator[None]:
-    """Give an async job its own thread for queries, and so its own connections, like a request."""
+    """Give an async job its own thread for queries. A later job reuses persistent connections."""
     if not _is_in_use():
         yield
         return
     # Leaving a ``ThreadSensitiveContext`` block would wait for a query that hangs, in some versions
     # by blocking the event loop.
     asgiref = sys.modules["asgiref.sync"]
-    adapter, context = asgiref.SyncToAsync, asgiref.ThreadSensitiveContext()
+    idle_threads.set(by_process := idle_threads.get({}))
+    adapter, idle = asgiref.SyncToAsync, by_process.setdefault(os.getpid(), [])
+    context = idle.pop() if idle else asgiref.ThreadSensitiveContext()
+    threads = adapter.context_to_thread_executor
+
+    def release() -> None:
+        """Keep the thread if it has a clean connection. This waits for the job's last query."""
+        connections = sys.modules["django.db"].connections
+        with contextlib.suppress(Exception):
+            refresh()
+            kept = [each for each in connections.all(initialized_only=True) if each.connection]
+            if kept and not any(each.in_atomic_block for each in kept):
+                idle.append(context)
+                return
+        threads.pop(context).shutdown(wait=False)
+        connections.close_all()
+
+    with contextlib.suppress(Exception):
+        refresh()  # those of the event loop itself, with DJANGO_ALLOW_ASYNC_UNSAFE
+    if context in threads:
+        threads[context].submit(refresh)
     token = adapter.thread_sensitive_context.set(context)
     try:
         yield
     finally:
         with contextlib.suppress(ValueError):  # the garbage collector runs in another context
             adapter.thread_sensitive_context.reset(token)
-        if thread := adapter.context_to_thread_executor.pop(context, None):
-            thread.submit(sys.modules["django.db"].connections.close_all)
-            thread.shutdown(wait=False)
+        if context in threads:
+            threads[context].submit(release)
 
 
 def _is_in_use() -> bool:

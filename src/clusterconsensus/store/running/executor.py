@@ -23,6 +23,7 @@ from clusterconsensus.store.caller.background import background
 from clusterconsensus.store.caller.drain import CANCEL_SECONDS
 from clusterconsensus.store.caller.keeper import LeaseState
 from clusterconsensus.store.running import django_connections
+from clusterconsensus.store.running.job_context import keep_connections, sentry_scope
 
 ArgumentT = TypeVar("ArgumentT")
 
@@ -146,7 +147,7 @@ def _in_own_context(work: Coroutine[Any, Any, None]) -> Generator[Any, None, Non
     A new task would do that too, but a stop or a close recognizes a job by the task of its loop.
     """
     context = copy_context()
-    with contextlib.suppress(StopIteration):
+    try:
         awaited = context.run(work.send, None)
         while True:
             try:
@@ -156,6 +157,11 @@ def _in_own_context(work: Coroutine[Any, Any, None]) -> Generator[Any, None, Non
             else:
                 step = functools.partial(work.send, None)
             awaited = context.run(step)
+    except StopIteration:
+        return
+    finally:
+        if not isinstance(sys.exception(), GeneratorExit):  # from the garbage collector
+            keep_connections(context)
 
 
 async def await_job(job: Callable[[ArgumentT], object], argument: ArgumentT) -> None:
@@ -181,7 +187,7 @@ def call_job(job: Callable[[ArgumentT], object], argument: ArgumentT) -> None:
         _warn_about_preload()
     django_connections.refresh()
     try:
-        with _exits_as_failures():
+        with sentry_scope(), _exits_as_failures():
             _check_finished(job(argument))
     except asyncio.CancelledError as error:  # from the job's own ``asyncio.run``
         raise RuntimeError("the job was cancelled") from error

@@ -26,6 +26,7 @@ from clusterconsensus.store.caller.keeper import CLOSED
 from clusterconsensus.store.caller.redirectable import STATEFUL
 from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS, may_pass
 from clusterconsensus.store.running.executor import Executor, release_frames
+from clusterconsensus.store.running.job_context import sentry_scope
 from clusterconsensus.util.loggers import enable_loggers
 
 logger = logging.getLogger("clusterconsensus.store")
@@ -68,7 +69,8 @@ class Loops(ABC):
             while loop.goes_on():
                 await executor.until_ready()
                 try:
-                    await self._run_next(loop, executor)
+                    with sentry_scope():  # a failure is logged with the user of an async job
+                        await self._run_next(loop, executor)
                     is_outage = False
                 except Exception as error:
                     if loop.is_stopping:
