@@ -326,7 +326,7 @@ class DamagedError(StorageError):
 class StoragePoisonedError(StorageError):
     """A write or a sync failed, so what is on the disk is unknown.
 
-    The participant stops; a restart reads the disk again. A failed sync is never tried again (W2).
+    The participant stops; a restart reads the disk again. A failed sync is never tried again.
     """
 
     code = "storage_poisoned"

@@ -36,7 +36,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """A master whose disk has not finished a sync for this long steps down."""
     reconnect_delay_seconds: float = 0.02
     """Maximum random delay before a follower starts an election after losing its connection to the
-    master (E13).
+    master.
     """
     submit_timeout_seconds: float = 10.0
     """Default timeout of ``submit``, including retries."""
@@ -100,7 +100,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Memory for caching applied log entries for followers. Older entries are read from disk."""
     snapshot_log_bytes: int = 64 * MIB
     """A snapshot is taken when the log has grown by this much, and by at least the size of the
-    previous snapshot (S5). Within ten seconds of the previous snapshot, this threshold is four
+    previous snapshot. Within ten seconds of the previous snapshot, this threshold is four
     times as high.
     """
     snapshot_entries: int = 1_000_000
@@ -113,15 +113,14 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Whether closing takes a snapshot, so that the next start need not apply the log again."""
     keep_log_entries: int = 10_000
     """Number of log entries kept although a snapshot covers them, so that a briefly absent member
-    can catch up without a snapshot transfer (S6).
+    can catch up without a snapshot transfer.
     """
     keep_log_bytes: int = 256 * MIB
     """Limit on the log size that ``keep_log_entries`` may retain. Entries after the older of the
     two snapshots are always kept.
     """
     max_kept_log_entries: int = 10_000_000
-    """Maximum number of log entries that a running snapshot transfer may keep from being compacted
-    (S6).
+    """Maximum number of log entries that a running snapshot transfer may keep from being compacted.
     """
     max_kept_log_bytes: int = 1024 * MIB
     """The same limit in bytes; twice the snapshot's size if that is more."""
@@ -136,14 +135,14 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     the transfer has reached half of its limit in bytes.
     """
     scrub_bytes_per_second: int = 1 * MIB
-    """Rate at which closed journal segments and snapshots are reread to detect corruption (W8)."""
+    """Rate at which closed journal segments and snapshots are reread to detect corruption."""
     repair: bool = True
     """Whether a member with a corrupt journal starts without a vote and recovers the lost entries
-    from the others (W4). If false, it refuses to start.
+    from the others. If false, it refuses to start.
     """
     lease_reads: bool = False
     """Whether the master may serve reads without a round trip while it holds a lease from a
-    majority (L2). Only members with this setting grant leases. Relies on ``max_clock_drift``. A
+    majority. Only members with this setting grant leases. Relies on ``max_clock_drift``. A
     crashed master is then replaced only after ``election_timeout_seconds``.
     """
     max_clock_drift: float = 0.1
@@ -167,7 +166,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Size of each journal segment file. Segments are preallocated."""
     paranoid: bool = False
     """Treat an invalid last batch in the journal as corruption of acknowledged data, even if it
-    looks like a torn write from a crash (W3).
+    looks like a torn write from a crash.
     """
     verify_replay: bool = True
     """If a changed state machine cannot reproduce the logged history, start only if another member
@@ -176,7 +175,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def lease_seconds(self) -> float:
-        """Duration of the read lease that a follower grants with each acknowledgement (L2)."""
+        """Duration of the read lease that a follower grants with each acknowledgement."""
         return self.election_timeout_seconds if self.lease_reads else 0.0
 
     @property

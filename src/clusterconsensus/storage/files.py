@@ -77,8 +77,7 @@ class WritableFile(Protocol):
         """Make all written data durable, with the metadata needed to read it.
 
         Raises:
-            OSError: any write since the last successful sync may be lost, even if a retry succeeds
-                (W2).
+            OSError: any write since the last successful sync may be lost, even if a retry succeeds.
         """
         ...
 

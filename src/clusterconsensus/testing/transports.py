@@ -190,7 +190,7 @@ class TransportSuite(TransportHarness):
     def test_only_the_end_of_a_process_is_news(self) -> None:
         """The transport must call ``disconnected`` promptly when a peer's process exits, even if
         nothing is being sent, so that a new master can be elected immediately. A reset or closed
-        connection shows the exit (E13). It must not report an idle, slow or suspended peer, because
+        connection shows the exit. It must not report an idle, slow or suspended peer, because
         that would depose a live master.
         """
 

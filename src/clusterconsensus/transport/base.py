@@ -43,12 +43,12 @@ class Receiver(Protocol):
                 Messages that arrived together should be delivered together.
             sender: The sender's member id if the transport has *authenticated* it, for example by
                 certificate; otherwise None. If it is set, messages that claim another sender are
-                dropped (I4).
+                dropped.
         """
         ...
 
     def disconnected(self, member: Member) -> None:
-        """Report that a member is down: its connection was reset, closed or refused (E13).
+        """Report that a member is down: its connection was reset, closed or refused.
 
         Do not report timeouts, which may only mean a slow network. A duplicate report is harmless;
         reporting a live member can cause an election.

@@ -171,7 +171,7 @@ class Tls:
     def name_shown(self, names: Iterable[str], member_id: str) -> str | None:
         """Return the certificate name that authenticates ``member_id``, or None.
 
-        An empty id matches any member, because a joining member may know only an address (I1).
+        An empty id matches any member, because a joining member may know only an address.
         """
         if member_id:
             return self.name_of(member_id) if self.speaks_for(names, member_id) else None
