@@ -30,14 +30,15 @@ OBJECT_LINK = re.compile(r"\]\(api(?:-store)?\.md#(clusterconsensus\.[\w.]+)\)")
 MOVED = {
     "comparison": "alternatives.html",
     "divergence": "protocol.html",
+    "exact-django-cache": "django-cache.html",
     "examples": "index.html",
+    "rehearsal": "testing.html",
+    "stability": "compatibility.html",
     "testing-your-parts": "extending.html",
     "transports": "extending.html",
+    "upgrading": "compatibility.html",
 }
 """The redirect target of each page that no longer exists."""
-
-RULES = re.compile(r" \([A-Z]-?\d+[a-z]?(?:(?:, | to )[A-Z]-?\d+[a-z]?)*\)")
-"""Citations of protocol rules, which are meant for maintainers and hidden in the API's pages."""
 
 
 @cache
@@ -124,9 +125,9 @@ def write_config(path: Path) -> None:
 
 
 def clean_docstrings(site: Path) -> None:
-    """Remove rule citations, and the double colons that introduce examples."""
+    """Remove the double colons that introduce examples."""
     for page in [*site.glob("api*.html"), *site.glob("api/*.html")]:
-        html = RULES.sub("", page.read_text("utf-8"))
+        html = page.read_text("utf-8")
         page.write_text(html.replace("<p>::</p>", "").replace("::</p>", ":</p>"), "utf-8")
 
 

@@ -76,7 +76,7 @@ class Operator:
         return PLANNED
 
     def upgrade_each_host(self) -> Limits:
-        """upgrading.md, "Steps". Each mix of versions serves under an old and a new master."""
+        """compatibility.md, "Upgrading". Each mix of versions has an old and a new master."""
         for cluster, backup in self._backups.items():
             self._a.operate(cluster, "snapshot", "save", f"{backup}.first")
         for host in self._hosts:

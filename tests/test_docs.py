@@ -8,6 +8,7 @@ import contextlib
 import hashlib
 import inspect
 import os
+import pkgutil
 import re
 import signal
 import sys
@@ -196,6 +197,27 @@ def test_the_source_cites_every_rule() -> None:
     assert rules - cited == {"E12"}  # which follows from others
 
 
+def public_docstrings(node: ast.AST) -> Iterator[str]:
+    """Yield the docstrings of a definition, and of its attributes and public methods."""
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.Expr) and isinstance(child.value, ast.Constant):
+            yield str(child.value.value)
+        elif not getattr(child, "name", "_").startswith("_"):
+            yield from public_docstrings(child)
+
+
+@pytest.mark.slow
+def test_public_docstrings_cite_no_rules() -> None:
+    pages = read(DOCS / "api.md") + read(DOCS / "api-store.md")
+    names = re.findall(r"^::: ([\w.]+)$", pages, re.MULTILINE)
+    # Importing the Django backends needs a configured project.
+    listed = [pkgutil.resolve_name(name) for name in names if ".django." not in name]
+    for each in {base for found in listed for base in getattr(found, "__mro__", [found])}:
+        if getattr(inspect.getmodule(each), "__name__", "").startswith("clusterconsensus"):
+            docstrings = public_docstrings(ast.parse(inspect.getsource(each)))
+            assert RULE.findall(" ".join(docstrings)) == [], each
+
+
 def test_no_rule_is_missing_from_the_protocol_page() -> None:
     last = {
         "D": 10,
@@ -252,7 +274,7 @@ def test_every_relative_link_resolves(path: Path) -> None:
 
 def test_feature_levels_are_explained_only_for_upgrades_and_in_the_protocol() -> None:
     mentions = {path.name for path in TEXTS if re.search(r"\blevel\s+\d", read(path))}
-    assert mentions == {"CHANGELOG.md", "compatibility.md", "protocol.md", "upgrading.md"}
+    assert mentions == {"CHANGELOG.md", "compatibility.md", "protocol.md"}
 
 
 @pytest.mark.parametrize("path", TEXTS, ids=lambda path: str(path.name))
@@ -278,6 +300,10 @@ def test_the_manual_stays_within_its_words() -> None:
     words = {page.name: len(read(page).split()) for page in PAGES}
     assert sum(words[name] for name in re.findall(r"(\S+\.md)", first_parts)) <= 24_000
     assert sum(words.values()) <= 53_000
+
+
+def test_the_manual_stays_within_its_pages() -> None:
+    assert len(PAGES) <= 57
 
 
 @pytest.mark.parametrize("source", sorted(DOCS.glob("diagrams/*.d2")), ids=lambda path: path.name)

@@ -167,11 +167,6 @@ def test_readme_programs_run_as_typed(page, monkeypatch, capsys):
     assert capsys.readouterr().out == "sending a mail to ada\n" * 2
 
 
-@examples_of("docs/index.md")
-def test_introduction_prints_the_next_number_in_each_run(page, capsys):
-    assert_sells_two_apples(page, capsys)
-
-
 @examples_of("examples/bank_accounts.py")
 def test_bank_refuses_the_transfer_in_its_second_run(page, capsys):
     for _ in range(2):
