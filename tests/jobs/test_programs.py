@@ -89,6 +89,26 @@ def test_workers_beside_0_6_0_do_not_repeat_a_single_try(site, releases, tmp_pat
     assert site.lines("notes") == [str(releases.startswith("old"))]
 
 
+def test_workers_of_0_7_0_and_of_this_version_find_a_culprit_together(site, tmp_path_factory):
+    site.install("""
+        from clusterconsensus import __version__
+
+        @jobs.queue("x", ttl=2, max_tries=5)
+        def resize(_):
+            note(__version__ == "0.7.0")
+            os.kill(os.getpid(), signal.SIGKILL)
+    """)
+    own, old = site.environment, {"PYTHONPATH": str(unpacked(RELEASES[7], tmp_path_factory))}
+    site.store.queue("x").put("broken")
+    for number in range(5):
+        site.environment = own | old if number % 2 else own
+        assert site.worker("shop").wait(PATIENCE) == -signal.SIGKILL
+    site.environment = own | old
+    site.worker("shop")
+    until(site.store.queue("x").dead)
+    assert site.lines("notes") == ["False", "True", "False", "True", "False"]
+
+
 EXITING = """
 from concurrent.futures import ThreadPoolExecutor
 from clusterconsensus.sync.wrapper import wrapped
