@@ -131,7 +131,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A tick of schedule {{ $labels.schedule }} of cluster {{ $labels.cluster }} is overdue by {{ $value | humanizeDuration }}."
-          description: "Start a runner, or check whether the previous job hangs."
+          description: "Start a runner, or check whether the previous job hangs. If the schedule is retired, run `clusterconsensus store remove-schedule NAME`."
       - alert: CertificateEnds
         expr: clusterconsensus_network_certificate_seconds < 604800
         labels: {severity: warning}

@@ -53,6 +53,26 @@ async def command(address, *arguments):
     return await asyncio.to_thread(cli, ["store", *arguments, "--address", address])
 
 
+def test_command_removes_only_the_named_schedule(tmp_path, capsys):
+    async def main():
+        async with serving(tmp_path) as (store, address, _):
+            for name in ("report", "report/daily", MARKUP):
+                async with store.schedule(name, every=0.01).claim():
+                    pass
+            assert await command(address, "remove-schedule", "report") == 0
+            assert await command(address, "remove-schedule", MARKUP) == 0
+            assert f"removed schedule '{ESCAPED}'" in capsys.readouterr().out
+            assert await command(address, "remove-schedule", "report") == 1
+            assert "there is no schedule 'report'" in capsys.readouterr().err
+            assert await command(address, "remove-schedule", "report", "--json") == 1
+            assert json.loads(capsys.readouterr().out)["removed"] is False
+            assert await command(address, "schedules", "--json") == 0
+            rows = json.loads(capsys.readouterr().out)["rows"]
+            assert [row["name"] for row in rows] == ["report/daily"]
+
+    run(main())
+
+
 def test_commands_cancel_an_entry_and_clear_a_queue(tmp_path, capsys):
     async def main():
         async with serving(tmp_path) as (store, address, _):

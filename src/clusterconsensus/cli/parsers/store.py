@@ -87,6 +87,14 @@ def add_to(commands: Commands) -> None:
     which.add_argument("id", nargs="?", metavar="ID", help="id of one dead letter")
     which.add_argument("--all", action="store_true", help="delete all dead letters of the queue")
 
+    parser = add(
+        "remove-schedule",
+        "delete the record of a schedule that no longer runs",
+        "Delete the record of a schedule that no longer runs, so that it is not reported as "
+        "overdue. A runner that still has the schedule creates it again, and can miss a tick.",
+    )
+    parser.add_argument("name", type=os.fsencode, metavar="NAME", help="name of the schedule")
+
 
 def _add_queue(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("queue", type=os.fsencode, metavar="QUEUE", help="name of the queue")
