@@ -103,6 +103,29 @@ class RealTransactions(TransactionTestCase):
             result = note.enqueue("lost")
         assert result.status == "READY"
 
+    def test_each_task_that_an_error_loses_is_logged_without_its_arguments(self):
+        @transaction.atomic
+        def view():
+            note.enqueue("stored")
+            transaction.on_commit(broken.start)
+            lost.extend(note.enqueue("secret") for _ in range(3))
+            with transaction.atomic():
+                note.enqueue("rolled back")
+                transaction.set_rollback(True)
+
+        error, lost = OutcomeUnknownError("timed out"), []
+        broken = mock.patch.object(type(current_store()), "queue", side_effect=error)
+        with transaction.atomic():
+            note.enqueue("of an earlier transaction")
+        with self.assertLogs("clusterconsensus.django") as log, pytest.raises(OutcomeUnknownError):
+            view()
+        broken.stop()
+        assert stored() == 2
+        for result, line in zip(lost, log.output, strict=True):
+            assert f"failed to enqueue task {result.id} ('{note.module_path}')" in line
+            assert "secret" not in line
+        assert "timed out" in log.output[0]
+
     def test_requests(self):
         assert self.client.get("/succeed").content == b"0"
         with pytest.raises(ValueError, match="fail"):

@@ -1,40 +1,62 @@
-"""Defers an action until all database transactions that are open in this thread have committed.
+"""Defers a task until all database transactions that are open in this thread have committed.
 
 Django keeps the callbacks, and drops those of a transaction or savepoint that is rolled back.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from django.db import connections
+
+logger = logging.getLogger("clusterconsensus.django")
+
+_registered: WeakKeyDictionary[Any, WeakValueDictionary[object, _Callback]] = WeakKeyDictionary()
+"""The callbacks of each connection that Django has not dropped. Its own list is hidden while it
+runs them. A callback is in no reference cycle, so a rollback removes it from here at once."""
 
 
 @dataclass(eq=False)
 class _Callback:
-    """The commit of one database. The last callback in ``waiting`` runs the action."""
+    """The commit of one database. The callback of the last one in ``waiting`` runs the action."""
 
     key: object
     subject: Any
     action: Callable[[], None]
-    waiting: set[_Callback]
+    connection: Any
+    waiting: set[Any]
 
     def __call__(self) -> None:
-        if self in self.waiting:  # a test can run a callback twice
-            self.waiting.remove(self)
-            if not self.waiting:
-                self.action()
+        if self.connection in self.waiting:  # a test can run a callback twice
+            self.waiting.remove(self.connection)
+            try:
+                if not self.waiting:
+                    self.action()
+            except BaseException:  # Django then skips the remaining callbacks
+                for each in _registered[self.connection].values():
+                    if self.connection in each.waiting:
+                        log_loss(each.subject, "an earlier task of its transaction raised an error")
+                raise
+
+
+def log_loss(task: Any, reason: str) -> None:
+    """Log the id and the path of a task whose transaction has committed without it."""
+    logger.error("failed to enqueue task %s (%r) after the commit: %s", task.id, task.path, reason)
 
 
 def after_commit(key: object, subject: object, action: Callable[[], None]) -> None:
     """Run an action after the commits, or now if there is no transaction."""
-    waiting: set[_Callback] = set()
+    waiting: set[Any] = set()
     for connection in connections.all(initialized_only=True):
         # Without autocommit, the end of the block is no commit and runs no callbacks.
         if connection.in_atomic_block and connection.commit_on_exit:
-            waiting.add(callback := _Callback(key, subject, action, waiting))
+            waiting.add(connection)
+            callback = _Callback(key, subject, action, connection, waiting)
+            _registered.setdefault(connection, WeakValueDictionary())[key] = callback
             connection.on_commit(callback)
     if not waiting:
         action()
