@@ -76,7 +76,7 @@ class ScheduleRow(msgspec.Struct, frozen=True):
 
     name: str
     state: str
-    """``new``, ``running``, ``done``, ``failed``, ``interrupted`` or ``invalid``."""
+    """``new``, ``running``, ``enqueued``, ``done``, ``failed``, ``interrupted`` or ``invalid``."""
     rule: str = ""
     owner: str = ""
     started: float | None = None

@@ -1,18 +1,25 @@
 """Fixtures and helpers that run ``sample_tasks`` on a test store."""
 
+import io
+from datetime import timedelta
 from importlib import import_module
 from types import SimpleNamespace
+from zoneinfo import ZoneInfo
 
 import pytest
 from django.conf import LazySettings, settings
+from django.core.management import call_command
 from django.test import override_settings
 
 from clusterconsensus.store import Entry
+from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.patience import PATIENCE
+from tests.sync.helpers import until
 
 MODULE = "tests.django_backends.sample_tasks"
 QUEUE = "django-tasks:default:default"
+DAILY = {f"{MODULE}.echo": "0 3 * * *"}
 
 
 def configured(**options):
@@ -63,6 +70,42 @@ def refreshed(result):
 
 def keys(app):
     return [kv.key for kv in app.store.range("django-tasks:").kvs]
+
+
+def failing(app, attempts, message="no luck"):
+    """Enqueue a task whose first attempts raise."""
+
+    def hook(context):
+        if context.attempt <= attempts:
+            raise ValueError(f"{message} {context.attempt}")
+        return context.attempt
+
+    app.hook = hook
+    return app.call_hook.enqueue()
+
+
+def failed_command(*arguments):
+    module = import_module("clusterconsensus.django.management.commands.clusterconsensus_failed")
+    call_command(module.Command(), *arguments, stdout=(output := io.StringIO()))
+    return output.getvalue().splitlines()
+
+
+def next_night(app, zone):
+    now = app.store.advance(0).astimezone(ZoneInfo(zone))
+    return now.replace(hour=3, minute=0, second=0, microsecond=0) + timedelta(days=now.hour >= 3)
+
+
+def registered(app):
+    until(lambda: len(app.store.range(".schedules/").kvs) == 2)
+
+
+def in_store(app, function):
+    """Call a function with the async store, in its event loop."""
+
+    async def call():
+        return function(wrapped(app.store))
+
+    return bridge_of(app.store).call(call)
 
 
 def deliver(app, result, token, held=True, tries=1, is_last_try=False):

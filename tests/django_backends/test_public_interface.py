@@ -10,7 +10,10 @@ PUBLIC = {f"clusterconsensus{name}" for name in ("", ".store", ".sync", ".jobs")
 SHARED = {
     "clusterconsensus_worker.py": {"cli.commands.worker", "cli.parsers", "cli.worker_child"},
     "clusterconsensus_failed.py": {"util.printable"},
-    "records.py": {"store.model.layout"},  # to add a queue entry in a conditional transaction
+    "records.py": {
+        "jobs.delegated_ticks",  # to show a task's outcome as that of its schedule
+        "jobs.queue_writes",  # to add an entry or a dead letter in a conditional transaction
+    },
     "execution.py": {"util.clock"},  # which freezegun does not move
     "limits.py": {  # a job has one limit and one backoff, but the tasks of a queue have their own
         "jobs.runner",
@@ -19,7 +22,7 @@ SHARED = {
         "util.clock",
     },
     "schedules.py": {
-        "store.model.schedule_record",  # to find a tick whose runner has died
+        "jobs.delegated_ticks",  # to find a tick whose runner has died
         "store.recipes.timetable",  # to check a cron rule without a store
     },
 }

@@ -1,47 +1,38 @@
 """Retries, time limits and schedules of tasks, and the command that reruns the failed ones."""
 
-import io
 import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
 from importlib import import_module
-from zoneinfo import ZoneInfo
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 from django.test import override_settings
 
 from clusterconsensus import OutcomeUnknownError
 from clusterconsensus.store.model.operations import SetQuota
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from tests.django_backends import task_app
-from tests.django_backends.task_app import MODULE, QUEUE, backend, configured, refreshed, work
+from tests.django_backends.task_app import (
+    DAILY,
+    MODULE,
+    QUEUE,
+    backend,
+    configured,
+    failed_command,
+    failing,
+    next_night,
+    refreshed,
+    registered,
+    work,
+)
 from tests.patience import BUSY, PATIENCE
 from tests.sync.helpers import until
 
 app, own_settings, signalled = task_app.app, task_app.own_settings, task_app.signalled
 
 TASKS = "clusterconsensus.django.tasks"
-DAILY = {f"{MODULE}.echo": "0 3 * * *"}
-
-
-def failing(app, attempts, message="no luck"):
-    """Enqueue a task whose first attempts raise."""
-
-    def hook(context):
-        if context.attempt <= attempts:
-            raise ValueError(f"{message} {context.attempt}")
-        return context.attempt
-
-    app.hook = hook
-    return app.call_hook.enqueue()
-
-
-def failed_command(*arguments):
-    module = import_module("clusterconsensus.django.management.commands.clusterconsensus_failed")
-    call_command(module.Command(), *arguments, stdout=(output := io.StringIO()))
-    return output.getvalue().splitlines()
 
 
 # -- MAX_ATTEMPTS
@@ -57,7 +48,8 @@ def test_task_gets_all_its_attempts_whatever_max_tries_is(
         work(app)
     assert (refreshed(result).status, result.attempts, len(result.errors)) == (status, 4, failures)
     assert [each for _, each in signalled] == ["READY", *["RUNNING"] * 4, status]
-    assert not app.store.range("queue/").kvs
+    queue = app.store.queue(QUEUE)
+    assert (queue.size(), len(queue.dead())) == (0, status == "FAILED")
 
 
 def test_failed_attempt_shows_its_error_during_the_backoff(app, caplog):
@@ -184,7 +176,7 @@ def test_hung_task_fails_each_attempt_frees_its_queue_and_changes_nothing_later(
         woken.set()
         until(lambda: caplog.text.count("a job ended after") == attempts)
         assert app.store.range("django-tasks:default/results/").kvs == before
-        until(lambda: not app.store.range("queue/").kvs)
+        until(lambda: not app.store.queue(QUEUE).size())
     assert (hung.status, hung.attempts, later.status) == ("FAILED", attempts, "SUCCESSFUL")
     assert [each.exception_class for each in hung.errors] == [TimeoutError] * attempts
     assert "in call_supplier" in hung.errors[0].traceback
@@ -238,15 +230,6 @@ def test_task_within_its_limit_leaves_no_timer(app):
 
 
 # -- SCHEDULES
-
-
-def next_night(app, zone):
-    now = app.store.advance(0).astimezone(ZoneInfo(zone))
-    return now.replace(hour=3, minute=0, second=0, microsecond=0) + timedelta(days=now.hour >= 3)
-
-
-def registered(app):
-    until(lambda: len(app.store.range(".schedules/").kvs) == 2)
 
 
 def test_each_tick_in_the_projects_time_zone_enqueues_once_with_two_workers(app, signalled):

@@ -12,8 +12,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
+
+from clusterconsensus.monitoring.job_health import job_findings
+from clusterconsensus.monitoring.prometheus import ParticipantCollector
 
 FILE = Path(__file__).resolve().parents[2] / "docs" / "alerts.yml"
 RULE = re.compile(r"- alert: (\w+)\n +expr: (.+)\n(?: +for: (\d+)([sm])\n)?")
@@ -83,3 +87,13 @@ class Alerts:
                 since = self.pending[rule.name, who] = before.get((rule.name, who), now)
                 if now - since >= rule.seconds:
                     self.sent.add((rule.name, who))
+
+
+def problems(store, queue_names=True):
+    """Return the alerts that fire if nothing changes, and the texts of the findings."""
+    registry, alerts, member = CollectorRegistry(), Alerts(), store.participant
+    registry.register(ParticipantCollector(member, queue_names=queue_names))
+    for time in (0.0, 300.0):
+        alerts.take(time, [generate_latest(registry).decode()])
+    found = job_findings(member, member.status())
+    return sorted(name for name, _ in alerts.sent), [each.text for each in found]

@@ -3,23 +3,11 @@
 import asyncio
 
 import pytest
-from prometheus_client import CollectorRegistry, generate_latest
 
-from clusterconsensus.monitoring.job_health import START_RUNNER, job_findings
-from clusterconsensus.monitoring.prometheus import ParticipantCollector
+from clusterconsensus.monitoring.job_health import START_RUNNER
 from clusterconsensus.testing import TemporaryStore
-from tests.monitoring.alerts import Alerts
+from tests.monitoring.alerts import problems
 from tests.store.virtual import stop
-
-
-def problems(store, queue_names=True):
-    """Return the alerts that fire if nothing changes, and the texts of the findings."""
-    registry, alerts, member = CollectorRegistry(), Alerts(), store.participant
-    registry.register(ParticipantCollector(member, queue_names=queue_names))
-    for time in (0.0, 300.0):
-        alerts.take(time, [generate_latest(registry).decode()])
-    found = job_findings(member, member.status())
-    return sorted(name for name, _ in alerts.sent), [each.text for each in found]
 
 
 @pytest.mark.parametrize("queue_names", [True, False])

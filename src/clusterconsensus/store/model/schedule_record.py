@@ -35,7 +35,7 @@ class ScheduleRecord(msgspec.Struct, frozen=True):
     started: Time = 0.0
     finished: Time = 0.0
     outcome: str = ""
-    """``done`` or ``failed``; empty while the job runs, and if it was interrupted."""
+    """``done``, ``failed`` or ``enqueued``; empty while the job runs, or if it was interrupted."""
 
 
 def runners_prefix(name: bytes) -> bytes:

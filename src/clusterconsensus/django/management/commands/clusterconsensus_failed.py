@@ -55,10 +55,7 @@ class Command(BaseCommand):
 def _summary(record: Record, is_verbose: bool) -> tuple[float, str, str]:
     """Return when a task failed, its id, and a line with its last error or also its tracebacks."""
     time = record.finished_at or record.enqueued_at
-    text = record.errors[-1]["traceback"]
-    name = record.errors[-1]["exception_class_path"].rpartition(".")[2]
-    cause = text[start:].strip() if (start := text.rfind(f"{name}: ")) >= 0 else name
-    fields = f"{time:%Y-%m-%d %H:%M:%S%z}", record.id, record.path, cause
+    fields = f"{time:%Y-%m-%d %H:%M:%S%z}", record.id, record.path, record.cause()
     lines = ["  ".join(map(printable, fields))]
     for error in record.errors if is_verbose else ():
         lines += [

@@ -1,0 +1,39 @@
+"""The record of a schedule whose job only enqueues the work of each tick. It is not public."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from clusterconsensus.store.model.layout import written_in
+from clusterconsensus.store.model.operations import Put
+from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
+from clusterconsensus.sync.base_store import BaseStore
+
+
+def latest_tick(store: BaseStore[Any], name: str) -> tuple[float, int]:
+    """Return the time and the token of the latest tick that was claimed; zeros if none was."""
+    if (found := store.entry(SCHEDULES + name.encode())) is None:
+        return 0.0, 0
+    record = parse_record(found)
+    return record.tick, record.token
+
+
+def report_outcome(
+    store: BaseStore[Any], name: str, token: int, outcome: Literal["enqueued", "done", "failed"]
+) -> None:
+    """Record the state of the work of the tick that has a token.
+
+    A failure also counts after later ticks, because work that is retried can outlast its period.
+    """
+    while found := store.entry(SCHEDULES + name.encode()):
+        record = parse_record(found)
+        if record.token != token and outcome != "failed":
+            return
+        if record.outcome and outcome == "enqueued":  # the work has ended already
+            return
+        put = Put(found.key, msgspec.json.encode(replace(record, outcome=outcome)))
+        if store.transaction([written_in(found.key, found.mod_revision)], [put]).succeeded:
+            return
