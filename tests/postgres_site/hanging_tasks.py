@@ -4,6 +4,7 @@ import collections
 import contextlib
 import itertools
 import json
+import urllib.request
 from pathlib import Path
 
 import psycopg
@@ -14,6 +15,7 @@ from tests.django_backends.hosts import FILES, SERVICES, Host
 from tests.documents import read
 from tests.harness.ports import Ports
 from tests.harness.waiting import until
+from tests.monitoring.alerts import Alerts
 from tests.patience import PATIENCE
 
 LIMIT, GRACE, ATTEMPTS, THREADS = 4, 2, 2, 10
@@ -70,6 +72,16 @@ class Site:
 
         until(is_idle, "all tasks have finished", seconds=seconds, pause=0.25)
 
+    def alerts(self):
+        """Return the shipped alerts that fire if the member's metrics stay as they are."""
+        url = f"http://{self.host.environment['CLUSTERCONSENSUS_CLIENT']}/metrics"
+        opener, alerts = urllib.request.build_opener(urllib.request.ProxyHandler({})), Alerts()
+        with opener.open(url, timeout=PATIENCE) as response:
+            metrics = response.read().decode()
+        for time in (0.0, 300.0):
+            alerts.take(time, [metrics])
+        return {name for name, _ in alerts.sent}
+
     def outcomes(self, ids):
         program = f"""
 import json
@@ -102,8 +114,9 @@ def running_site(directory, threads, **options):
             "shop/views.py": FILES["shop/views.py"] + IDLE_VIEW,
             "shop/tasks.py": read(Path(__file__).with_name("tasks.py")),
         }
-        address = stack.enter_context(Ports()).take()
-        host = stack.enter_context(Host(directory / "a", address, files))
+        ports = stack.enter_context(Ports())
+        address = ports.take()
+        host = stack.enter_context(Host(directory / "a", address, files, CLIENT=ports.take()))
         host.start(SERVICES[0].replace("0.0.0.0:8000", address))
         host.wait_until_serving()
         yield Site(host, database)
@@ -118,8 +131,13 @@ def test_forty_hanging_tasks_stop_no_healthy_one_and_keep_no_row_lock(tmp_path):
         pairs = zip(enumerate(HUNG), HEALTHY, strict=True)
         calls = [(f"hang.enqueue{bad}", f"healthy.enqueue({good})") for bad, good in pairs]
         ids = site.enqueue(itertools.chain.from_iterable(calls))
+        assert "QueueHasDeadLetters" not in site.alerts()
         workers = site.start_workers(2, THREADS)
         site.wait_until_idle(10 * PATIENCE)
+        assert "QueueHasDeadLetters" in site.alerts()
+        assert site.host.run("python manage.py clusterconsensus_failed").count("Timeout") == len(
+            HUNG
+        )
         assert set(site.outcomes(ids[1::2])) == {"SUCCESSFUL"}
         assert set(site.outcomes(ids[::2])) == {"FAILED" + " TimeoutError" * ATTEMPTS}
         until(lambda: not site.value(OLDEST_TRANSACTION), "no row is locked", seconds=BOUND)
