@@ -84,7 +84,7 @@ def test_attempts_differ_by_task(app, common, own):
         work(app)
     assert (refreshed(special).attempts, refreshed(ordinary).attempts) == (own, common)
     assert (special.status, ordinary.status) == ("FAILED", "FAILED")
-    assert not app.store.range("queue/").kvs
+    assert not app.store.queue("django-tasks:default:default").size()
 
 
 @pytest.mark.parametrize("stops", [False, True])

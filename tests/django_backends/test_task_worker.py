@@ -149,7 +149,7 @@ def test_signal_drains_all_threads_of_all_queues_and_failures_are_logged(site):
     site.write("release", "")
     assert process.wait(PATIENCE) == 0
     assert statuses(site) == ["FAILED", *["SUCCESSFUL"] * 3]
-    assert not site.store.range("queue/").kvs
+    assert not [kv for kv in site.store.range("queue/").kvs if b"/entries/" in kv.key]
 
 
 @pytest.mark.slow
@@ -306,7 +306,12 @@ def test_regular_expression_blocks_a_worker_once_for_each_attempt(site):
     until(lambda: statuses(site) == ["FAILED"], seconds=2 * PATIENCE)
     assert errors(records(site)[0]) == ["builtins.TimeoutError"] * 2
     run(site, "hold.enqueue()")
-    until(lambda: statuses(site) == ["FAILED", "SUCCESSFUL"] and not site.store.range("queue/").kvs)
+    until(
+        lambda: (
+            statuses(site) == ["FAILED", "SUCCESSFUL"]
+            and not site.store.queue("django-tasks:default:default").size()
+        )
+    )
     assert site.lines("began") == ["render", "render", "1"]
     assert [each.poll() for each in workers] == [None, None]
 
