@@ -88,6 +88,12 @@ def extend(chat):
     chat.rooms["busy"].lines += ["x"]
 
 
+def matched(chat):
+    match chat.page.lines, chat.queue, chat.rooms:
+        case [first, *_], [*_, last], {"1": Room(topic=topic)}:
+            return first, last, topic
+
+
 CHANGES = [
     assign,
     extend,
@@ -125,6 +131,8 @@ LOOKUPS = [
 
 READS = [
     *LOOKUPS,
+    matched,
+    lambda chat: json.dumps({"lines": chat.page.lines}, default=str),
     lambda chat: (chat.rooms, chat.recent, chat.queue, chat.tags, chat.page, chat.room("busy")),
     lambda chat: Room("copy", chat.page.lines),
     lambda chat: Page(lines=chat.page.lines),
@@ -205,3 +213,27 @@ def test_change_outside_a_scan_is_refused_without_a_budget_and_ends_the_trust(ch
     with pytest.raises(InvalidChangeError):
         run_read_only(machine, "peek", twice, budgets)
     assert encode_canonical(vars(machine)) == encode_canonical(vars(chat(LARGE)))
+
+
+@dataclass(eq=False)
+class Link:
+    following: "Link | None" = None
+
+
+def test_check_of_a_reference_cycle_ends(monkeypatch):
+    machine, links = chat(LARGE), [Link()]
+    for _ in range(40):
+        links.append(Link(links[-1]))
+    links[0].following = links[-1]
+    machine.rooms["1"].lines.append(links[-1])
+    copied, original = [], shallow_copy._Field.__init__
+
+    def counted(self, records, name):
+        copied.extend(each for each in records if type(each) is Link)
+        assert len(copied) < 10 * len(links)
+        original(self, records, name)
+
+    monkeypatch.setattr(shallow_copy._Field, "__init__", counted)
+    with pytest.raises(InvalidChangeError):
+        run_read_only(machine, "peek", lambda chat: setattr(links[1], "following", [*chat.rooms]))
+    assert links[1].following is links[0]

@@ -11,8 +11,8 @@ its scans are checked as in ``ownership``: within a time budget, and up to a fix
 from __future__ import annotations
 
 import sys
-from collections import defaultdict
-from collections.abc import Callable
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
 from inspect import getattr_static
 from time import thread_time
 from types import MethodType
@@ -49,7 +49,10 @@ def run_read_only(
     def attempt(provide: Callable[[_Copies, Any], Any]) -> bytes:
         copies = _Copies(budgets.get(name))
         try:
-            return _encode(canonical(function(provide(copies, machine)), _encode))
+            result = function(provide(copies, machine))
+            if copies.was_printed:  # as by ``json.dumps(..., default=str)``
+                raise TypeError("a stand-in may have been taken for an unknown type")
+            return _encode(canonical(result, _encode))
         finally:
             if copies.undo_changes():
                 budgets[name] = None
@@ -70,6 +73,7 @@ class _Copies:
 
     def __init__(self, budget: TimeBudget | None) -> None:
         self._budget = budget
+        self.was_printed = False
         self._copies: list[ShallowCopy] = []
         self._provided: dict[int, Any] = {}
         """What the call has received for each object, by its id. That keeps the object alive."""
@@ -81,7 +85,7 @@ class _Copies:
         if id(value) not in self._provided:
             copy = ShallowCopy(value, SMALL_COST, finds_new_attributes=True)
             self._copies.append(copy)
-            self._provided[id(value)] = value if copy.is_complete else _LargeObject(value, self)
+            self._provided[id(value)] = value if copy.is_complete else _stand_in(value, self)
         return self._provided[id(value)]
 
     def completely(self, value: Any) -> Any:
@@ -161,10 +165,32 @@ class _LargeObject:
         return _actual(self) == other
 
     def __repr__(self) -> str:
-        return repr(_actual(self))
+        _parts(self)[1].was_printed = True
+        return repr(_parts(self)[0])
 
     def __str__(self) -> str:
-        return str(_actual(self))
+        _parts(self)[1].was_printed = True
+        return str(_parts(self)[0])
+
+
+@Sequence.register
+class _LargeObjectSequence(_LargeObject):
+    """``match`` recognises a sequence only by its real type."""
+
+    __slots__ = ()
+
+
+@Mapping.register
+class _LargeObjectMapping(_LargeObject):
+    """``match`` recognises a mapping only by its real type."""
+
+    __slots__ = ()
+
+
+def _stand_in(target: Any, copies: _Copies) -> _LargeObject:
+    if isinstance(target, list | tuple | deque):
+        return _LargeObjectSequence(target, copies)
+    return (_LargeObjectMapping if isinstance(target, dict) else _LargeObject)(target, copies)
 
 
 def _parts(stand_in: _LargeObject) -> tuple[Any, _Copies]:
@@ -183,7 +209,8 @@ def _scanned(stand_in: _LargeObject) -> Any:
 
 
 def _dump(value: Any) -> msgspec.Raw:
-    return msgspec.Raw(encode_canonical(_parts(value)[0] if type(value) is _LargeObject else value))
+    actual = _parts(value)[0] if isinstance(value, _LargeObject) else value
+    return msgspec.Raw(encode_canonical(actual))
 
 
 _encode = msgspec.msgpack.Encoder(enc_hook=_dump).encode

@@ -12,7 +12,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache, partial
 from inspect import getattr_static
-from itertools import chain, compress, count, repeat
+from itertools import chain, compress, count, filterfalse, repeat
 from operator import is_, is_not
 from types import MemberDescriptorType
 from typing import Any
@@ -51,6 +51,7 @@ class ShallowCopy:
         self, root: object, max_cost: int | None = None, *, finds_new_attributes: bool = False
     ) -> None:
         self._finds_new_attributes = finds_new_attributes
+        self._seen: set[int] = set()
         self._parts: list[_Field | _Items] = []
         self._remaining = max_cost or MAX_COST
         self._pending: list[tuple[int, int, list[Any]]] = []
@@ -70,6 +71,10 @@ class ShallowCopy:
         return [undo for part in self._parts for undo in part.changes()]
 
     def _add_group(self, group: list[Any]) -> None:
+        if self._remaining > MAX_COST:  # without a limit, a reference cycle would never end
+            by_id = dict(zip(map(id, group), group, strict=True))
+            group = list(map(by_id.get, filterfalse(self._seen.__contains__, by_id)))
+            self._seen.update(by_id)
         if not group:
             return
         kind: Any = type(group[0])
