@@ -8,7 +8,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field, is_dataclass
 from decimal import Decimal
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any, Literal
 
 import msgspec
@@ -18,9 +18,10 @@ import pytest
 from clusterconsensus import InvalidChangeError, Machine, SettingsError
 from clusterconsensus.codec import MsgpackCodec, outline
 from clusterconsensus.levels import COLLECTIONS_LEVEL
-from clusterconsensus.machine import check_machine, encoder
+from clusterconsensus.machine import check_machine, encoder, screen
 from clusterconsensus.machine.base import snapshot_steps
 from clusterconsensus.machine.digest import digest_steps
+from clusterconsensus.machine.time_budget import TimeBudget
 from clusterconsensus.participant.client_handler import plain
 from tests.machine.helpers import NOW, holding, restarted, through
 from tests.participant.helpers import cluster, make, run
@@ -215,6 +216,62 @@ def test_deque_in_a_result_of_an_older_level_still_fails():
     for change in (["play", ["a"], {}], ["untyped", [], {}]):
         with pytest.raises(TypeError, match="deque is unsupported"):
             MsgpackCodec().encode_result(Game().apply(change, context))
+
+
+class Tally(msgspec.Struct, omit_defaults=True):
+    counts: Counter[str] = msgspec.field(default_factory=Counter)
+    share: float = 0
+
+
+class Reports(Machine):
+    def tally(self) -> Tally:
+        return Tally(share=0.0)
+
+    def other(self) -> Tally:
+        return Point()
+
+    def with_path(self) -> tuple[Counter[str], PurePosixPath]:
+        return {}, PurePosixPath()
+
+    def add(self, player: Player, tally: Tally) -> None:
+        pass
+
+
+def test_results_of_an_older_level_are_those_of_0_7_0():
+    context = msgspec.structs.replace(NOW, level=COLLECTIONS_LEVEL - 1)
+
+    def result(name):
+        return MsgpackCodec().encode_result(Reports().apply([name, [], {}], context))
+
+    assert result("tally") == msgspec.msgpack.encode({"counts": {}, "share": 0})
+    with pytest.raises(TypeError, match="would change from Point to Tally"):
+        result("other")
+    with pytest.raises(TypeError, match="PurePosixPath is unsupported"):
+        result("with_path")
+
+
+def test_omitted_empty_collection_is_not_logged_because_0_7_0_cannot_read_it():
+    codec = MsgpackCodec()
+    data = codec.encode_change(["add", [{}, {}], {}])
+    assert screen(Reports(), codec, data) == data
+
+
+def test_missing_key_is_refused_after_the_same_read_has_passed(tmp_path, monkeypatch):
+    async def main():
+        async with cluster(tmp_path, "a", state=Game()) as members:
+            member = members["a"]
+            monkeypatch.setattr(TimeBudget, "is_available", lambda self: False)
+
+            def total(name):
+                return member.read(lambda game: game.totals[name])
+
+            await member.call(Game.play, "a")
+            assert await total("a") == 11
+            with pytest.raises(InvalidChangeError, match=r"missing key of Game\.totals.*use get"):
+                await total("missing")
+            assert member.state.totals == {"a": 11}
+
+    run(main())
 
 
 def test_member_restarts_and_guards_its_collections(tmp_path):

@@ -13,7 +13,13 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.codec.canonical import canonical
-from clusterconsensus.codec.models import dump_scalar, load_model, model_fields, require_model
+from clusterconsensus.codec.models import (
+    dump_scalar,
+    load_model,
+    load_model_or_text,
+    model_fields,
+    require_model,
+)
 
 
 def _dump_field(value: Any) -> Any:
@@ -37,3 +43,8 @@ def convert(data: Any, annotation: Any) -> Any:
         msgspec.ValidationError: the data does not match the type.
     """
     return msgspec.convert(data, annotation, dec_hook=load_model)
+
+
+def convert_at_level_7(data: Any, annotation: Any) -> Any:
+    """Convert like ``models.convert``, but build no collection, as at feature levels 5 to 7."""
+    return msgspec.convert(data, annotation, dec_hook=load_model_or_text)

@@ -12,7 +12,7 @@ from uuid import UUID
 
 import msgspec
 
-from clusterconsensus.codec.containers import option_of
+from clusterconsensus.codec.containers import COLLECTIONS, option_of
 from clusterconsensus.codec.models import convert, encode, encode_field
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import is_model
@@ -86,8 +86,8 @@ def _has_option(value: Any) -> bool:
 
 def _may_differ(record: Record, field: Field, value: Any) -> bool:
     """Return whether another member could give an omitted field another value."""
-    if _has_option(value):
-        return False
+    if _has_option(value) or (type(value) in COLLECTIONS and not value):
+        return False  # 0.7.0 accepts a collection only as an omitted field
     if encode_field(value) != field.full_default:
         return True
     if is_model(record.kind) and type(value) in SIMPLE:

@@ -54,6 +54,8 @@ _decode = msgspec.msgpack.Decoder().decode
 Arguments = tuple[Sequence[Any], Mapping[str, Any]]
 """The positional arguments of a call, including ``self``, and the named ones."""
 
+Conversion = Callable[[Any, Any], Any]
+
 
 class Signature(msgspec.Struct, frozen=True, array_like=True):
     """The implicit parts of a call: parameter order, encoded defaults, and record fields."""
@@ -138,9 +140,7 @@ class Method:
             loose_defaults(kind) for kind in returned if record_fields(kind)
         )
         self._returns_plain_data = any(map(_needs_plain_data, returned))
-        self._exact_level = EXACT_RESULTS_LEVEL
-        if any_collection(returned) and not self._returns_plain_data:
-            self._exact_level, self._returns_plain_data = COLLECTIONS_LEVEL, True
+        self._returns_collections = any_collection(returned)
         self._has_collections = has_collections
         taken = types_in(*self.annotations.values())
         self.takes_collections = any_collection(taken)
@@ -311,22 +311,25 @@ class Method:
         Raises:
             TypeError: a record would reach the caller as another class.
         """
-        if level < self._exact_level:
+        if level < EXACT_RESULTS_LEVEL:
             return self._typed_at_level_4(returned)
+        allows_collections = level >= COLLECTIONS_LEVEL
+        conversion = convert if allows_collections else legacy.convert_at_level_7
         if self._returns_records:
-            self._check_classes(returned)
-        if self._has_collections and level >= COLLECTIONS_LEVEL and type(returned) not in SIMPLE:
+            self._check_classes(returned, conversion)
+        if self._has_collections and allows_collections and type(returned) not in SIMPLE:
             with contextlib.suppress(*CODEC_ERRORS):  # which the codec reports
                 if any_collection(kinds_in(returned)):  # msgspec would fail, or lose their order
                     returned = _decode(encode_canonical(returned))
         try:
-            returned = convert(returned, self._returns)
+            returned = conversion(returned, self._returns)
         except msgspec.ValidationError:
             return returned  # ``result`` reports it to the caller
         if self._caller_records or self._has_loose_defaults:
             with contextlib.suppress(*CODEC_ERRORS):  # which the codec reports
                 return with_fields(returned, self._caller_records)
-        return _decode(encode_canonical(returned)) if self._returns_plain_data else returned
+        is_plain = self._returns_plain_data or (self._returns_collections and allows_collections)
+        return _decode(encode_canonical(returned)) if is_plain else returned
 
     def _typed_at_level_4(self, returned: Any) -> Any:
         try:
@@ -338,9 +341,9 @@ class Method:
                 return with_level_4_fields(returned, self._caller_records)
         return _decode(legacy.encode_canonical(returned)) if self._returns_models else returned
 
-    def _check_classes(self, returned: Any) -> None:
+    def _check_classes(self, returned: Any, conversion: Conversion) -> None:
         try:
-            arrived = self.result(_decode(encode(returned)))
+            arrived = self.result(_decode(encode(returned)), conversion)
         except (ApplyError, *CODEC_ERRORS):
             return  # the codec or the caller reports it
         # A subclass arrives as the annotated class, which is what the caller expects.
@@ -354,7 +357,7 @@ class Method:
         if text:
             raise TypeError(f"{self.function.__qualname__} was applied, but its {text}")
 
-    def result(self, found: Any) -> Any:
+    def result(self, found: Any, conversion: Conversion = convert) -> Any:
         """Convert a result from plain data to its annotated type.
 
         Fields of other versions are dropped. The call has been applied, and no state depends on
@@ -365,9 +368,9 @@ class Method:
         """
         try:
             with contextlib.suppress(msgspec.ValidationError):
-                return convert(found, self._returns)
+                return conversion(found, self._returns)
             adapter = Adapter(Writer(None, {}), self._returns)
-            return convert(adapter.adapt(found, self._returns), self._returns)
+            return conversion(adapter.adapt(found, self._returns), self._returns)
         except msgspec.ValidationError as error:
             raise ApplyError(
                 "TypeError",

@@ -9,6 +9,7 @@ is checked again only within a time budget.
 from __future__ import annotations
 
 import weakref
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from threading import get_ident
@@ -43,6 +44,7 @@ class Ownership(WriteAccess):
         wrap_remaining_methods(type(machine), vars(Machine).values())
         self._id = id(machine)
         self._machine = weakref.ref(machine)
+        self._has_defaultdict = defaultdict in map(type, vars(machine).values())
         self._passed: dict[int, object] = {}
         self._caught: dict[int, object] = {}
         """Like ``_passed``, keys by their id: hashing a code object is slow."""
@@ -65,6 +67,8 @@ class Ownership(WriteAccess):
             InvalidChangeError: the function changed the machine.
         """
         key = query.__code__ if type(query) is FunctionType else _key_of(query)
+        if self._has_defaultdict:
+            query = partial(_without_new_keys, query)
         result: T = self.run(key, query, (self._machine(),), {})
         return result
 
@@ -134,6 +138,26 @@ class Ownership(WriteAccess):
             return None
         finally:
             self.budget.spend(thread_time() - began)
+
+
+def _without_new_keys(query: Callable[[Any], T], machine: Machine) -> T:
+    """Refuse the read of a missing key, which a query that has passed its check may still make."""
+    held = [
+        (name, each, len(each)) for name, each in vars(machine).items() if type(each) is defaultdict
+    ]
+    try:
+        return query(machine)
+    finally:
+        grown = ""
+        for name, each, size in held:
+            while len(each) > size:
+                each.popitem()
+                grown = f"{type(machine).__name__}.{name}"
+        if grown:
+            raise InvalidChangeError(
+                f"reading a missing key of {grown} would add it to only this member's defaultdict: "
+                "use get"
+            )
 
 
 def _refusal_of(call: partial[Any], machine: Machine) -> InvalidChangeError:
