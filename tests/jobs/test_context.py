@@ -54,22 +54,16 @@ def test_jobs_in_the_calling_thread_see_its_variables_and_leave_them_unchanged()
     language.reset(with_default)
 
 
-class Connection:
+class Request:
     def close(self):
         pass
 
 
-class AsyncConnection:
-    async def close(self):
-        pass
-
-
 @pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("kind", [Connection, AsyncConnection, object])
-def test_only_locals_that_hold_connections_outlive_a_job_even_if_it_fails(kind, is_async):
+def test_local_does_not_outlive_a_job_even_if_it_looks_like_a_connection(is_async):
     def job(_):
         if not hasattr(local, "value"):
-            local.value = kind()
+            local.value = Request()
         seen.append(local.value)
         raise KeyError
 
@@ -81,7 +75,7 @@ def test_only_locals_that_hold_connections_outlive_a_job_even_if_it_fails(kind, 
         registered = Jobs(store).queue("x", max_tries=3)(async_job if is_async else job)
         registered.put(b"")
         store.run_until_empty(registered)
-    assert (len(seen), len(set(seen))) == (3, 1 if kind is Connection else 3)
+    assert (len(seen), len(set(seen))) == (3, 3)
 
 
 def test_job_that_empties_a_local_leaves_it_unchanged_for_the_next():

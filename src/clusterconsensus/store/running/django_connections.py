@@ -71,8 +71,7 @@ def own_thread() -> Iterator[None]:
     # Leaving a ``ThreadSensitiveContext`` block would wait for a query that hangs, in some versions
     # by blocking the event loop.
     asgiref = sys.modules["asgiref.sync"]
-    idle_threads.set(by_process := idle_threads.get({}))
-    adapter, idle = asgiref.SyncToAsync, by_process.setdefault(os.getpid(), [])
+    adapter, idle = asgiref.SyncToAsync, idle_threads.get({}).setdefault(os.getpid(), [])
     context = idle.pop() if idle else asgiref.ThreadSensitiveContext()
     threads = adapter.context_to_thread_executor
 

@@ -15,7 +15,6 @@ import threading
 import traceback
 import types
 from collections.abc import Callable, Coroutine, Generator, Iterator
-from contextvars import copy_context
 from typing import Any, TypeVar
 
 from clusterconsensus.store.caller.arguments import Duration, duration
@@ -23,7 +22,7 @@ from clusterconsensus.store.caller.background import background
 from clusterconsensus.store.caller.drain import CANCEL_SECONDS
 from clusterconsensus.store.caller.keeper import LeaseState
 from clusterconsensus.store.running import django_connections
-from clusterconsensus.store.running.job_context import keep_connections, sentry_scope
+from clusterconsensus.store.running.job_context import new_job_context, sentry_scope
 
 ArgumentT = TypeVar("ArgumentT")
 
@@ -146,8 +145,8 @@ def _in_own_context(work: Coroutine[Any, Any, None]) -> Generator[Any, None, Non
 
     A new task would do that too, but a stop or a close recognizes a job by the task of its loop.
     """
-    context = copy_context()
-    try:
+    context = new_job_context()
+    with contextlib.suppress(StopIteration):
         awaited = context.run(work.send, None)
         while True:
             try:
@@ -157,11 +156,6 @@ def _in_own_context(work: Coroutine[Any, Any, None]) -> Generator[Any, None, Non
             else:
                 step = functools.partial(work.send, None)
             awaited = context.run(step)
-    except StopIteration:
-        return
-    finally:
-        if not isinstance(sys.exception(), GeneratorExit):  # from the garbage collector
-            keep_connections(context)
 
 
 async def await_job(job: Callable[[ArgumentT], object], argument: ArgumentT) -> None:

@@ -1,37 +1,31 @@
-"""The exceptions to the rule that each job runs in a shallow copy of its loop's context variables.
+"""The context variables of a job: a shallow copy of those of its loop.
 
-Connections must outlive that copy, and Sentry's scope needs a deeper one. Neither asgiref nor
-Sentry is imported here.
+Connections must outlive that copy, and Sentry's scope needs a deeper one. Neither Django nor Sentry
+is imported here.
 """
 
 from __future__ import annotations
 
 import contextlib
-import inspect
 import sys
-from contextvars import Context
+from contextvars import Context, copy_context
 
 from clusterconsensus.store.running.django_connections import idle_threads
 
 
-def keep_connections(ended: Context) -> None:
-    """Copy the connections of a job that has ended into the current context, for the next job.
+def new_job_context() -> Context:
+    """Return a copy of the current context, which shares its connections with later copies.
 
-    Django keeps its cache backends in an ``asgiref.local.Local``, like its language and time zone.
-    A ``Local`` holds connections if all its attributes can be closed.
+    Django creates a cache backend at its first use, in a context variable. So the backends are
+    created here, before the copy; each connects when a job first uses it.
     """
-    for variable, value in ended.items():
-        if variable is idle_threads or (variable.name == "asgiref.local" and _can_close(value)):
-            variable.set(value)
-
-
-def _can_close(storage: object) -> bool:
-    attributes = getattr(storage, "data", storage)  # older versions of asgiref use a plain dict
-    if not (isinstance(attributes, dict) and attributes):
-        return False
-    methods = [getattr(type(each), "close", None) for each in attributes.values()]
-    # An async connection belongs to an event loop, which the next job may not share.
-    return all(callable(each) and not inspect.iscoroutinefunction(each) for each in methods)
+    idle_threads.set(idle_threads.get({}))
+    with contextlib.suppress(Exception):  # Django is not in use, or not configured
+        caches = sys.modules["django.core.cache"].caches
+        for alias in caches:
+            with contextlib.suppress(Exception):  # the job that uses it gets the error
+                caches[alias]
+    return copy_context()
 
 
 def sentry_scope() -> contextlib.AbstractContextManager[object]:
