@@ -111,7 +111,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Queue {{ $labels.queue }} of cluster {{ $labels.cluster }} has {{ $value }} dead letters."
-          description: "Fix the consumer, then run `clusterconsensus store requeue QUEUE`."
+          description: "Read the errors with `clusterconsensus store dead-letters QUEUE`, then requeue or discard them."
       - alert: QueueEntriesWait
         expr: clusterconsensus_store_queue_oldest_ready_seconds > 300
         for: 1m

@@ -63,7 +63,7 @@ def test_command_removes_only_the_named_schedule(tmp_path, capsys):
             assert await command(address, "remove-schedule", MARKUP) == 0
             assert f"removed schedule '{ESCAPED}'" in capsys.readouterr().out
             assert await command(address, "remove-schedule", "report") == 1
-            assert "there is no schedule 'report'" in capsys.readouterr().err
+            assert "there is no schedule 'report'\n  'store schedules'" in capsys.readouterr().err
             assert await command(address, "remove-schedule", "report", "--json") == 1
             assert json.loads(capsys.readouterr().out)["removed"] is False
             assert await command(address, "schedules", "--json") == 0
@@ -121,6 +121,7 @@ def test_commands_list_break_and_requeue(tmp_path, capsys, shared):
                 async with lock.holding():
                     await asyncio.Event().wait()
             assert await command(address, "break-lock", MARKUP) == 1
+            assert "pass their kind as --kind" in capsys.readouterr().err
 
             assert await command(address, "dead-letters", "mail") == 0
             assert ESCAPED in capsys.readouterr().out
@@ -193,6 +194,7 @@ def test_status_warns_of_dead_letters_without_failing(tmp_path, capsys):
     run(main())
     out = capsys.readouterr().out
     assert "dead letters in queue 'mail'" in out
+    assert "`store discard QUEUE --all`" in " ".join(out.split())
     assert "all is well" not in out
 
 

@@ -102,6 +102,7 @@ def test_existing_files_are_not_overwritten_without_replace_flag(
     (tmp_path / "member-a.pem").write_bytes(before["member-a.pem"])
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
     assert certs("member", tmp_path, "a", "--replace") == 0
+    assert capsys.readouterr().out.endswith("old ones; no restart is needed.\n")
     changed = {path.name for path in tmp_path.iterdir() if path.read_bytes() != before[path.name]}
     assert changed == {"member-a.pem", "member-a.key"}
 

@@ -30,7 +30,9 @@ def test_prefix_is_deleted_in_steps_if_it_can_be_read(
                 patch.setattr(KeyClient, "ask", deny)
             address = f"--address={served.clients['a']}"
             assert main(["kv", "delete", "a/", "--prefix", "--json", address]) == 0
-        assert json.loads(capsys.readouterr().out) == {"deleted": 25}
+            assert json.loads(capsys.readouterr().out) == {"deleted": 25}
+            assert main(["kv", "delete", "a/", "--prefix", address]) == 1
+            assert "no key matches, so nothing was deleted" in capsys.readouterr().err
         assert [each.key for each in store.range().kvs] == [b"a", b"a0"]
         with store.watch(revision=revision + 1) as watch:
             assert [len(next(watch)[1]) for _ in steps] == steps
