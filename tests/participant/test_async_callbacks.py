@@ -56,6 +56,24 @@ def test_async_and_plain_callbacks_run_in_order_before_the_close_ends(tmp_path):
     run(main())
 
 
+def test_callback_that_closes_its_member_is_not_cancelled(tmp_path):
+    class Closing(Gated):
+        async def on_commit(self, sequence, changes, results):
+            await self.member.aclose()
+            self.seen.append("closed")
+
+    async def main():
+        handler = Closing()
+        handler.gate.set()
+        async with cluster(tmp_path, "a", handler=handler) as held:
+            handler.member = held["a"]
+            await handler.member.submit(["x", 1])
+            await handler.member.wait_closed()
+        assert handler.seen == ["master", "closed", "lost"]
+
+    run(main())
+
+
 def test_slow_handler_loses_the_oldest_commits_and_does_not_delay_changes(tmp_path, caplog):
     async def main():
         handler, settings = Gated(), msgspec.structs.replace(STEADY, max_events=3)

@@ -50,6 +50,10 @@ class Callbacks:
         if iscoroutine(result):
             self._task = asyncio.create_task(self._run(result), name="event handler")
 
+    def is_calling(self) -> bool:
+        """Return whether the current task is the one that runs the callbacks."""
+        return self._task is not None and self._task is asyncio.current_task()
+
     def _drop_oldest(self) -> None:
         """Drop a commit, or else two callbacks, so that gaining and losing mastership alternate."""
         if not self._has_dropped:
