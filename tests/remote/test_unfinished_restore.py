@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -320,6 +321,47 @@ def test_client_that_may_not_read_follows_a_restore(monkeypatch):
             await client.put("k", "new")
         await client.put("k", "new")
         assert await rig.stores["r"].get("k") == b"new"
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("state", ["removed", "closed"])
+def test_former_member_that_still_responds_does_not_hold_the_client_back(state):
+    async def main(rig):
+        store, former, _ = await rig.cluster("axy")
+        client = await rig.client("abc")
+        await client.put("k", "old")
+        await start_restored(rig)
+        if state == "removed":
+            await store.participant.remove_participant("x")
+            await asyncio.sleep(5)
+        else:
+            await former.participant.aclose()
+        client.route = {"a": "x", "b": "r", "c": "u"}.get
+        with pytest.raises(WrongClusterError, match=RESTORED):
+            await client.get("k", timeout=SILENCE_SECONDS + 1)
+        assert await client.get("k") == b"old"
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("permission", [Permission.READ, Permission.SUBMIT])
+def test_probes_alone_find_a_member_without_a_majority(permission):
+    async def main(rig):
+        await rig.cluster("axy")
+        client = await rig.client("abc", permissions={permission})
+        call = partial(client.get if permission is Permission.READ else client.delete, "k")
+        await call()
+        await start_restored(rig)
+        rig.isolate("a")
+        client.route = {"b": "r"}.get
+        with pytest.raises((NotAppliedError, OutcomeUnknownError)):
+            await call(timeout=1)
+        await asyncio.sleep(SILENCE_SECONDS - 3)
+        client.route = {"a": "a", "b": "r"}.get
+        await asyncio.sleep(60)
+        rig.network.cuts = set()
+        await call()
 
     simulate(main)
 
