@@ -35,7 +35,7 @@ from tests.harness.ports import Ports
 from tests.monitoring.alerts import Alerts
 from tests.participant.helpers import cluster, make, run
 from tests.patience import PATIENCE, until
-from tests.transport.certificates import write
+from tests.transport.certificates import authority, write
 
 HOUR, DAY = 3600, 86_400
 MEMBER = ("a.member",)
@@ -120,16 +120,20 @@ def test_warning_begins_at_30_days_or_the_last_third(left, lifetime, count, issu
     assert all(f"the certificate {tls.certificate} {verb} on " in each for each in warnings())
 
 
-@pytest.mark.parametrize("is_replaced", [False, True])
-def test_expiring_ca_is_logged_unless_it_has_a_successor(is_replaced, tmp_path, clock, warnings):
-    tls = write(tmp_path, ["app"], days=399, believes=["ours"])
-    if is_replaced:
-        with open(tls.authority, "ab") as file:
-            file.write(trustme.CA().cert_pem.bytes())
-    clock.now = periods(tls.pem().authority)[0].ends - 10 * DAY
+@pytest.mark.parametrize("issuer", ["ours", "lasting"])
+def test_expiring_ca_in_a_bundle_counts_if_it_is_the_issuer(issuer, tmp_path, clock, warnings):
+    tls, lasting = write(tmp_path, ["app"], days=399), trustme.CA()
+    ends = periods(authority().certificate_pem().encode())[0].ends
+    lasting.cert_pem.write_to_path(tls.authority, append=True)
+    if issuer == "lasting":
+        issued = lasting.issue_cert("app")
+        issued.cert_chain_pems[0].write_to_path(tls.certificate)
+        issued.private_key_pem.write_to_path(tls.key)
+    clock.now = ends - 10 * DAY
     run(check_once(tls))
     of_ca = [each for each in warnings() if f"the CA certificate {tls.authority} expires" in each]
-    assert (len(warnings()), len(of_ca)) == ((1, 0) if is_replaced else (2, 1))
+    assert (len(warnings()), len(of_ca)) == ((2, 1) if issuer == "ours" else (0, 0))
+    assert (tls.period().ends > ends) == (issuer == "lasting")
 
 
 def test_member_warns_once_a_day_until_it_is_renewed(tmp_path, issue, clock, warnings):
@@ -304,6 +308,14 @@ def test_host_that_missed_the_renewal_is_reported_while_it_connects(seen, clock)
     assert seen.names() == ["app", "other"]
     clock.now += 0.2 * HOUR
     assert seen.names() == ["other"]
+
+
+def test_many_due_clients_do_not_displace_a_more_urgent_one(seen, clock):
+    seen.note("urgent", 1)
+    for number in range(2 * MAX_CERTIFICATES):
+        clock.now += 1
+        seen.note(f"due {number}", 20)
+    assert seen.names()[0] == "urgent"
 
 
 def test_table_and_report_are_bounded_and_keep_the_urgent_clients(seen):

@@ -7,6 +7,7 @@ for about a day. Clients that are still connected present theirs again within tw
 
 from __future__ import annotations
 
+import math
 import time
 from operator import itemgetter
 
@@ -36,7 +37,8 @@ class ClientCertificates:
             for renewed in [key for key in table if key[0] == name and key[1] < period.ends]:
                 del table[renewed]
             if len(table) >= MAX_CERTIFICATES:
-                del table[min(table, key=table.__getitem__)]
+                # The least urgent goes: one that is not reported, or else the last to expire.
+                del table[max(table, key=lambda key: key[1] if table[key] > now else math.inf)]
         until = 0.0
         if is_due(period.ends - now, period.ends - period.begins):
             # Hosts that share a name are renewed one by one, so the old certificate may return.

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from operator import attrgetter
 
 from clusterconsensus.errors import TransportError
-from clusterconsensus.transport.certificate_files import Validity, logger, periods
+from clusterconsensus.transport.certificate_files import Validity, authority_period, logger, periods
 from clusterconsensus.transport.tls import Tls
 from clusterconsensus.util.printable import printable
 
@@ -74,9 +74,8 @@ def _check(tls: Tls) -> None:
     pem, (certificate, _, authority) = tls.pem(), tls.paths
     for period in sorted(periods(pem.certificate), key=attrgetter("ends")):
         _warn_if_due(f"the certificate {certificate}", period)
-    # While a CA is being replaced, the file also has the old one.
-    newest = max(periods(pem.authority), key=attrgetter("ends"))
-    _warn_if_due(f"the CA certificate {authority}", newest)
+    issuing = authority_period(pem.certificate, pem.authority)
+    _warn_if_due(f"the CA certificate {authority}", issuing)
 
 
 def _warn_if_due(subject: str, period: Validity) -> None:

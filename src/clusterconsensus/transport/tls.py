@@ -45,6 +45,7 @@ from clusterconsensus.transport.certificate_files import (
     FileReloader,
     RenewedContext,
     Validity,
+    authority_period,
     certificates,
     fault_in,
     logger,
@@ -257,7 +258,7 @@ class Tls:
     def period(self) -> Validity | None:
         """Return the validity period of the certificate that expires first, or None if unreadable.
 
-        The local certificate, its intermediates and the longest-valid CA are considered.
+        The local certificate, its intermediates and the CA that issued them are considered.
         """
         try:
             return self._newest.get().period
@@ -380,10 +381,9 @@ class Tls:
 
 
 def _period_of(pem: Pem) -> Validity | None:
-    ends = attrgetter("ends")
     try:
-        newest = max(periods(pem.authority), key=ends)
-        return min((*periods(pem.certificate), newest), key=ends)
+        authority = authority_period(pem.certificate, pem.authority)
+        return min((*periods(pem.certificate), authority), key=attrgetter("ends"))
     except ValueError:
         return None
 
