@@ -179,7 +179,7 @@ LEAK = """
 def test_cycles_add_at_most_half_of_the_memory_or_64_mib(live, freed, gauge):
     run_alone(f"""{LEAK}
         if {gauge != "/proc"}:
-            footprint.open = lambda *_: open("/no such file")
+            footprint._status_file = lambda _: open("/no such file")
             running._bytes = running._lowest = running._highest = footprint.current_bytes()
         kept = b"x" * ({live + freed} * MIB)
         await tick()
@@ -248,6 +248,19 @@ def test_loading_a_state_interrupts_a_full_collection():
         with long_lived_allocations():
             await tick()
             assert all(map(gc.is_tracked, blocks)) and 2 not in generations
+    """)
+
+
+@has_proc
+def test_measuring_the_memory_opens_no_file():
+    """Each system call lets a busy thread delay the event loop."""
+    run_alone("""
+        import sys
+        opened, before = [], running._bytes
+        sys.addaudithook(lambda event, arguments: event == "open" and opened.append(arguments))
+        kept = b"x" * (8 * MIB)
+        await tick()
+        assert running._bytes - before > 4 * MIB and not opened, opened
     """)
 
 

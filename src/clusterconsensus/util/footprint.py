@@ -7,7 +7,9 @@ import os
 import re
 import resource
 from contextlib import suppress
+from functools import cache
 
+_STATUS_BYTES = 16 * 1024
 _MACOS_FOOTPRINT = 9
 """The index of ``ri_phys_footprint`` among the twelve words of ``rusage_info_v0``."""
 
@@ -21,8 +23,9 @@ def current_bytes() -> int:
     Raises:
         OSError: the process is out of file descriptors.
     """
-    with suppress(FileNotFoundError, PermissionError), open("/proc/self/status", "rb") as file:
-        if sizes := re.findall(rb"Vm(?:RSS|Swap):\s*(\d+)", file.read()):
+    with suppress(FileNotFoundError, PermissionError):
+        status = os.pread(_status_file(os.getpid()), _STATUS_BYTES, 0)
+        if sizes := re.findall(rb"Vm(?:RSS|Swap):\s*(\d+)", status):
             return 1024 * sum(map(int, sizes))
     with suppress(ImportError, AttributeError):
         import ctypes
@@ -31,6 +34,12 @@ def current_bytes() -> int:
         if ctypes.pythonapi.proc_pid_rusage(os.getpid(), 0, usage) == 0:
             return int(usage[_MACOS_FOOTPRINT])
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt * mmap.PAGESIZE
+
+
+@cache
+def _status_file(pid: int) -> int:
+    """Keep the file open: after each system call, a busy thread may hold the GIL for 5 ms."""
+    return os.open("/proc/self/status", os.O_RDONLY)
 
 
 def at_most_bytes() -> int:
