@@ -305,10 +305,14 @@ def test_embedded_member_leaves_the_collector_alone(shared, tmp_path):
         assert settings() == before
 
 
-def test_count_does_not_break_a_tuple_that_another_thread_is_building():
+@pytest.mark.parametrize("is_full", [False, True])
+def test_collector_does_not_break_a_tuple_that_another_thread_is_building(is_full):
     """Python cannot resize such a tuple while the result of ``gc.get_objects`` refers to it."""
-    run_alone("""
-        import sys, threading
+    run_alone(f"""
+        import sys, threading, time
+        class Proxy:
+            __class__ = property(lambda _: time.sleep(0.001))
+        proxy = Proxy()
         sys.setswitchinterval(1e-5)
         is_building, errors = True, []
         def build():
@@ -320,7 +324,9 @@ def test_count_does_not_break_a_tuple_that_another_thread_is_building():
         thread = threading.Thread(target=build)
         thread.start()
         collector.YOUNG_OBJECTS = 0
-        for _ in range(30):
+        for _ in range(5 if {is_full} else 30):
+            if {is_full}:
+                list(collector.collect_in_steps())
             await tick()
         is_building = False
         thread.join()

@@ -22,11 +22,10 @@ import sysconfig
 import time
 from collections.abc import Generator
 from contextlib import suppress
-from itertools import chain
 from operator import call
 
 from clusterconsensus.util import footprint
-from clusterconsensus.util.full_collection import collect_in_steps
+from clusterconsensus.util.full_collection import collect_in_steps, tracked_lists
 from clusterconsensus.util.memory import is_building, promote
 
 INTERVAL_SECONDS = 0.1
@@ -156,16 +155,8 @@ def _trim_heap() -> None:
 
 
 def _collect_young() -> None:
-    with suppress(Exception):  # ``isinstance`` can fail for a proxy, such as that of a dead object
-        if _count_young_items() > MAX_YOUNG_ITEMS and promote():
-            return
-    gc.collect(0)
-
-
-def _count_young_items() -> int:
-    """As in ``_count_tracked``, no Python code runs while the list of objects exists."""
-    young = chain.from_iterable(map(gc.get_objects, [0]))
-    return sum(map(len, filter(list.__instancecheck__, young)))
+    if sum(map(len, tracked_lists(0))) <= MAX_YOUNG_ITEMS or not promote():
+        gc.collect(0)
 
 
 def _count_tracked() -> int:

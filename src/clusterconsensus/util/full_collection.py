@@ -13,9 +13,10 @@ from __future__ import annotations
 import gc
 from collections.abc import Generator
 from contextlib import suppress
-from itertools import chain
-from operator import call
-from typing import Any
+from functools import partial
+from itertools import chain, compress, repeat
+from operator import call, is_
+from typing import Any, cast
 
 from clusterconsensus.util.memory import SLICE_OBJECTS, release
 
@@ -28,18 +29,17 @@ STEP_ITEMS = 50_000
 def collect_in_steps() -> Generator[None, None, None]:
     """Free all cyclic garbage. Only one such generator may run at a time; it can be closed."""
     lists: list[Any] = []
-    # Python can lack ctypes, and ``isinstance`` can fail for a proxy. The pause is longer then.
-    with suppress(Exception):
+    with suppress(ImportError, AttributeError):  # without ctypes, the pause is longer
         from ctypes import PYFUNCTYPE, py_object, pythonapi
 
         track = PYFUNCTYPE(None, py_object)(("PyObject_GC_Track", pythonapi))
         untrack = PYFUNCTYPE(None, py_object)(("PyObject_GC_UnTrack", pythonapi))
-        lists = _tracked_lists()
+        lists = tracked_lists()
     untracked: list[Any] = []
     items = 0
     try:
         while lists:  # a loop variable would keep garbage alive
-            if type(lists[-1]) is list and len(lists[-1]) >= MIN_ITEMS:
+            if len(lists[-1]) >= MIN_ITEMS:
                 items += len(lists[-1])
                 # Unlike iteration, ``get_referents`` is safe for a list that C code is filling.
                 if not any(map(gc.is_tracked, gc.get_referents(lists[-1]))):
@@ -52,7 +52,6 @@ def collect_in_steps() -> Generator[None, None, None]:
         gc.collect()
         yield
     finally:
-        lists.clear()  # it may contain itself
         for index in range(len(untracked)):
             track(untracked[index])
     while untracked:  # some belonged to garbage, or to a state that has been replaced
@@ -60,6 +59,15 @@ def collect_in_steps() -> Generator[None, None, None]:
         release(untracked, SLICE_OBJECTS)
 
 
-def _tracked_lists() -> list[Any]:
-    """Let no other thread run while all objects are listed: it could not complete a tuple."""
-    return list(filter(list.__instancecheck__, chain.from_iterable(map(call, [gc.get_objects]))))
+def tracked_lists(generation: int | None = None) -> list[Any]:
+    """Return the lists of one generation, or of all.
+
+    No other thread may run while the objects are listed: it could not complete a tuple. So this
+    runs no Python code meanwhile, which rules out ``isinstance``.
+    """
+    objects: list[Any] = []
+    listing = chain.from_iterable(map(gc.get_objects, [generation]))
+    matches = compress(objects, map(is_, map(type, objects), repeat(list)))
+    steps: list[Any] = [partial(objects.extend, listing), partial(list, matches), objects.clear]
+    _, lists, _ = map(call, steps)
+    return cast(list[Any], lists)
