@@ -10,11 +10,15 @@ PUBLIC = {f"clusterconsensus{name}" for name in ("", ".store", ".sync", ".jobs")
 SHARED = {
     "clusterconsensus_worker.py": {"cli.commands.worker", "cli.parsers", "cli.worker_child"},
     "clusterconsensus_failed.py": {"util.printable"},
+    "cache.py": {"sync.recipes"},  # to replace a session only if it exists
     "records.py": {
         "jobs.delegated_ticks",  # to show a task's outcome as that of its schedule
         "jobs.queue_writes",  # to add an entry or a dead letter in a conditional transaction
     },
-    "execution.py": {"util.clock"},  # which freezegun does not move
+    "execution.py": {
+        "store.recipes.queue",  # to apply MAX_TRIES as the queue counts deaths and outages
+        "util.clock",  # which freezegun does not move
+    },
     "limits.py": {  # a job has one limit and one backoff, but the tasks of a queue have their own
         "jobs.runner",
         "jobs.time_limit",

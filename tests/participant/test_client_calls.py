@@ -34,6 +34,8 @@ FIELDS = {"timeout": "timeout_seconds", "member_id": "id", "to": "id"}
 @pytest.mark.parametrize("kind", [k for k in typing.get_args(calls.Call) if k not in OTHERS])
 def test_every_field_of_a_call_reaches_the_participant(kind):
     for _, call in variations(sample(kind)):
+        if kind is calls.Read:  # this field selects the question's format
+            call = msgspec.structs.replace(call, packed=msgspec.UNSET)
         method = AsyncMock(return_value=None)
         participant = Mock(**{METHODS[kind]: method})
         asyncio.run(ParticipantClientHandler(participant).answer(call))
@@ -44,4 +46,5 @@ def test_every_field_of_a_call_reaches_the_participant(kind):
             found |= {"id": member.id, "address": member.address}
         if kind is calls.Read:
             found["question"] = found.pop("query")(Mock(query=lambda question: question))
+            found["packed"] = msgspec.UNSET
         assert found == msgspec.structs.asdict(call)
