@@ -1,6 +1,7 @@
 """Entries are not charged for the deaths that others cause, nor for outages, in virtual time."""
 
 import asyncio
+import time
 from contextvars import Context
 
 import msgspec
@@ -8,7 +9,7 @@ import pytest
 
 from clusterconsensus import ConsensusError
 from clusterconsensus.levels import EXPLAINED_LEVEL
-from clusterconsensus.store import LeaseLostError, WaitTimeoutError
+from clusterconsensus.store import LeaseLostError, StoreClient, WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Take
 from clusterconsensus.store.model.layout import CONSUMER_LOST, Deliveries, Failure
 from clusterconsensus.store.model.operations import RevokeLease
@@ -17,6 +18,7 @@ from clusterconsensus.store.running import charges
 from clusterconsensus.store.running.isolation import APART_SECONDS, WAIT_SECONDS
 from tests.jobs.suspects import Workers, is_blamed, lose, now, suspect
 from tests.store.virtual import at_levels, hold, only_at_levels, started, stop
+from tests.sync.helpers import served
 
 
 @pytest.mark.parametrize("form", ["take", pytest.param("jobs", marks=pytest.mark.slow)])
@@ -190,6 +192,20 @@ async def test_job_that_blocks_its_event_loop_is_buried_with_that_reason(
     [letter] = await queue.dead_letters()
     assert (letter.tries, "the event loop was blocked" in letter.error) == (max_tries, True)
     assert "died" not in caplog.text
+
+
+@pytest.mark.slow
+def test_many_short_blocks_are_not_taken_for_an_outage(tmp_path):
+    async def job(address):
+        async with StoreClient([address]) as client, client.queue("x", ttl=2).take():
+            while True:
+                time.sleep(0.25)  # noqa: ASYNC251
+                await asyncio.sleep(0)
+
+    with served(tmp_path) as (store, address):
+        store.queue("x").put("blocks")
+        with pytest.raises(LeaseLostError, match="because the event loop was blocked"):
+            asyncio.run(job(address))
 
 
 @only_at_levels(7, reason="later levels keep the recorded error")
