@@ -169,6 +169,30 @@ def test_reentry_of_a_generator_on_another_thread_is_refused(store, threads):
         threads[1](next, chunks)
 
 
+@pytest.mark.parametrize("is_holding", [False, True])
+def test_stream_releases_the_lock_that_its_endpoint_has_acquired(store, threads, is_holding):
+    def stream(lock):
+        with lock.holding() if is_holding else contextlib.nullcontext():
+            yield lock.held
+        if not is_holding:
+            lock.release()
+
+    def endpoint():
+        lock = store.lock("l")
+        return stream(lock) if lock.acquire(timeout=0) else None
+
+    one, two = threads
+    response = one(endpoint)
+    assert one(endpoint) is None
+    assert two(list, response) == [True]
+    assert store.lock("l").contenders() == []
+
+
+def test_block_refuses_reentry_also_in_a_new_context(store):
+    with store.lock("l"), pytest.raises(RuntimeError, match="not reentrant"):
+        contextvars.Context().run(store.lock("l", timeout=0).acquire)
+
+
 @each_form
 def test_stream_that_an_event_loop_drops_releases_its_lock(store, threads, form):
     async def drop():

@@ -16,7 +16,7 @@ from types import FrameType
 
 from clusterconsensus.util.affinity import is_in_event_loop
 
-_begun_in_generators: ContextVar[tuple[Owner, ...]] = ContextVar("clusterconsensus.owners")
+_in_context: ContextVar[tuple[Owner, ...]] = ContextVar("clusterconsensus.owners")
 
 
 class Owner:
@@ -24,25 +24,36 @@ class Owner:
 
     def __init__(self) -> None:
         self.thread = threading.current_thread()
-        self.generators = _running_generators()
+        self.generators = running_generators()
+        self._is_bound = False
         if self.generators:
-            earlier = [each for each in _begun_in_generators.get(()) if each.generators]
-            _begun_in_generators.set((*earlier, self))
+            self.bind_to_context()
+
+    def bind_to_context(self) -> None:
+        """Note that the thread may serve other callers, in other contexts, before the hold ends."""
+        earlier = [each for each in _in_context.get(()) if each._is_bound]
+        self._is_bound = True
+        _in_context.set((*earlier, self))
+
+    def is_other_context(self) -> bool:
+        """Return whether the owner's thread is now serving another caller."""
+        return self._is_bound and not self.generators and self not in _in_context.get(())
 
     def is_running(self) -> bool:
         """Return whether the calling code is this owner."""
         if not self.generators:
             return self.thread is threading.current_thread()
-        if self.thread is threading.current_thread() and self in _begun_in_generators.get(()):
+        if self.thread is threading.current_thread() and self in _in_context.get(()):
             return True
-        return not self.generators.isdisjoint(_running_generators())
+        return not self.generators.isdisjoint(running_generators())
 
     def end(self) -> None:
         """Drop the generators' frames, which keep their variables alive."""
-        self.generators = frozenset()
+        self.generators, self._is_bound = frozenset(), False
 
 
-def _running_generators() -> frozenset[FrameType]:
+def running_generators() -> frozenset[FrameType]:
+    """Return the frames of the generators on the calling thread's stack."""
     frame, found = inspect.currentframe(), []
     while frame := frame and frame.f_back:
         if frame.f_code.co_flags & inspect.CO_GENERATOR:
