@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from clusterconsensus.cli.worker_parent import BEAT_SECONDS, BLOCKED_SECONDS
 from tests.harness.members import member_pid, stop_member
 from tests.harness.processes import Process, read_text
 from tests.jobs.processes import Site
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.slow
 needs_proc = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
 PROGRAM = r"""
-import asyncio, os, re, threading, time
+import asyncio, ctypes, os, re, subprocess, threading, time
 from clusterconsensus import store, sync
 from clusterconsensus.jobs import Jobs
 
@@ -32,7 +33,11 @@ def note(path, *words):
 def misbehave(how):
     for _ in range(120 if "threads" in how else 0):
         threading.Thread(target=time.sleep, args=[1000], daemon=True).start()
-    if how == "sleep":
+    if "command" in how:
+        command = subprocess.Popen(["sh", "-c", "sleep 1000 & echo $! >> commands; wait"])
+    if how == "command":
+        command.wait()
+    elif how == "sleep":
         time.sleep(1000)
     elif "regex" in how:
         re.fullmatch(r"(\w+\s?)+", "a" * 60 + "!")
@@ -59,6 +64,10 @@ def tick():
     if os.path.exists("hang-once"):
         os.remove("hang-once")
         misbehave("sleep")
+    if os.path.exists("block-once"):
+        os.remove("block-once")
+        ctypes.PyDLL(None).sleep(7)  # holds the interpreter lock for most of the tick's ttl
+        note("unblocked")
     note("ticks")
 """
 
@@ -110,6 +119,11 @@ def is_gone(pid):
     return read_text(Path(f"/proc/{pid}/stat")).rpartition(") ")[2][:1] in ("", "Z")
 
 
+def waits_of(pid):
+    status = read_text(Path(f"/proc/{pid}/status"))
+    return int(status.partition("\nvoluntary_ctxt_switches:")[2].split()[0])
+
+
 def check_two_failed_tries(site):
     until(site.bad.dead, seconds=2 * PATIENCE)
     [(first, one), (second, other)] = noted(site, "bad")
@@ -157,6 +171,26 @@ def test_regular_expression_uses_its_own_tries_and_none_of_its_neighbour(site):
 
 
 @needs_proc
+@pytest.mark.parametrize("how", ["command", "command and regex"])
+def test_commands_of_a_replaced_worker_end_before_the_retry(site, how):
+    start(site)
+    site.bad.put(how)
+    until(lambda: len(noted(site, "commands")) == 2)
+    assert is_gone(noted(site, "commands")[0][0])
+
+
+@needs_proc
+def test_worker_that_is_paused_within_the_limit_is_not_killed(site):
+    worker = start(site, limit=3600, ttl=2)
+    site.bad.put("sleep")
+    until(lambda: noted(site, "bad"))
+    os.kill(child := noted(site, "bad")[0][1], signal.SIGSTOP)
+    before = waits_of(worker.pid)
+    until(lambda: waits_of(worker.pid) > before + 2 * BLOCKED_SECONDS / BEAT_SECONDS)
+    assert (is_gone(child), site.logged("has blocked the worker")) == (False, 0)
+
+
+@needs_proc
 def test_log_shows_the_regular_expression_among_many_newer_threads(site):
     start(site)
     site.bad.put("threads and regex")
@@ -186,6 +220,13 @@ def test_tick_that_hangs_fails_and_the_successor_runs_the_next(site):
     until(lambda: len(set(noted(site, "ticks"))) == 2)
     assert site.logged("TimeoutError: the job exceeded its time limit")
     assert not site.logged("a stop interrupted")
+
+
+def test_tick_may_block_for_more_than_half_its_short_ttl(site):
+    site.write("block-once", "")
+    start(site, limit=3600)
+    until(lambda: noted(site, "ticks"))
+    assert noted(site, "unblocked") == noted(site, "ticks")[:1]
 
 
 def test_shared_member_outlives_a_replacement(site):

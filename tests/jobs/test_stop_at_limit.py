@@ -123,6 +123,25 @@ def test_job_that_loses_its_entry_is_ended_before_its_limit(store, caplog):
     assert "hangs" not in caplog.text
 
 
+def test_job_that_loses_its_tick_finishes_because_nothing_retries_it(store, monkeypatch):
+    monkeypatch.setattr(time_limit, "HELD_CHECK_SECONDS", 0.001)
+    jobs, began, finished = Jobs(store), threading.Event(), threading.Event()
+
+    @jobs.schedule("x", every=1, time_limit=3600, stop_at_limit=True)
+    def job(tick):
+        if not began.is_set():
+            began.set()
+            until(lambda: not tick.held)
+            for _ in range(100):
+                time.sleep(0.001)
+            finished.set()
+
+    with jobs:
+        assert began.wait(PATIENCE)
+        store.expire_leases()
+        assert finished.wait(PATIENCE)
+
+
 def test_thread_that_stays_keeps_its_entry_while_the_queue_goes_on(store, soon_hanging, caplog):
     jobs, woken, tries = Jobs(store), threading.Event(), []
 

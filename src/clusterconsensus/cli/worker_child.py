@@ -22,6 +22,9 @@ BLOCKED_SHARE = 0.5
 """The part of its TTL for which a job may block the process. A claim that was due for renewal then
 lasts long enough for the successor to settle it."""
 
+TICK_TTL = 30.0
+"""The least TTL assumed for a tick, which needs no settling. It is the default of entries."""
+
 _DIRECTORY = os.getcwd()  # before the program is imported
 
 
@@ -92,10 +95,11 @@ class Parent:
 
 def _describe(attempt: Attempt) -> dict[str, Any]:
     deadline = attempt.deadline
+    ttl = attempt.ttl if attempt.may_be_retried else max(attempt.ttl, TICK_TTL)
     return {
         "thread": attempt.thread,
         "hangs_at": None if deadline is None else deadline + STAY_SECONDS,
-        "max_silence": attempt.ttl * BLOCKED_SHARE,
+        "max_silence": ttl * BLOCKED_SHARE,
         "grace": attempt.loop.grace,
         "is_overdue": bool(attempt.loop.overdue),
         "claim": claim_of(attempt),

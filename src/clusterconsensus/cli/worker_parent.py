@@ -57,6 +57,8 @@ class _Child:
         self.kill_at = math.inf
         """When it is killed, if it is being replaced."""
         self.was_killed = False
+        self.descendants: set[int] = set()
+        """Its descendants, if it is being replaced. They must not outlive it."""
         self._runs: dict[str, Any] = {}
         self._unread = b""
         self._silence = 0.0
@@ -86,10 +88,13 @@ class _Child:
 
     def check(self) -> None:
         """Kill the child if it is overdue. Called after each ``BEAT_SECONDS`` of silence."""
+        states = _thread_states(self.process.pid) if self._silence else {}
+        if states.get(self.process.pid) in (b"T", b"t"):  # paused by a signal or a debugger
+            return
         self._silence += BEAT_SECONDS  # not the clock, which runs while both processes are stopped
         if self._silence <= BEAT_SECONDS or not self._runs or self.was_killed:
             return
-        running = _running_threads(self.process.pid)
+        running = {thread for thread, state in states.items() if state == b"R"}
         self._spinning = running if self._spinning is None else self._spinning & running
         runs = list(self._runs.values())
         suspects = [run for run in runs if run["thread"] in self._spinning] or runs
@@ -100,11 +105,23 @@ class _Child:
             with contextlib.suppress(OSError):
                 print(f"clusterconsensus: {text}", file=sys.stderr, flush=True)
             self._suspects, self.was_killed, self.kill_at = suspects, True, _now() + 1
+            self.scan_descendants()
             with contextlib.suppress(ProcessLookupError):
                 if len(self._spinning) == 1:
                     os.kill(min(self._spinning), THREAD_SIGNAL)
                 else:
                     self.process.send_signal(DUMP_SIGNAL)
+
+    def scan_descendants(self) -> None:
+        """Update ``descendants``, and keep those that have become orphans since the last scan."""
+        pending, alive = {self.process.pid, *self.descendants}, set[int]()
+        while pending := pending - alive:
+            for thread in _thread_states(pid := pending.pop()):
+                alive.add(pid)
+                with contextlib.suppress(OSError):
+                    children = Path(f"/proc/{pid}/task/{thread}/children").read_bytes()
+                    pending.update(map(int, children.split()))
+        self.descendants = alive - {self.process.pid}
 
     def _is_due(self, run: dict[str, Any], is_suspect: bool) -> bool:
         if run["hangs_at"] is None:
@@ -123,14 +140,13 @@ class _Child:
         return found
 
 
-def _running_threads(pid: int) -> set[int]:
-    """Return the threads of a process that do not sleep; without Linux's ``/proc``, none."""
-    found = set()
+def _thread_states(pid: int) -> dict[int, bytes]:
+    """Return the state of each thread of a process; without Linux's ``/proc``, of none."""
+    found = {}
     with contextlib.suppress(OSError):
         for thread in Path(f"/proc/{pid}/task").iterdir():
             with contextlib.suppress(OSError):
-                if (thread / "stat").read_bytes().rpartition(b") ")[2].startswith(b"R"):
-                    found.add(int(thread.name))
+                found[int(thread.name)] = (thread / "stat").read_bytes().rpartition(b") ")[2][:1]
     return found
 
 
@@ -145,6 +161,9 @@ def _watch(child: _Child, signals: socket.socket, stops: list[int]) -> None:
         has_exited = child.process.poll() is not None
         readable = select.select(sources, [], [], 0 if has_exited else BEAT_SECONDS)[0]
         if has_exited and not readable:
+            for pid in child.descendants:  # they would run beside the retries
+                with contextlib.suppress(OSError):
+                    os.kill(pid, signal.SIGKILL)
             return child.socket.close()
         if child.socket in readable and not child.receive():
             sources.remove(child.socket)
@@ -158,6 +177,8 @@ def _watch(child: _Child, signals: socket.socket, stops: list[int]) -> None:
                 child.process.send_signal(number)
         if not readable:
             child.check()
+        if child.kill_at != math.inf:
+            child.scan_descendants()
         if _now() >= child.kill_at:
             child.was_killed = True
             child.process.kill()

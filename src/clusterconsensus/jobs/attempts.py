@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Protocol
 
+from clusterconsensus.store.recipes.queue import Entry
 from clusterconsensus.store.running.loops import JobLoop
 
 logger = logging.getLogger("clusterconsensus.jobs")
@@ -49,6 +50,11 @@ class Attempt:
     reason: str = ""
     is_running: bool = True
     hangs: bool = False
+
+    @property
+    def may_be_retried(self) -> bool:
+        """Whether the loss of its claim starts a retry. A tick never runs again."""
+        return isinstance(self.work, Entry)
 
     @contextlib.contextmanager
     def running(self) -> Iterator[Attempt]:

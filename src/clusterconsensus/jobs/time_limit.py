@@ -49,7 +49,7 @@ class TimeLimit:
     Arguments:
         seconds: The limit.
         reason: The text of that error.
-        stops: Whether to stop the call at the limit, or when its entry or tick is lost.
+        stops: Whether to stop the call at the limit, or when its entry is lost.
         is_async: Whether the function runs a coroutine, which it cancels by itself in both cases.
         on_expiry: Runs in another thread at the limit, while a ``TimeoutError`` with the stack of
             the call is handled.
@@ -98,7 +98,7 @@ class TimeLimit:
                     django_connections.discard(self._connections)
                 if self.has_expired:
                     raise TimeoutError(self._reason)
-                raise LeaseLostError("the job was stopped, because it had lost its entry or tick")
+                raise LeaseLostError("the job was stopped, because it had lost its entry")
 
     def _leave(self) -> None:
         with self._gate:
@@ -123,7 +123,7 @@ class TimeLimit:
         """Wait for the end of the call, and interrupt it when due. Return whether it has ended."""
         while (pause := deadline - (now := steady_seconds())) > 0:
             if self._attempt is not None:
-                if not self._attempt.work.held:
+                if self._attempt.may_be_retried and not self._attempt.work.held:
                     self._raise_at = min(self._raise_at, now + self._head_start)
                 is_due = now >= self._raise_at and not self._was_raised
                 if is_due and self._interrupt():
