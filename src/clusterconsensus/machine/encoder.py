@@ -275,7 +275,9 @@ def _encode(value: Any, *, sort: bool = False) -> bytes:
     try:
         return encode_canonical(value) if sort else encode(value)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise TypeError(f"cannot be saved: {error}") from None
+        raise TypeError(
+            f"cannot be saved: {error}. Use plain data, dataclasses, Structs or pydantic models"
+        ) from None
 
 
 def _encode_sorted(value: Any) -> bytes:

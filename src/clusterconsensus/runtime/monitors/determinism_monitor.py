@@ -49,6 +49,7 @@ HINTS = {
     "hash": ("whose value for a string differs between processes", "Use zlib.crc32 or hashlib"),
     "set.pop": ("whose order differs between processes", "Remove min(items), or use a dict"),
 }
+COUNTER_REMEDY = "Annotate the counter in the class, and change it through self"
 
 
 class DeterminismMonitor:
@@ -71,16 +72,23 @@ class DeterminismMonitor:
             self.due_at[name] = self._clock() + PROFILER_PAUSE_SECONDS
             return apply(change, context)
         detector = CallDetector(self._class, LIMIT_SECONDS)
+        before = vars(self._class).copy()
         try:
             return detector.run(apply, change, context)
         finally:
             self._schedule(name, detector.seconds + SWITCH_SECONDS)
             for call in detector.calls:
                 if not call.called.startswith(STOPWATCHES):
-                    self._report(name, call.called, call.where, call.kind, REMEDIES[call.kind])
+                    action = f"calls {call.called}, {call.kind}, at"
+                    self._report(name, action, call.where, REMEDIES[call.kind])
             for called, where in detector.hints.items():
                 if called in HINTS:
-                    self._report(name, called, where, *HINTS[called])
+                    reason, remedy = HINTS[called]
+                    self._report(name, f"calls {called}, {reason}, at", where, remedy)
+            for key, value in vars(self._class).copy().items():
+                if type(value) is int and value is not before.get(key):
+                    where = f"{self._class.__name__}.{key}"
+                    self._report(name, "changes the class variable", where, COUNTER_REMEDY)
 
     def _schedule(self, name: str, seconds: float) -> None:
         self._checks[name] += 1
@@ -88,17 +96,16 @@ class DeterminismMonitor:
             self._budget.spend(seconds)
             self.due_at[name] = self._clock() + seconds * len(self.due_at) / (SHARE / 2)
 
-    def _report(self, name: str, called: str, where: str, kind: str, remedy: str) -> None:
+    def _report(self, name: str, action: str, where: str, remedy: str) -> None:
         if where in self._places or len(self._places) >= MAX_PLACES:
             return
         self._places.add(where)
         with contextlib.suppress(Exception):  # a failing handler must not become the call's result
             self._logger.error(
-                "%s is not deterministic: it calls %s, %s, at %s. Members and replays can compute "
-                "other values, and a crash can then replace acknowledged results. %s",
+                "%s is not deterministic: it %s %s. Members and replays can compute other "
+                "values, and a crash can then replace acknowledged results. %s",
                 f"{self._class.__name__}.{name}",
-                called,
-                kind,
+                action,
                 where,
                 remedy,
             )
