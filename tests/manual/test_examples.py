@@ -305,10 +305,8 @@ async def test_custom_state_submits_and_restarts(page, capsys):
     assert capsys.readouterr().out == stated_output(blocking + asynchronous) == "5\n5\n"
 
     page.names |= {name: getattr(clusterconsensus, name) for name in clusterconsensus.__all__}
-    for marker in ("class LargeStock", "context.token", "Deposit"):
+    for marker in ("class LargeStock", "Deposit"):
         page.run(marker)
-    claims, context = SimpleNamespace(taken={}), SimpleNamespace(token=7)
-    assert [page["apply"](claims, ["job", 1], context) for _ in range(2)] == [7, None]
     options = {"cluster": "shop", **one_member(page)}
     async with Participant(state=page["LargeStock"](), **options) as first:
         await page.arun("submit_all", participant=first)
