@@ -469,10 +469,7 @@ async def test_collector_reports_the_member(page, monkeypatch):
 def test_files_suite_passes_for_real_files(page):
     """tests/examples runs the two slower suites."""
     Path("suites.py").write_text(page.take("FilesSuite"))
-    Path("shop.py").write_text(
-        "from clusterconsensus.storage.files import RealFiles as MyFiles\n"
-        "MyTransport = Stock = any_change = None\n"
-    )
+    Path("shop.py").write_text("from clusterconsensus.storage.files import RealFiles as MyFiles\n")
     check = "import suites, clusterconsensus.testing as t; print(t.examine(suites.TestMyFiles).ok)"
     assert subprocess.check_output([sys.executable, "-c", check], timeout=PATIENCE) == b"True\n"
 
