@@ -10,6 +10,7 @@ import threading
 import time
 
 import pytest
+import sentry_sdk
 
 from clusterconsensus.jobs import Jobs, runner, time_limit
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
@@ -203,6 +204,30 @@ async def test_async_job_that_ignores_its_cancellation_keeps_its_entry(
             woken.set()
             await store.run_until_empty(job.queue)
             assert await job.queue.status(stuck) == "dead"
+
+
+@pytest.mark.anyio
+async def test_loop_that_replaces_a_hanging_one_has_nothing_of_its_job(soon_hanging):
+    async with TemporaryStore() as store:
+        jobs, woken, users = Jobs(store), asyncio.Event(), asyncio.Queue()
+
+        @jobs.queue("x", max_tries=1, **STOP)
+        async def job(value):
+            scope = sentry_sdk.get_isolation_scope()
+            if value == b"later":
+                return users.put_nowait(scope.apply_to_event({}, {}).get("user"))
+            scope.set_user({"id": "stuck"})
+            try:
+                await woken.wait()
+            except asyncio.CancelledError:
+                await woken.wait()
+
+        async with jobs, asyncio.timeout(PATIENCE):
+            await job.put("stuck")
+            await job.put("later")
+            user = await users.get()
+            woken.set()
+    assert user is None
 
 
 @pytest.mark.slow
