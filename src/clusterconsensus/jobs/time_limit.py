@@ -22,6 +22,7 @@ from clusterconsensus.store.model.errors import LeaseLostError
 from clusterconsensus.store.running import django_connections
 from clusterconsensus.store.running.executor import await_job, limit_reason
 from clusterconsensus.util.clock import steady_seconds
+from clusterconsensus.util.frames import frame_of
 
 HELD_CHECK_SECONDS = 0.25
 RETRY_SECONDS = 0.01
@@ -146,7 +147,7 @@ class TimeLimit:
         return self._was_raised
 
     def _frame(self) -> FrameType | None:
-        return sys._current_frames().get(self._ident)  # None for a greenlet
+        return frame_of(self._ident)
 
     def _error(self) -> TimeoutError:
         return _timeout_in(_outwards(self._frame()), self._reason)

@@ -126,7 +126,8 @@ class CallDetector:
         self._previous, self._collects = sys.getprofile(), gc.isenabled()
         self._began, self._is_observing = thread_time(), True
         try:
-            gc.disable()
+            if self._collects:
+                gc.disable()
             sys.setprofile(self._on_profile_event)
             # A loop without calls is slowed down too, and only a tracer can interrupt it. An
             # existing tracer belongs to a debugger or to coverage.

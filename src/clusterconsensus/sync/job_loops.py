@@ -6,7 +6,6 @@ import atexit
 import contextlib
 import importlib
 import inspect
-import sys
 import threading
 import time
 import traceback
@@ -23,6 +22,7 @@ from clusterconsensus.store.running.loops import JobLoop, Loops
 from clusterconsensus.sync.bridge import Bridge
 from clusterconsensus.sync.call_queue import Call
 from clusterconsensus.sync.job_thread import JobThread, own_job_thread
+from clusterconsensus.util.frames import frame_of
 
 _with_loops: WeakSet[Bridge[Any]] = WeakSet()
 
@@ -62,7 +62,7 @@ def _continues_program(thread: threading.Thread) -> bool:
     """Return whether the program goes on in a thread. That of a pool is about to be ended."""
     if thread.daemon or thread in (threading.main_thread(), threading.current_thread()):
         return False
-    frame = sys._current_frames().get(thread.ident or 0)
+    frame = frame_of(thread.ident or 0)
     stack = traceback.walk_stack(frame) if frame else ()
     modules = {str(each.f_globals.get("__name__")) for each, _ in stack}
     return __name__ in modules or not any(each.startswith("concurrent.futures") for each in modules)
