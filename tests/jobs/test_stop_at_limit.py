@@ -107,6 +107,23 @@ def test_job_that_suppresses_the_exception_has_failed(store):
         assert "exceeded its time limit" in dead_errors(job)[0]
 
 
+def test_exception_is_not_lost_in_a_finalizer(store):
+    class Slow:
+        def __del__(self):
+            time.sleep(0.2)
+
+    jobs, ended = Jobs(store), []
+
+    @jobs.queue("x", max_tries=1, **STOP)
+    def job(value):
+        Slow()
+        endless(ended)
+
+    with jobs:
+        job.put("a")
+        assert "exceeded its time limit" in dead_errors(job)[0]
+
+
 def test_job_that_loses_its_entry_is_ended_before_its_limit(store, caplog):
     jobs, began, ended = Jobs(store), threading.Event(), []
 

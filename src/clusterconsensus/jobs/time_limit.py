@@ -31,6 +31,8 @@ RETRY_SECONDS = 0.01
 _OWNS_LOCKS = {"concurrent", "contextlib", "importlib", "logging", "queue", "threading"}
 _WAITS = {"wait", "join", "_wait_for_tstate_lock", "emit", "flush"}
 """The functions of those modules that block, and whose callers then release their locks."""
+_FINALIZERS = {"weakref", "_weakrefset", "__del__"}
+"""The modules and functions in which Python would only print the exception, and go on."""
 _FRAGILE = {"clusterconsensus", "asgiref", "psycopg_pool"}
 """Interrupted, asgiref would leave a coroutine running, and the pool could lose a connection."""
 _STORE_WAITS = {"Latch.wait", "ThreadLine.ask"}
@@ -213,6 +215,8 @@ def _timeout_in(frames: Iterable[FrameType], reason: str) -> TimeoutError:
 def _is_safe(frame: FrameType) -> bool:
     """Return whether an exception in a thread's innermost frame harms nothing but its job."""
     if _package(frame) in _OWNS_LOCKS and frame.f_code.co_name not in _WAITS:
+        return False
+    if any(_FINALIZERS & {_package(each), each.f_code.co_name} for each in _outwards(frame)):
         return False
     packages = (_package(each) for each, _ in traceback.walk_stack(frame))
     caller = next((each for each in packages if each not in sys.stdlib_module_names), "")
