@@ -22,7 +22,7 @@ from clusterconsensus.store.model.errors import LeaseLostError
 from clusterconsensus.store.running import django_connections
 from clusterconsensus.store.running.executor import await_job, limit_reason
 from clusterconsensus.util.clock import steady_seconds
-from clusterconsensus.util.frames import frame_of
+from clusterconsensus.util.frames import frame_of, no_collection
 
 HELD_CHECK_SECONDS = 0.25
 RETRY_SECONDS = 0.01
@@ -141,10 +141,12 @@ class TimeLimit:
 
         set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
         arguments = ctypes.c_ulong(self._ident), ctypes.py_object(JobStopped)
-        with self._gate:
+        with self._gate, no_collection():
             frame = self._frame()
-            # The thread may have run during the inspection, so its position is read again.
-            if frame and not self._has_left.is_set() and _is_safe(frame) and self._frame() is frame:
+            is_safe = frame and not self._has_left.is_set() and _is_safe(frame)
+            # The thread may have run during the inspection, so its position is read again. Any
+            # further step before the exception is another chance for it to run.
+            if is_safe and sys._current_frames().get(self._ident) is frame:
                 self._was_raised = bool(set_exception(*arguments))
         return self._was_raised
 

@@ -2,25 +2,34 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import sys
 import threading
+from collections.abc import Iterator
 from types import FrameType
 
 _lock = threading.RLock()
 
 
 def frame_of(ident: int) -> FrameType | None:
-    """Return the innermost frame of a thread; None for a greenlet, or a thread that has ended.
+    """Return the innermost frame of a thread; None for a greenlet, or a thread that has ended."""
+    with no_collection():
+        return sys._current_frames().get(ident)
 
-    Python 3.11 can collect garbage while it has locked its list of threads for this. If a finalizer
+
+@contextlib.contextmanager
+def no_collection() -> Iterator[None]:
+    """Enclose calls of ``sys._current_frames``.
+
+    Python 3.11 can collect garbage while it has locked its list of threads for that. If a finalizer
     then lets another thread run, and that thread needs the list, the whole process deadlocks.
     """
     with _lock:
         if was_enabled := gc.isenabled():  # otherwise another thread may be about to enable it
             gc.disable()
         try:
-            return sys._current_frames().get(ident)
+            yield
         finally:
             if was_enabled:
                 gc.enable()
