@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import inspect
 import sys
 import threading
@@ -218,8 +219,10 @@ def _is_safe(frame: FrameType) -> bool:
     """Return whether an exception in a thread's innermost frame harms nothing but its job."""
     if _package(frame) in _OWNS_LOCKS and frame.f_code.co_name not in _WAITS:
         return False
-    if any(_FINALIZERS & {_package(each), each.f_code.co_name} for each in _outwards(frame)):
-        return False
+    callbacks = [getattr(each, "__code__", None) for each in gc.callbacks]  # lose it as well
+    for outer in _outwards(frame):
+        if outer.f_code in callbacks or _FINALIZERS & {_package(outer), outer.f_code.co_name}:
+            return False
     packages = (_package(each) for each, _ in traceback.walk_stack(frame))
     caller = next((each for each in packages if each not in sys.stdlib_module_names), "")
     return caller not in _FRAGILE or frame.f_code.co_qualname in _STORE_WAITS
