@@ -140,7 +140,7 @@ def test_response_that_outlasts_the_limit_of_one_attempt(stalls, monkeypatch):
         client = await rig.client("a")
         failover, body = client._channel.failover, [b"1"] * PIECES
         monkeypatch.setattr(failover, "send", AsyncMock(return_value=Trickle(body, 0.4, stalls)))
-        monkeypatch.setattr(failover, "check", lambda address, response, content: content)
+        monkeypatch.setattr(failover, "check", lambda address, endpoint, response, content: content)
         began, post = now(), failover.post("a", "watch", {}, b"", 1.0, now() + 100)
         [found] = await asyncio.gather(post, return_exceptions=True)
         assert isinstance(found, ResponseLostError) if stalls else found == b"".join(body)
