@@ -105,6 +105,20 @@ def test_loading_a_state_causes_no_collection_that_visits_it():
     """)
 
 
+def test_tuples_of_a_loading_state_are_untracked_before_a_full_collection():
+    run_alone("""
+        from clusterconsensus.util.memory import long_lived_allocations
+        state = []
+        with long_lived_allocations():
+            for _ in range(5):
+                state.append([(b"key", number) for number in range(10_000)])
+                await tick()
+        await tick()
+        assert 2 not in generations
+        assert not any(gc.is_tracked(each) for block in state for each in block)
+    """)
+
+
 def test_copies_of_large_lists_are_not_visited_by_a_collection():
     run_alone("""
         blocks = [list(range(500))] * 1000
