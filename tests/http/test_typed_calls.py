@@ -80,10 +80,10 @@ class Till(Machine):
     sold: int = 0
     orders: list[Order] = []  # noqa: RUF012
 
-    def sell(self, count: int = 1, timeout: int = 0, call: int = 0) -> int:
+    def sell(self, count: int = 1, timeout: int = 0, method: int = 0) -> int:
         if count < 1:
             raise ValueError("count must be positive")
-        self.sold += count + timeout + call
+        self.sold += count + timeout + method
         return self.sold
 
     def order(self, order: Order) -> Order:
@@ -141,7 +141,7 @@ def scenario(test):
 @scenario
 async def test_arguments_and_results_keep_their_types(member, client):
     assert await client.call(Till.sell, 2) == 2
-    assert await client.call(Till.sell, count=1, timeout=10, call=100) == 113
+    assert await client.call(Till.sell, count=1, timeout=10, method=100) == 113
     assert repr(await client.read(Till.total)) == "113.0"
     assert await client.read(Till.total, factor=10, consistency="local", timeout=PATIENCE) == 11
     for send in (member.call, client.call, client.read):
