@@ -19,6 +19,8 @@ ROOT = Path(__file__).resolve().parents[1]
 
 TOOLS = [
     "aiohttp",
+    "coverage",
+    "sentry-sdk",
     "pytest",
     "h2",
     "hypothesis",

@@ -164,6 +164,9 @@ class Deaf:
 
     getpeername = getsockname
 
+    def getsockopt(self, level: int, option: int, size: int) -> bytes:
+        return bytes(size)
+
     def fileno(self) -> int:
         return -1
 

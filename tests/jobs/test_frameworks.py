@@ -130,7 +130,7 @@ def test_fastapi_lifespan_regains_leadership_after_a_loss_and_passes_it_on_at_a_
 
 
 def test_fastapi_dependency_holds_a_blocking_lock_for_each_of_several_requests(site):
-    head = "from fastapi import FastAPI\napp, store = FastAPI(), sync.Store.from_env()\n"
+    head = "from fastapi import FastAPI\napp, Store = FastAPI(), sync.Store\n"
     site.write("app.py", FEED + head + example("threads.md", "Depends("))
     _, [address] = serve(site, 1)
     with ThreadPoolExecutor(8) as pool:
