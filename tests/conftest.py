@@ -29,6 +29,8 @@ def pytest_configure() -> None:
     os.environ["TEST_BUSY_FACTOR"] = str(BUSY)  # parallel workers must sort by the same timeouts
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # under nohup
+        signal.signal(signal.SIGHUP, lambda *_: None)  # subprocesses then get the default action
 
 
 @pytest.hookimpl(trylast=True)
