@@ -86,7 +86,8 @@ class Collector:
             self._measure()
             if is_building():  # a state's new containers are large, and none of them is garbage
                 self._has_built, self._steps = True, None
-                _collect_young()  # untracks its tuples, which a full collection would visit
+                if gc.get_count()[0] >= YOUNG_OBJECTS:
+                    _collect_young()  # untracks its tuples, which a full collection would visit
             elif self._steps is None:
                 self._check()
             else:
@@ -107,7 +108,8 @@ class Collector:
         if self._has_built:
             promote()
             self._has_built, self._survivors, self._counted_at = False, _count_tracked(), now
-        _collect_young()
+        if gc.get_count()[0] >= YOUNG_OBJECTS:
+            _collect_young()
         is_due = self._highest - self._lowest > _spare_bytes(self._lowest)
         if self._max_blocks < math.inf:  # counting takes a millisecond in a large heap
             is_due |= sys.getallocatedblocks() > self._max_blocks
@@ -155,8 +157,6 @@ def _trim_heap() -> None:
 
 
 def _collect_young() -> None:
-    if gc.get_count()[0] < YOUNG_OBJECTS:
-        return
     if sum(map(len, tracked_lists(0))) <= MAX_YOUNG_ITEMS or not promote():
         gc.collect(0)
 
