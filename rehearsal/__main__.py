@@ -16,8 +16,8 @@ from rehearsal.commands import StepError
 from rehearsal.life import Life
 from rehearsal.plan import SHORT, Plan
 from tests.harness.waiting import WaitError
-from tests.hosts.hosts import NEEDED, NEEDED_FOR_DELAYS, missing
 from tests.namespaces import has_namespaces
+from tests.network_faults.hosts import NEEDED, NEEDED_FOR_DELAYS, missing
 
 IS_CONTAINED = "REHEARSAL_IS_CONTAINED"
 CONTAINER = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c")

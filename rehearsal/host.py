@@ -13,7 +13,7 @@ from rehearsal.commands import StepError, attempt, output_of, wait_until
 from rehearsal.installation import Installation
 from rehearsal.plan import PATIENCE_SECONDS
 from tests.harness.processes import Process, send
-from tests.hosts.hosts import Hosts
+from tests.network_faults.hosts import Hosts
 
 WEB_PORT = 8000
 PORTS = {"store": 7001, "till": 7002}

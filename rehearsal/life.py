@@ -16,7 +16,7 @@ from rehearsal.load import Load
 from rehearsal.plan import DELAY_SECONDS, Plan
 from rehearsal.results import HEADER, PLANNED, Limits
 from rehearsal.steps import Operator
-from tests.hosts.hosts import Hosts
+from tests.network_faults.hosts import Hosts
 
 STEPS = {
     Operator.run_on_one_host: findings.ONE_HOST,

@@ -14,7 +14,7 @@ import pytest
 
 from clusterconsensus.runtime.histograms import Distribution
 from clusterconsensus.store.released_paths import MOVED
-from tests.processes.served import Served
+from tests.cluster_lifecycle.served import Served
 
 MEMBER_ONLY = {
     f"clusterconsensus.{name}"

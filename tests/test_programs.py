@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.documents import ROOT, read
-from tests.hosts.required import require_hosts
+from tests.network_faults.required import require_hosts
 from tests.patience import PATIENCE
 from tests.programs import require, require_compiled
 
@@ -74,7 +74,7 @@ def test_other_platform_or_user_is_skipped_in_ci(monkeypatch, platform, user, ho
     with monkeypatch.context() as patch:
         patch.setattr(sys, "platform", platform)
         patch.setattr(os, "geteuid", lambda: user)
-        patch.setattr("tests.hosts.required.missing", lambda *_: "no namespaces")
+        patch.setattr("tests.network_faults.required.missing", lambda *_: "no namespaces")
         found = outcome(require_hosts), outcome(require_compiled, None)
     assert found == (hosts, library)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.processes.single_member import BEGINNING, run
+from tests.cluster_lifecycle.single_member import BEGINNING, run
 
 WINDOWS = """
 import asyncio.subprocess, logging, multiprocessing, os, signal, socket, subprocess, sys, time

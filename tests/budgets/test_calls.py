@@ -11,7 +11,7 @@ import pytest
 from tests.budgets import probe
 from tests.budgets.calls import PYTHON, RECORDS, check, lower
 from tests.budgets.measurement import OPERATIONS, measure
-from tests.processes.children import SOURCE
+from tests.cluster_lifecycle.children import SOURCE
 
 PROGRAM = """
 import threading

@@ -14,9 +14,9 @@ import tempfile
 import pytest
 
 from clusterconsensus.cli import main
+from tests.cluster_lifecycle.served import PROGRAM, Served
 from tests.participant.helpers import FAST, cluster, run
 from tests.patience import PATIENCE
-from tests.processes.served import PROGRAM, Served
 
 MEMBER = ["--cluster", "store", "--member", "a", "--address", "127.0.0.1:7001"]
 

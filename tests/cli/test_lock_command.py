@@ -13,8 +13,8 @@ import pytest
 
 from clusterconsensus.cli import main, supervisor
 from clusterconsensus.store.model.operations import RevokeLease
+from tests.cluster_lifecycle.served import PROGRAM
 from tests.patience import PATIENCE
-from tests.processes.served import PROGRAM
 from tests.sync.helpers import served, until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")

@@ -17,11 +17,11 @@ from clusterconsensus.cli.main import build_parser
 from clusterconsensus.client import admin as admin_client
 from clusterconsensus.errors import DeniedError, DiskFullError
 from clusterconsensus.storage.files import LargeFile
+from tests.cluster_lifecycle.disks import Disks
+from tests.cluster_lifecycle.served import Served
 from tests.interface.offered import participant
 from tests.participant.helpers import cluster, run
 from tests.patience import BUSY
-from tests.processes.disks import Disks
-from tests.processes.served import Served
 from tests.sync.helpers import until
 
 

@@ -6,8 +6,8 @@ import pytest
 
 from clusterconsensus.cli import main
 from clusterconsensus.store.model.schedule_record import parse_record
+from tests.cluster_lifecycle.served import PROGRAM
 from tests.patience import PATIENCE
-from tests.processes.served import PROGRAM
 from tests.sync.helpers import served
 
 PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}

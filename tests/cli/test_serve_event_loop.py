@@ -12,10 +12,10 @@ import pytest
 from clusterconsensus.runtime import event_loop
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.util.clock import is_uvloop
+from tests.cluster_lifecycle.served import Served
 from tests.lowest import ROOT, lowest
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
-from tests.processes.served import Served
 
 uvloop = pytest.importorskip("uvloop")
 

@@ -11,8 +11,8 @@ import pytest
 from clusterconsensus.cli import main
 from clusterconsensus.cli.main import build_parser
 from clusterconsensus.cli.parsers.connection import addresses
+from tests.cluster_lifecycle.served import PROGRAM, Served, command
 from tests.patience import PATIENCE
-from tests.processes.served import PROGRAM, Served, command
 from tests.sync.helpers import until
 
 DEPLOY = Path(__file__).parents[2] / "examples" / "deploy"

@@ -12,9 +12,9 @@ from tests.django_backends.hosts import SETTINGS
 from tests.documents import free_ports
 from tests.manual.pages import as_program, stated_output, tabs
 from tests.patience import PATIENCE
+from tests.shared_store import servers
+from tests.shared_store.helpers import member_pid, stop_member
 from tests.sync.helpers import until
-from tests.workers import servers
-from tests.workers.helpers import member_pid, stop_member
 
 pytestmark = pytest.mark.slow
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import clusterconsensus
+from tests.cluster_lifecycle.releases import RELEASES, unpacked
 from tests.django_backends import task_app
 from tests.django_backends.hosts import Host
 from tests.django_backends.task_app import (
@@ -24,7 +25,6 @@ from tests.harness.ports import Ports
 from tests.harness.waiting import until
 from tests.monitoring.alerts import problems
 from tests.patience import PATIENCE
-from tests.processes.releases import RELEASES, unpacked
 
 app, own_settings = task_app.app, task_app.own_settings
 

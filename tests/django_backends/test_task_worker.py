@@ -10,10 +10,10 @@ import django
 import pytest
 
 from clusterconsensus.store.model.layout import CONSUMER_LOST, Deliveries
+from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
 from tests.jobs.processes import Site
 from tests.manual.pages import as_program, stated_output, tabs
 from tests.patience import BUSY, PATIENCE
-from tests.processes.releases import RELEASES, levels_from, unpacked
 from tests.sync.helpers import served, until
 
 IS_BACKPORT = django.VERSION < (6,)

@@ -20,10 +20,10 @@ from urllib.parse import quote
 import pytest
 import trustme
 
+from tests.cluster_lifecycle.served import Served
 from tests.documents import ROOT
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
-from tests.processes.served import Served
 
 NAMESPACE = "/api/v1/namespaces/default"
 MAPS, SECRETS = f"{NAMESPACE}/configmaps", f"{NAMESPACE}/secrets"

@@ -12,7 +12,7 @@ from tests.etcd.differences import text
 from tests.etcd.helpers import Gateway, ours
 from tests.participant.helpers import FAST, Ports
 from tests.patience import BUSY, until
-from tests.remote.rig import simulate
+from tests.store_client.rig import simulate
 
 
 def test_renewal_of_a_revoked_lease_has_no_ttl(tmp_path):

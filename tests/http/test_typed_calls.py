@@ -35,12 +35,12 @@ from clusterconsensus.codec.models import encode
 from clusterconsensus.participant.client_handler import ParticipantClientHandler
 from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.responder import Caller
+from tests.cluster_lifecycle.releases import RELEASES, unpacked
 from tests.harness.ports import Ports
 from tests.harness.processes import Process
 from tests.http.helpers import Stock
 from tests.participant.helpers import STEADY, run
 from tests.patience import PATIENCE
-from tests.processes.releases import RELEASES, unpacked
 
 
 class Note(BaseModel):

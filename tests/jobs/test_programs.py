@@ -5,10 +5,10 @@ import textwrap
 
 import pytest
 
+from tests.cluster_lifecycle.releases import RELEASES, unpacked
 from tests.documents import DOCS, FENCE, read
 from tests.jobs.processes import Site
 from tests.patience import PATIENCE
-from tests.processes.releases import RELEASES, unpacked
 from tests.sync.helpers import served, until
 
 pytestmark = pytest.mark.slow

@@ -29,9 +29,9 @@ from pydantic import BaseModel
 from clusterconsensus import InvalidChangeError, Machine, SettingsError
 from clusterconsensus.machine import call, ownership, shallow_copy, time_budget, write_access
 from clusterconsensus.machine.ownership import Ownership
+from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
 from tests.machine.helpers import NOW, exact, holding, untyped
 from tests.patience import PATIENCE
-from tests.processes.releases import RELEASES, levels_from, unpacked
 
 
 @dataclass

@@ -34,9 +34,9 @@ from tests.http.helpers import running
 from tests.manual.pages import ADDRESS, Page, stated_output
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
+from tests.shared_store.helpers import stop_member
 from tests.store.documented import RECIPES
 from tests.sync.helpers import until
-from tests.workers.helpers import stop_member
 
 RUN_ELSEWHERE = {
     "django.md": "django_backends/test_without_redis.py",
@@ -49,7 +49,7 @@ RUN_ELSEWHERE = {
     "queues.md": "store/test_documented.py",
     "maps.md": "manual/test_first_examples.py",
     "schedules.md": "manual/test_first_examples.py",
-    "web.md": "workers/test_documented.py",
+    "web.md": "shared_store/test_documented.py",
     "three-hosts.md": "manual/test_three_hosts.py",
     "simulation.md": "test_simulation_docs.py",
     "unit-tests.md": "testing/test_temporary_store.py",

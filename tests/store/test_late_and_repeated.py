@@ -14,9 +14,9 @@ from clusterconsensus.store.member import housekeeping
 from clusterconsensus.store.model.atomic_operations import RenewLeases
 from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
 from clusterconsensus.store.recipes.map_replica import MapReplica
-from tests.remote.rig import simulate
 from tests.store import states
 from tests.store.virtual import at_levels, started, stop
+from tests.store_client.rig import simulate
 
 EVENTS = (Event(KeyValue(b"k")),)
 

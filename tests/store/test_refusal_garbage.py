@@ -11,7 +11,7 @@ from clusterconsensus.store import Put
 from clusterconsensus.transport.client_protocol import respond
 from clusterconsensus.transport.responder import ALL_PERMISSIONS, Caller
 from tests.garbage import left_in_cycles
-from tests.remote.rig import simulate
+from tests.store_client.rig import simulate
 
 MISSING_LEASE = 7
 

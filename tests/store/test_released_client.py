@@ -12,9 +12,9 @@ import pytest
 
 from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.store import StoreClient
+from tests.cluster_lifecycle.children import SOURCE
+from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
 from tests.participant.helpers import Ports, run
-from tests.processes.children import SOURCE
-from tests.processes.releases import RELEASES, levels_from, unpacked
 from tests.searches import how_many
 from tests.store import sharing
 from tests.store.sharing import ROUNDS

@@ -11,11 +11,11 @@ from clusterconsensus.runtime import outcomes
 from clusterconsensus.store import InvalidOperationError, Put, RequestTooLargeError
 from clusterconsensus.store.model.layout import DEADLINE_BYTES
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
+from tests.cluster_lifecycle.releases import RELEASES, unpacked
 from tests.patience import PATIENCE
-from tests.processes.releases import RELEASES, unpacked
-from tests.remote.rig import simulate
 from tests.store import oversized
 from tests.store.oversized import LARGE
+from tests.store_client.rig import simulate
 
 
 async def enter(block):

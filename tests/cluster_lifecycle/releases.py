@@ -1,0 +1,124 @@
+"""The source of released versions, and groups whose members run different versions."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import subprocess
+import sys
+import tarfile
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from clusterconsensus.levels import FEATURE_LEVEL
+from tests.cluster_lifecycle.children import ROOT, SOURCE, Child, Group
+from tests.patience import PATIENCE
+from tests.programs import unavailable
+from tests.searches import how_many
+
+RELEASES = {2: "c17f518", 3: "911e203", 4: "6d15076", 5: "1c0359d", 6: "1d1296a3", 7: "762a2140"}
+"""The released commits by feature level, oldest first. The store and ``Machine`` begin at 3."""
+
+
+def levels_from(oldest: int) -> list[int]:
+    """Return the level of the newest release; in ``make search``, all levels from ``oldest``.
+
+    A test that uses them needs the marker ``search`` or ``slow``.
+    """
+    levels = [level for level in RELEASES if level >= oldest]
+    return levels[-how_many(1, len(levels)) :]
+
+
+def unpacked(commit: str, places: pytest.TempPathFactory) -> Path:
+    found = subprocess.run(
+        ["git", "archive", commit, "src"], cwd=ROOT, capture_output=True, check=False
+    )
+    if found.returncode:
+        unavailable(f"this clone lacks the commit {commit}: run 'git fetch --unshallow'")
+    place = places.mktemp(commit)
+    with tarfile.open(fileobj=io.BytesIO(found.stdout)) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        archive.extractall(place)
+    return place / "src"
+
+
+class Mixed(Group):
+    """A group whose members run one version or the other."""
+
+    def __init__(self, base: Path, names: str, old: Path) -> None:
+        super().__init__(base, names, 1)
+        self.old = old
+        self.program = "tests.cluster_lifecycle.upgrade_member"
+        self.arguments: dict[str, object] = {}
+        self.sources = dict.fromkeys(names, SOURCE)
+
+    async def start(self, name: str) -> Child:
+        self._lives[name] += 1
+        order = {
+            "id": name,
+            "address": self.addresses[name],
+            "directory": str(self.base / name),
+            "parent": os.getpid(),
+            **self.arguments,
+        }
+        return await self.spawn(name, self.program, order, self.sources[name])
+
+    async def upgrade(self, name: str) -> None:
+        """Stop a member cleanly and restart it with this version."""
+        await self.running.pop(name).leave()
+        self.sources[name] = SOURCE
+        await self.start(name)
+
+    async def add(self, name: str, by: str) -> None:
+        await self.running[by].ask("add", id=name, address=self.addresses[name])
+
+    async def count(self, name: str) -> int:
+        """Submit one change through a member and return the new count."""
+        return int((await self.running[name].ask("submit"))["count"])
+
+    async def seen(self, name: str) -> int:
+        """How many changes a linearizable read through a member finds."""
+        return int((await self.running[name].ask("read"))["count"])
+
+    async def level(self, name: str) -> int:
+        return int((await self.running[name].ask("status"))["level"])
+
+    async def is_upgraded(self) -> None:
+        """Wait until the master knows that every member runs this version."""
+        while True:
+            if await self.level(await self.master()) == FEATURE_LEVEL:
+                return
+            await asyncio.sleep(0.02)
+
+    async def refusal(self, name: str, do: str, **content: object) -> str:
+        """Return a member's error for a command that it refuses."""
+        try:
+            await self.running[name].ask(do, **content)
+        except AssertionError as error:
+            return str(error)
+        raise AssertionError(f"{do} was not refused")
+
+
+def run(
+    base: Path, names: str, old: Path, story: Callable[[Mixed], Awaitable[Any]], patience: int = 1
+) -> None:
+    async def main() -> None:
+        group = Mixed(base, names, old)
+        try:
+            async with asyncio.timeout(patience * PATIENCE):
+                await story(group)
+        except BaseException:
+            print(group.logs(), file=sys.stderr)
+            raise
+        finally:
+            await group.close()
+
+    asyncio.run(main())
+
+
+async def ask(group, name, command):
+    return (await group.running[name].ask(command)).get("result")

@@ -1,0 +1,43 @@
+"""A short soak; ``python -m tests.cluster_lifecycle.soak --minutes 20`` is a long one."""
+
+from __future__ import annotations
+
+import os
+import random
+import subprocess
+import sys
+
+import pytest
+
+from tests.cluster_lifecycle.children import ROOT, with_source
+from tests.patience import PATIENCE
+from tests.searches import IS_FULL, how_many
+
+SEED = how_many(1, random.randrange(1, 1_000_000), "CLUSTERCONSENSUS_SOAK_SEED")
+MINUTES = os.environ.get("CLUSTERCONSENSUS_SOAK_MINUTES", "0.2" if IS_FULL else "")
+
+
+@pytest.mark.search
+@pytest.mark.skipif(not MINUTES, reason="`make search` has a soak")
+@pytest.mark.timeout(60 * float(MINUTES or 0) + 6 * PATIENCE)
+def test_cluster_under_continuous_faults_loses_no_writes() -> None:
+    """In a process of its own, which ends by itself: its disks are gone with it."""
+    found = subprocess.run(
+        [
+            sys.executable,
+            "-m",
+            "tests.cluster_lifecycle.soak",
+            "--minutes",
+            MINUTES,
+            "--seed",
+            str(SEED),
+        ],
+        cwd=ROOT,
+        env=with_source(),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
+    print(found.stdout)
+    assert found.returncode == 0, f"seed {SEED}"

@@ -1,0 +1,117 @@
+"""Quick checks of the deployment files, and of what ``make hosts`` reads from the manual."""
+
+import configparser
+import inspect
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+import yaml
+
+from tests.deployments import life, shipped
+from tests.documents import DOCS, PAGES, read
+
+TABS = re.findall(r'^=== "(.*)"$', shipped.section("runbook.md", "Prepare the shell"), re.MULTILINE)
+
+
+def unit(name):
+    parser = configparser.ConfigParser(interpolation=None)
+    parser.read_string(shipped.file(f"{name}.service"))
+    return parser
+
+
+def test_manifest_pulls_the_tag_that_the_containerfile_builds():
+    (tag,) = re.findall(r"docker build .*-t (\S+)", shipped.file("Containerfile"))
+    assert re.findall(r"image: (\S+)", shipped.file("kubernetes.yaml")) == [tag]
+
+
+def test_documented_client_address_leads_only_to_ready_pods():
+    (variable,) = shipped.blocks("kubernetes.md", "Clients")
+    name, port = variable.strip().partition("=")[2].split(":")
+    objects = yaml.safe_load_all(shipped.file("kubernetes.yaml"))
+    services = {o["metadata"]["name"]: o["spec"] for o in objects if o["kind"] == "Service"}
+    assert [each["port"] for each in services[name]["ports"]] == [int(port)]
+    assert "publishNotReadyAddresses" not in services[name]
+
+
+def test_documented_grace_periods_end_10_seconds_before_the_shipped_stop_timeouts():
+    worker = yaml.safe_load(shipped.file("compose.yaml"))["services"]["worker"]
+    timeouts = [worker["stop_grace_period"], unit("shop-worker")["Service"]["TimeoutStopSec"]]
+    manual = "".join(map(read, PAGES))
+    periods = re.findall(r"worker .*--grace[ =](\d+)s|`grace` seconds \((\d+) by default", manual)
+    longest = max(int("".join(each)) for each in periods)
+    assert longest + 10 <= min(int(each.rstrip("s")) for each in timeouts)
+
+
+def test_every_incident_of_the_runbook_has_a_step():
+    titles = re.findall(r"^## (.*)\n\n\*\*Symptom", read(DOCS / "runbook.md"), re.MULTILINE)
+    source = inspect.getsource(life)
+    assert len(titles) == 5
+    assert [each for each in titles if f'"{each}"' not in source] == []
+
+
+@pytest.mark.parametrize("tab", TABS)
+def test_preamble_defines_what_the_steps_use(tab):
+    preamble = shipped.preamble(tab)
+    for name in ("start_member()", "stop_member()", "as_member()", "clusterconsensus()", "KEEP="):
+        assert name in preamble
+
+
+def test_lost_volume_is_not_deleted_until_the_reader_names_it():
+    (script,) = shipped.blocks("kubernetes.md", "A lost volume")
+
+    def calls(script):
+        command = ["sh", "-c", f'kubectl() {{ echo "$@"; }}\n{script}']
+        return subprocess.run(command, capture_output=True, text=True).stdout
+
+    assert calls(script) == ""
+    assert "pvc data-store-1 " in calls(shipped.with_names(script, LOST="store-1"))
+
+
+def test_failed_backup_keeps_the_previous_one(tmp_path):
+    (script,) = shipped.blocks("kubernetes.md", "Back up")
+    (command,) = re.findall(r"docker compose .*snapshot save.*", shipped.file("compose.yaml"))
+    (backup := tmp_path / "backup.snap").write_text("yesterday")
+    failing = "kubectl() { false; }; docker() { false; }"
+    subprocess.run(["sh", "-c", f"{failing}\n{script}{command}"], cwd=tmp_path)
+    assert backup.read_text() == "yesterday"
+
+
+def test_names_change_only_in_the_lines_that_set_them():
+    script = 'A=1 B="x y"\necho A=1\n'
+    assert shipped.with_names(script, A="2", B="z") == 'A="2" B="z"\necho A=1\n'
+
+
+@pytest.mark.parametrize(
+    ("script", "passes"),
+    [
+        ("true", True),
+        ("false\ntrue", False),
+        ("false && true", False),
+        ("false  # exits with 1\n", True),
+        ("true  # exits with 1\n", False),
+        ("(exit 2)  # exits with 1\n", False),
+    ],
+)
+def test_block_passes_only_with_its_documented_status(script, passes):
+    assert (subprocess.call(["sh", "-ec", shipped.checked(script)]) == 0) == passes
+
+
+@pytest.mark.slow
+@pytest.mark.needs("bash")
+def test_steps_for_clients_install_a_new_certificate(tmp_path):
+    issue, install = shipped.incident("A certificate has expired")[3:5]
+    script = f"""
+clusterconsensus() {{ {sys.executable} -m clusterconsensus "$@"; }}
+scp() {{ cp "$1" "${{2#d:}}"; }}
+sudo() {{ [ "$1" = chown ] || "$@"; }}
+clusterconsensus certs cluster certs a --days 1
+cp certs/client-app.* .
+{issue}{shipped.with_names(install, FILES="client-app")}
+clusterconsensus certs show client-app.pem --days 30
+cmp client-app.key certs/client-app.key
+"""
+    variables = os.environ | {"HOME": str(tmp_path)}
+    subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=variables, check=True)

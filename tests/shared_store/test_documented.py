@@ -1,0 +1,144 @@
+"""The examples of the page on web applications run, and stay short."""
+
+import asyncio
+import contextlib
+import os
+import queue
+import re
+import threading
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+from clusterconsensus.cli import main
+from clusterconsensus.jobs import Jobs
+from clusterconsensus.store import LeaseLostError
+from clusterconsensus.testing import BlockingTemporaryStore
+from tests.http.helpers import listening
+from tests.manual.pages import tabs
+from tests.patience import PATIENCE
+from tests.shared_store.helpers import stop_member
+from tests.sync.helpers import until
+
+DOCS = Path(__file__).parents[2] / "docs"
+BLOCKING, ASYNC = tabs("docs/web.md")
+
+
+def example(heading, lines, language="python"):
+    section = (DOCS / "web.md").read_text().partition(f"# {heading}\n")[2]
+    source = re.search(rf"```{language}\n(.*?)```", section, re.DOTALL)[1]
+    assert len(source.splitlines()) <= lines
+    return source
+
+
+def run(source, **names):
+    exec(source, names)
+    return names
+
+
+@pytest.fixture
+def store():
+    with BlockingTemporaryStore() as store:
+        yield store
+
+
+@contextlib.contextmanager
+def threads_end_with(store):
+    yield
+    store.close()
+    until(lambda: not any("job of" in each.name for each in threading.enumerate()))
+
+
+@pytest.fixture
+def worker(tmp_path, monkeypatch):
+    """Return a function that creates the store of a worker on a laptop."""
+    variable = re.search(r"a laptop needs only\s`(\w+)=(.*)`", (DOCS / "web.md").read_text())
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv(*variable.groups())
+    yield lambda: run(BLOCKING, __name__=__name__)["store"]
+    stop_member(Path(variable[2]).expanduser())
+
+
+def test_two_workers_share_a_store(worker):
+    with worker() as first, worker() as second:
+        first.put("key", "value", timeout=PATIENCE)
+        first.close()
+        assert second.get("key", timeout=PATIENCE) == b"value"
+
+
+@pytest.mark.usefixtures("worker")
+def test_blocking_and_async_workers_return_the_stated_responses():
+    async def post_to_fastapi(app):
+        async with app.router.lifespan_context(app), listening(app) as listener:
+            return await asyncio.to_thread(post, listener.address)
+
+    def post(address):
+        with contextlib.closing(HTTPConnection(address, timeout=PATIENCE)) as web:
+            web.request("POST", path)
+            return web.getresponse().read().decode()
+
+    page = (DOCS / "web.md").read_text()
+    path, *stated = re.search(r"`POST (.+?)` returns `(.+?)`, then `(.+?)`", page).groups()
+    flask = run(BLOCKING, __name__=__name__)
+    with flask["store"]:
+        first = flask["app"].test_client().post(path).text.strip()
+        second = asyncio.run(post_to_fastapi(run(ASYNC)["app"]))
+    assert [first, second] == stated
+
+
+def test_periodic_job(store, caplog):
+    def send_report(time):
+        ticks.put(time)
+        raise OSError("the printer is jammed")
+
+    ticks = queue.Queue()
+    store.put(".schedules/report", '{"rule": "0 3 * * * Europe/Berlin"}')  # last night is overdue
+    with threads_end_with(store):
+        run(example("A periodic job", 8), store=store, send_report=send_report)["jobs"].start()
+        assert f"{ticks.get(timeout=PATIENCE):%H:%M %Z}" in ("03:00 CET", "03:00 CEST")
+        until(lambda: b'"failed"' in store.get(".schedules/report"))
+    assert "jammed" in caplog.text
+
+
+def test_settings(store):
+    names = run(example("Settings in memory", 3), store=store)
+    assert names["page_size"] == 50
+    store.map("settings", int).set("page-size", 70)
+    until(lambda: names["settings"]["page-size"] == 70)
+
+
+def test_queue(store):
+    def send_mail(user):
+        tries.append(user)
+        raise OSError("the mail server is down")
+
+    tries, source = [], example("A queue with delay and backoff", 6)
+    source = source.replace("backoff=2", "backoff=0.002").replace("delay=60", "delay=0.06")
+    with threads_end_with(store):
+        names = run(source, jobs=Jobs(store), send_mail=send_mail)
+        names["jobs"].start()
+        until(lambda: names["remind"].queue.dead() == [b'"ada"'])
+    assert tries == ["ada"] * 5
+
+
+def test_expiring_key_and_rate_limit(store):
+    def is_allowed():
+        return run(example("A rate limit", 1), store=store, user="ada")["allowed"]
+
+    run(example("A key that expires", 1), store=store)
+    assert [is_allowed() for _ in range(101)] == [True] * 100 + [False]
+    assert store.get("session/42") == b"ada"
+    store.expire_leases()
+    assert (store.get("session/42"), is_allowed()) == (None, True)
+
+
+def test_see_and_break_a_lock(worker, capsys):
+    def operate(lock):
+        for command in example("See who holds a lock, and break it", 2, language="sh").splitlines():
+            assert lock.held
+            assert main(command.split()[1:]) == 0
+            assert f":{os.getpid()}" in capsys.readouterr().out
+
+    with worker() as shared, pytest.raises(LeaseLostError), shared.lock("import") as lock:
+        operate(lock)

@@ -1,0 +1,133 @@
+"""The line between real processes: each addition counts exactly once, whatever happens to them."""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+from clusterconsensus import ConsensusError, Outcome, OutcomeUnknownError, Settings, sync
+from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
+from tests.participant.helpers import Ports
+from tests.patience import PATIENCE
+from tests.shared_store.helpers import member_pid, stop_member
+from tests.shared_store.lines import record_http, wait_for_line
+from tests.sync.helpers import Background, until
+
+pytestmark = pytest.mark.slow
+
+PROGRAMS = Path(__file__).with_name("line_programs.py")
+PATIENT = Settings(submit_timeout_seconds=PATIENCE)
+
+
+@pytest.fixture
+def options(tmp_path):
+    directory = str(tmp_path / "a")
+    with contextlib.closing(Ports()) as ports:
+        yield {"members": {"a": ports.take()}, "directory": directory, "shared": "process"}
+    stop_member(directory)
+
+
+@pytest.fixture
+def http(monkeypatch):
+    return record_http(monkeypatch)
+
+
+@pytest.fixture
+def store(options, http):
+    with sync.Store("a", **options, settings=PATIENT) as store:
+        wait_for_line(store, http)
+        yield store
+
+
+def run(name, options, source=None):
+    """Run a worker, and return its sums and the number of its interrupted additions."""
+    done = subprocess.run(
+        [sys.executable, "-W", "ignore::DeprecationWarning", PROGRAMS, name, json.dumps(options)],
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+        env=os.environ | ({"PYTHONPATH": str(source)} if source else {}),
+        check=False,
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    reports = [json.loads(each) for each in done.stdout.splitlines()]
+    return [each for sums, _ in reports for each in sums], sum(count for _, count in reports)
+
+
+@pytest.mark.parametrize("name", ["forks", "greenlets", "signals"])
+def test_additions_of_a_program_count_once(store, options, name):
+    sums, interrupted = run(name, options)
+    assert len(set(sums)) == len(sums) >= 5
+    assert len(sums) <= store.counter("n").value() <= len(sums) + interrupted
+
+
+def test_additions_count_once_while_the_member_is_killed(store, options, http):
+    counter, stop, sums = store.counter("n"), threading.Event(), []
+
+    def add():
+        while not stop.is_set():
+            sums.append(counter.add())
+
+    threads = [Background(add) for _ in range(4)]
+    try:
+        for _ in range(3):
+            goal = len(sums) + 50
+            until(lambda goal=goal: len(sums) > goal)
+            os.kill(member_pid(options["directory"]), signal.SIGKILL)
+    finally:
+        stop.set()
+    assert [each.outcome() for each in threads] == [None] * 4
+    assert sorted(sums) == list(range(1, counter.value() + 1))
+    wait_for_line(store, http)
+
+
+def test_calls_to_a_frozen_member_time_out_and_a_retry_counts_once(store, options, http):
+    counter, pid = store.counter("n"), member_pid(options["directory"])
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        state = ["ps", "-o", "state=", "-p", str(pid)]
+        until(lambda: subprocess.check_output(state, text=True).strip().startswith("T"))
+        with pytest.raises(OutcomeUnknownError) as unknown:
+            counter.add(timeout=0.3)
+        with pytest.raises(ConsensusError) as failed:
+            store.get("k", timeout=0.3)
+        assert failed.value.outcome is Outcome.NOT_APPLIED
+    finally:
+        os.kill(pid, signal.SIGCONT)
+    assert store.retry(unknown.value).value == counter.value() == 1
+    wait_for_line(store, http)
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("level", levels_from(5))
+def test_released_worker_shares_a_member_with_a_line(store, options, tmp_path_factory, level):
+    old = Background(run, "locks", options, unpacked(RELEASES[level], tmp_path_factory))
+    sums = run("locks", options)[0] + old.outcome()[0]
+    assert sorted(sums) == list(range(1, 41))
+
+
+def test_member_of_0_5_0_is_used_over_http(options, tmp_path_factory, http):
+    with sync.Store("a", **options | {"shared": True}):
+        pass  # it leaves the socket file of its line behind
+    program = (
+        "import sys; from clusterconsensus import sync\n"
+        f"store = sync.Store('a', **{options | {'shared': True}!r})\n"
+        "print(store.runs_member, flush=True); sys.stdin.read()"
+    )
+    env = os.environ | {"PYTHONPATH": str(unpacked(RELEASES[5], tmp_path_factory))}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", program], env=env, text=True, **pipes) as old:
+        assert old.stdout.readline() == "True\n"
+        with sync.Store("a", **options | {"shared": True}, settings=PATIENT) as store:
+            counter = store.counter("n")
+            assert [counter.add() for _ in range(5)] == [1, 2, 3, 4, 5]
+            assert http == ["session", *["submit"] * 5]
+            old.stdin.close()
+            wait_for_line(store, http)  # this process has taken the member over
+            assert counter.add() == 6
