@@ -104,7 +104,7 @@ def test_json_container_count_is_exact_across_chunk_boundaries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The count is independent of string endings and chunk boundaries."""
-    monkeypatch.setattr(calls, "CHUNK_BYTES", 7)
+    monkeypatch.setattr(calls.json_limits, "CHUNK_BYTES", 7)
     random = Random(1)
 
     def text() -> str:
@@ -124,9 +124,9 @@ def test_json_container_count_is_exact_across_chunk_boundaries(
     for _ in range(500):
         made = value(4)
         said = msgspec.json.encode(made)
-        monkeypatch.setattr(calls, "MAX_NESTED", nested(made))
+        monkeypatch.setattr(calls.json_limits, "MAX_NESTED", nested(made))
         calls.demand_few(said)
-        monkeypatch.setattr(calls, "MAX_NESTED", nested(made) - 1)
+        monkeypatch.setattr(calls.json_limits, "MAX_NESTED", nested(made) - 1)
         if nested(made):
             with pytest.raises(InvalidChangeError):
                 calls.demand_few(said)
