@@ -48,7 +48,7 @@ def test_same_seed_gives_same_schedule() -> None:
     for _ in range(2):
         schedule = Schedule(3, tells=True)
         schedule.run()
-        reported.append(schedule.cluster.told)
+        reported.append(schedule.cluster.transcript.told)
     assert reported[0] == reported[1]
     assert len(reported[0]) > 100
 
@@ -78,7 +78,7 @@ def test_random_schedules_reach_rare_events() -> None:
             break
         schedule = Schedule(seed, tells=True)
         schedule.run()
-        reported = "\n".join(schedule.cluster.told)
+        reported = "\n".join(schedule.cluster.transcript.told)
         seen["masters"] += len(schedule.cluster.ghost.masters) > 2
         for name, text in RARE.items():
             seen[name] += text in reported
@@ -90,4 +90,4 @@ if __name__ == "__main__":
     try:
         told.run()
     finally:
-        print("\n".join(told.cluster.told))
+        print("\n".join(told.cluster.transcript.told))

@@ -151,7 +151,7 @@ def _record(mutant: Mutant, found: Kill) -> Recording | None:
     recorder = Recorder(title=f"bare cores, seed {seed}", command=command, seed=seed, axis="steps")
     with mutant.patch():
         schedule = Schedule(seed)
-        notes = schedule.cluster.notes = Notes(recorder)
+        notes = schedule.cluster.transcript.notes = Notes(recorder)
         try:
             schedule.run()
         except Exception:

@@ -89,7 +89,7 @@ def run_story(
         UnreadableError: a command is invalid.
     """
     story = Story()
-    notes = story.cluster.notes = None if recorder is None else Notes(recorder)
+    notes = story.cluster.transcript.notes = None if recorder is None else Notes(recorder)
     for number, line in enumerate(text.splitlines(), 1):
         if line.startswith("    "):
             continue
@@ -102,7 +102,7 @@ def run_story(
         try:
             output = story.command(line[2:])
         except Exception as error:
-            for each in story.cluster.told:
+            for each in story.cluster.transcript.told:
                 say(f"    {each}")
             ended = _classify(place, error)
             if notes is not None:

@@ -3,25 +3,15 @@
 The caller triggers every step: it delivers, drops or duplicates the messages queued on each link,
 runs a member's driver iteration (``turn``), and advances time. ``settle`` and ``run`` do all of
 this without faults. ``InvariantChecker`` verifies the invariants after every iteration.
-
-Every message is encoded and decoded, so a message that cannot be serialized fails here.
-
-A client waits for each call until the outcome arrives or the call is timed out. As in a real
-participant, the responses to its attempts determine whether a timed-out call is "unknown" or "not
-applied". Clients do not resend automatically.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
-
-import msgspec
 
 from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.log import encode_configuration
-from clusterconsensus.consensus.messages import Action, Message, Refusal
 from clusterconsensus.consensus.types import (
     NO_MEMBER,
     Ballot,
@@ -36,42 +26,26 @@ from clusterconsensus.consensus.types import (
     incarnation,
     member_id_of,
 )
-from clusterconsensus.consensus.types import Member as Peer
 from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.checkers.durable_log import DurableLog
 from clusterconsensus.simulation.checkers.invariants import BrokenError, InvariantChecker, rule_of
 from clusterconsensus.simulation.report.describe import (
     describe,
-    describe_change,
     describe_entry,
     describe_seats,
 )
 from clusterconsensus.simulation.report.recording import Fate
-from clusterconsensus.verification.cores.machine import Done, Machine, Opened
-from clusterconsensus.verification.cores.member import Call, Member, ReadCall
-from clusterconsensus.verification.cores.recorder import UNNUMBERED, Notes
-
-encode = msgspec.msgpack.Encoder().encode
-decode = msgspec.msgpack.Decoder(Message).decode
+from clusterconsensus.verification.cores.clients import Clients
+from clusterconsensus.verification.cores.machine import Done, Machine
+from clusterconsensus.verification.cores.member import Member
+from clusterconsensus.verification.cores.network import Network, decode, encode
+from clusterconsensus.verification.cores.recorder import Packet, Transcript
 
 CLUSTER_ID = "c1"
 WALL_START = 1_700_000_000.0
 
 MAX_LOCAL_ITERATIONS = 10_000
 """Iterations that a member may run without a message or time passing; more indicate a livelock."""
-
-
-@dataclass(frozen=True)
-class Packet:
-    """A message in flight."""
-
-    source: Incarnation
-    data: bytes
-    kind: str
-    number: int = UNNUMBERED
-    """The packet's number in the recording, if one is made."""
-    to: Incarnation = NO_MEMBER
-    """The recipient. A member with another disk at the same address does not receive it (I4)."""
 
 
 def founding_entry(voters: Sequence[tuple[str, str]]) -> Entry:
@@ -82,7 +56,7 @@ def founding_entry(voters: Sequence[tuple[str, str]]) -> Entry:
 
 
 class Cluster:
-    """Members with their clients, the network between them, and one clock.
+    """The driver of all members: it feeds events to their cores, and performs the effects.
 
     Arguments:
         settings: The settings of every member.
@@ -99,267 +73,14 @@ class Cluster:
         """Whether replicated time pauses until a lagging wall clock has caught up."""
         self.members: dict[Incarnation, Member] = {}
         self.by_id: dict[str, Member] = {}
-        self.links: dict[tuple[str, str], list[Packet]] = {}
-        self.cuts: set[tuple[str, str]] = set()
         self.ghost = InvariantChecker(self.members)
-        self.notes: Notes | None = None
-        """Records the run for a diagram, if set."""
-        self.told: list[str] = []
-        self.tells = False
-        self.tells_details = True
-        """Whether the transcript includes messages and disk writes."""
-        self.next_attempt = 1
-
-    def say(self, text: str, *, detail: bool = False) -> None:
-        if self.tells and (self.tells_details or not detail):
-            self.told.append(text)
-        if self.notes is not None:
-            self.notes.recorder.say(text)
+        self.transcript = Transcript()
+        self.network = Network(self.members, self.transcript)
+        self.clients = Clients(self.network, self.ghost, self.turn)
 
     def post(self, member: Member, event: events.Event) -> None:
         """Queue an event for the member's next iteration."""
         member.inbox.append(event)
-
-    def send(self, source: Member, target: Member, packet: Packet) -> None:
-        is_cut = (source.id, target.id) in self.cuts
-        packet = replace(packet, to=target.name)
-        if self.notes is not None:
-            packet = self.notes.sent(source.id, target.id, packet)
-            if is_cut:
-                self.notes.ended(target.id, packet, "cut")
-        if not is_cut:
-            self.links.setdefault((source.id, target.id), []).append(packet)
-
-    def post_packet(self, member: Member, to: Incarnation, message: Message) -> None:
-        packet = Packet(member.name, encode(message), type(message).__name__.lower())
-        self.send(member, self.members[to], packet)
-
-    def cut(self, source: str, target: str, *, both: bool = True) -> None:
-        """Drop all messages on a link from now on, including those in flight."""
-        for link in [(source, target), (target, source)] if both else [(source, target)]:
-            self.cuts.add(link)
-            lost = self.links.pop(link, [])
-            if self.notes is not None:
-                self.notes.cut(*link)
-                for packet in lost:
-                    self.notes.ended(link[1], packet, "cut")
-
-    # -- clients
-
-    def submit(self, member: Member, *texts: str) -> list[Call]:
-        """Queue changes at a member's client. The next ``send_calls`` sends them."""
-        return [member.client.new_call(text) for text in texts]
-
-    def send_calls(self, member: Member, numbers: Sequence[int] | None = None) -> None:
-        """Send calls (by default, all pending ones) to the master that the member knows."""
-        client = member.client
-        leader = member.leader if member.is_up else None
-        if leader is None or (not client.calls and numbers is None):
-            return
-        if not client.session:
-            if leader == member.name:
-                self.turn(member, [events.OpenSessionLocal(client.nonce)])
-            else:
-                self.post_packet(member, leader, messages.OpenSession(client.nonce))
-            return
-        chosen = sorted(client.calls) if numbers is None else list(numbers)
-        runs: list[list[int]] = []
-        size = 0
-        for number in chosen:
-            length = len(client.calls[number].text)
-            if (
-                not runs
-                or number != runs[-1][-1] + 1
-                or size + length > self.settings.max_batch_bytes
-            ):
-                runs.append([])
-                size = 0
-            runs[-1].append(number)
-            size += length
-        for run in runs:
-            self._send_group(member, leader, run)
-
-    def _send_group(self, member: Member, leader: Incarnation, numbers: list[int]) -> None:
-        if not member.is_up or any(number not in member.client.calls for number in numbers):
-            return  # sending an earlier group crashed the member or completed these calls
-        attempt = self.next_attempt
-        self.next_attempt += 1
-        group = member.client.group(numbers, attempt)
-        if leader == member.name:
-            self.turn(member, [events.SubmitLocal(attempt, group)])
-        else:
-            self.post_packet(member, leader, messages.Submit(attempt, group))
-
-    def give_up(self, member: Member, number: int) -> None:
-        """Time out a call. It counts as not applied only if every attempt was refused (X4)."""
-        client = member.client
-        call = client.calls[number]
-        if call.open_attempts:
-            client.end(number, "unknown")
-        else:
-            client.end(number, "not applied")
-            self.ghost.history.never.add((client.session, number))
-
-    def _on_submit_reply(self, member: Member, message: messages.SubmitReply) -> None:
-        client = member.client
-        numbers = client.attempts.get(message.attempt, ())
-        if message.refusal is not Refusal.NONE:
-            client.attempts.pop(message.attempt, None)
-            for number in numbers:
-                if number in client.calls:
-                    client.calls[number].open_attempts.discard(message.attempt)
-            self.say(f"client of {member}: refused, {message.refusal.name}")
-            return
-        if not numbers:
-            return  # the attempt belongs to an earlier process or an expired session
-        for number, outcome in zip(numbers, message.outcomes, strict=True):
-            self._end_call(member, number, outcome)
-
-    def _end_call(self, member: Member, number: int, outcome: bytes | None) -> None:
-        client = member.client
-        text = "session expired" if outcome is None else outcome.decode()
-        call = client.end(number, text)
-        if call is None:
-            return
-        self.say(f"client of {member}: {call.text} gives {text}")
-        if outcome is None:
-            self._expire(member)
-        if outcome is not None and outcome != b"stale":
-            seq = self.ghost.history.executed.get((client.session, number))
-            if seq is None:
-                raise AssertionError(f"D10: {call.text} returned {text}, but was not executed")
-            self.ghost.history.on_acknowledged(seq)
-
-    def _expire(self, member: Member) -> None:
-        """Fail the pending calls of an expired session, whose outcomes are no longer available."""
-        client = member.client
-        for number in tuple(client.calls):
-            client.end(number, "session expired")
-        client.session = 0
-        client.nonce += 1
-        client.attempts.clear()
-
-    def _on_done(self, member: Member, done: Done) -> None:
-        if done.session == member.client.session:
-            for number, outcome in enumerate(done.outcomes, done.first):
-                self._end_call(member, number, outcome)
-        origins = member.running.master.origins.get(done.seq)
-        if origins is None:
-            return
-        origin = origins[done.place]
-        if origin.source != NO_MEMBER:
-            reply = messages.SubmitReply(origin.attempt, Refusal.NONE, done.outcomes)
-            self.post_packet(member, origin.source, reply)
-
-    def _on_opened(self, member: Member, opened: Opened) -> None:
-        if opened.owner == member.name:
-            self._on_session(member, opened.nonce, opened.session)
-        for origin in member.running.master.origins.get(opened.seq, ()):
-            if origin.source != NO_MEMBER:
-                reply = messages.SessionOpened(opened.nonce, opened.session)
-                self.post_packet(member, origin.source, reply)
-
-    def _on_session(self, member: Member, nonce: int, session: int) -> None:
-        client = member.client
-        if nonce == client.nonce and session and not client.session:
-            client.session = session
-
-    def read(self, member: Member, *, lease: bool = False) -> ReadCall | None:
-        """Start a read at a member's client. Return None if the member knows no master."""
-        leader = member.leader
-        if leader is None:
-            return None
-        client = member.client
-        call = ReadCall(client.new_nonce(), self.ghost.history.floor)
-        client.reads[call.nonce] = call
-        if leader == member.name:
-            self.turn(member, [events.ReadLocal(call.nonce, lease)])
-        else:
-            question = member.running.read_question(call.nonce, lease=lease)
-            self.post_packet(member, leader, question)
-        return call
-
-    def _on_read_tell(self, member: Member, nonce: int, granted: bool, seq: int) -> None:
-        for call in list(member.client.reads.values()):
-            if call.nonce == nonce and not call.outcome:
-                if granted:
-                    call.wanted = seq
-                else:
-                    call.outcome = "refused"
-                    self.say(f"client of {member}: the read is refused")
-        self._serve_reads(member)
-
-    def _serve_reads(self, member: Member) -> None:
-        machine = member.machine
-        for call in member.client.reads.values():
-            if call.outcome or call.wanted is None or machine.applied < call.wanted:
-                continue
-            values = " ".join(f"{name}={value}" for name, value in sorted(machine.values.items()))
-            call.outcome = values or "nothing"
-            self.say(f"client of {member}: reads {call.outcome}")
-            if machine.applied < call.floor:
-                raise AssertionError(
-                    f"I-16: {member} read at sequence {machine.applied}, but {call.floor} was "
-                    "acknowledged"
-                )
-            self.ghost.history.on_acknowledged(machine.applied)
-
-    def add(self, via: Member, member: Member) -> int:
-        """Request through ``via`` that a member be added, and return the request number."""
-        return self.change(via, Action.ADD, member.id)
-
-    def change(
-        self,
-        via: Member,
-        action: Action,
-        member_id: str,
-        *,
-        priority: int = 1,
-        force: bool = False,
-    ) -> int:
-        """Request a membership change or a handover through ``via``; return the request number."""
-        nonce = via.client.new_nonce()
-        message = messages.ChangeMember(nonce, action, member_id, member_id, priority, force)
-        via.client.asked[nonce] = "adding" if action is Action.ADD else describe_change(message)
-        leader = via.leader
-        if leader == via.name:
-            peer = Peer(member_id, member_id)
-            self.turn(via, [events.ChangeMemberLocal(nonce, action, peer, priority, force)])
-        elif leader is None:
-            self._on_changed(via, nonce, "no master is known")
-        else:
-            self.post_packet(via, leader, message)
-        return nonce
-
-    def _on_changed(self, member: Member, nonce: int, refusal: str) -> None:
-        """Complete a membership request, unless it was made before the last restart."""
-        what = member.client.asked.pop(nonce, "")
-        if what:
-            member.client.answer = refusal or "ok"
-            self.say(f"client of {member}: {what}: {refusal or 'ok'}")
-
-    def _notify_client(self, member: Member, effect: effects.Effect) -> None:
-        if isinstance(effect, effects.SubmitRefused):
-            self._on_submit_reply(member, messages.SubmitReply(effect.attempt, effect.refusal))
-        elif isinstance(effect, effects.ReadReady):
-            self._on_read_tell(member, effect.nonce, True, effect.seq)
-        elif isinstance(effect, effects.ReadRefused):
-            self._on_read_tell(member, effect.nonce, False, 0)
-        elif isinstance(effect, effects.MembershipDone):
-            self._on_changed(member, effect.nonce, effect.refusal)
-        elif isinstance(effect, effects.ElectionEnded):
-            self.say(f"client of {member}: election: {effect.refusal or 'won'}")
-        elif isinstance(effect, effects.ConfigurationChanged):
-            text = describe_seats(member.local.log.configuration)
-            state = "chosen" if effect.committed else "in force"
-            self.say(f"{member} has members {text}, {state}")
-        elif isinstance(effect, effects.FoundRegressed):
-            self.say(f"{member} learns that it has lost acknowledged entries up to {effect.seq}")
-        elif isinstance(effect, effects.Recovered):
-            self.say(f"{member} has recovered up to the master's sequence {effect.seq}")
-        elif isinstance(effect, effects.Diverged):
-            member.diverged = True
-            self.say(f"{member} has diverged: {effect.reason}")
 
     # -- member lifecycle
 
@@ -392,8 +113,8 @@ class Cluster:
         return fresh
 
     def start(self, member: Member) -> None:
-        if self.notes is not None:
-            self.notes.started(member.id)
+        if self.transcript.notes is not None:
+            self.transcript.notes.started(member.id)
         member.start(self.now, self.chance(), time_stands=self.time_stands)
         self.ghost.on_start(member)
         self._report_executed(member.machine, 0)
@@ -410,15 +131,15 @@ class Cluster:
         member.inbox.clear()
         member.loads.clear()
         member.crash_at_persist = 0
-        if self.notes is not None:
-            self.notes.crashed(member.id)
-        self.say(f"{member} crashes")
+        if self.transcript.notes is not None:
+            self.transcript.notes.crashed(member.id)
+        self.transcript.say(f"{member} crashes")
 
     def restart(self, member: Member) -> None:
         self.start(member)
         local = member.local
         recovering = ", recovering from data loss" if local.recovering else ""
-        self.say(
+        self.transcript.say(
             f"{member} starts: promised {local.promised}, last {local.log.last}, "
             f"commit {local.commit}{recovering}"
         )
@@ -444,8 +165,8 @@ class Cluster:
         todo += ending
         self.ghost.on_turn(member, todo)
         self.report_lease(member)
-        if self.notes is not None:
-            self.notes.committed(member.id, member.local.commit)
+        if self.transcript.notes is not None:
+            self.transcript.notes.committed(member.id, member.local.commit)
         for effect in todo:
             self._perform(member, effect)
             if not member.is_up:
@@ -462,11 +183,13 @@ class Cluster:
             for name in effect.to:
                 target = self.members.get(name)
                 if target is not None:
-                    self.send(member, target, Packet(member.name, data, kind))
+                    self.network.send(member, target, Packet(member.name, data, kind))
         elif isinstance(effect, effects.Contact):
             target = self.by_id.get(effect.to.address)
             if target is not None:
-                self.send(member, target, Packet(member.name, encode(effect.message), "identify"))
+                self.network.send(
+                    member, target, Packet(member.name, encode(effect.message), "identify")
+                )
         elif isinstance(effect, effects.Load):
             entries = member.store.read(effect.first, effect.last, effect.max_bytes)
             member.loads.append(events.Loaded(effect.purpose, effect.first, entries))
@@ -488,22 +211,57 @@ class Cluster:
         elif isinstance(effect, effects.Apply):
             member.asked_apply = effect.seq
             if member.holds_apply:
-                self.say(f"{member} knows that {effect.seq} is committed")
+                self.transcript.say(f"{member} knows that {effect.seq} is committed")
         elif isinstance(effect, effects.Halt):
-            if self.notes is not None:
-                self.notes.mark(member.id, "halt", effect.reason)
-            self.say(f"{member} halts: {effect.reason}")
+            if self.transcript.notes is not None:
+                self.transcript.notes.mark(member.id, "halt", effect.reason)
+            self.transcript.say(f"{member} halts: {effect.reason}")
             raise BrokenError(*rule_of(f"{member} halts: {effect.reason}"))
         elif isinstance(effect, effects.RoleChanged):
             self._on_role(member, effect)
         else:
             self._notify_client(member, effect)
 
+    def _notify_client(self, member: Member, effect: effects.Effect) -> None:
+        if isinstance(effect, effects.SubmitRefused):
+            self.clients.on_submit_reply(
+                member, messages.SubmitReply(effect.attempt, effect.refusal)
+            )
+        elif isinstance(effect, effects.ReadReady):
+            self.clients.on_read_tell(member, effect.nonce, True, effect.seq)
+        elif isinstance(effect, effects.ReadRefused):
+            self.clients.on_read_tell(member, effect.nonce, False, 0)
+        elif isinstance(effect, effects.MembershipDone):
+            self.clients.on_changed(member, effect.nonce, effect.refusal)
+        elif isinstance(effect, effects.ElectionEnded):
+            self.transcript.say(f"client of {member}: election: {effect.refusal or 'won'}")
+        elif isinstance(effect, effects.ConfigurationChanged):
+            text = describe_seats(member.local.log.configuration)
+            state = "chosen" if effect.committed else "in force"
+            self.transcript.say(f"{member} has members {text}, {state}")
+        elif isinstance(effect, effects.FoundRegressed):
+            self.transcript.say(
+                f"{member} learns that it has lost acknowledged entries up to {effect.seq}"
+            )
+        elif isinstance(effect, effects.Recovered):
+            self.transcript.say(f"{member} has recovered up to the master's sequence {effect.seq}")
+        elif isinstance(effect, effects.Diverged):
+            member.diverged = True
+            self.transcript.say(f"{member} has diverged: {effect.reason}")
+
+    def _on_role(self, member: Member, effect: effects.RoleChanged) -> None:
+        if self.transcript.notes is not None:
+            self.transcript.notes.role(member.id, effect)
+        whom = ""
+        if effect.master and effect.role in (Role.FOLLOWER, Role.LEARNER, Role.UNJOINED):
+            whom = f" of {member_id_of(effect.master)}"
+        self.transcript.say(f"{member} is {effect.role}{whom} in {effect.ballot}: {effect.reason}")
+
     def _persist(self, member: Member, batch: effects.Persist) -> None:
         self.ghost.on_persist(member, batch)
-        if self.notes is not None:
-            self.notes.mark(member.id, "persist", _describe_batch(batch))
-        self.say(f"{member} writes {_describe_batch(batch)}", detail=True)
+        if self.transcript.notes is not None:
+            self.transcript.notes.mark(member.id, "persist", _describe_batch(batch))
+        self.transcript.say(f"{member} writes {_describe_batch(batch)}", detail=True)
         member.store.pending.append(batch)
         if member.crash_at_persist:
             member.crash_at_persist -= 1
@@ -517,7 +275,7 @@ class Cluster:
         before = member.store.log.base.seq
         member.store.compact(effect.seq, effect.keep)
         if member.store.log.base.seq > before:
-            self.say(f"{member} compacts its log up to {member.store.log.base}")
+            self.transcript.say(f"{member} compacts its log up to {member.store.log.base}")
 
     def sync(self, member: Member, batches: int | None = None) -> bool:
         """Make this many batches durable (by default, all) and notify the member.
@@ -525,8 +283,8 @@ class Cluster:
         A fully received snapshot becomes durable too, even if some batches remain unsynced.
         """
         ticket = member.store.sync(batches)
-        if ticket and self.notes is not None:
-            self.notes.mark(member.id, "durable")
+        if ticket and self.transcript.notes is not None:
+            self.transcript.notes.mark(member.id, "durable")
         if ticket:
             self.post(member, events.Persisted(ticket))
         return self.store_snapshot(member) or ticket > 0
@@ -537,7 +295,7 @@ class Cluster:
         """Capture a member's state. Return False if nothing was applied since its last snapshot."""
         if not member.begin_snapshot():
             return False
-        self.say(f"{member} takes a snapshot at {member.machine.applied}", detail=True)
+        self.transcript.say(f"{member} takes a snapshot at {member.machine.applied}", detail=True)
         return True
 
     def finish_snapshot(self, member: Member, *, alone: bool = False) -> None:
@@ -549,7 +307,7 @@ class Cluster:
         if taken is None:
             return
         older_seq = member.store.keep(taken)
-        self.say(f"{member} has a snapshot of {taken.id.position}")
+        self.transcript.say(f"{member} has a snapshot of {taken.id.position}")
         if member.store.snapshot is taken:
             self.post(member, events.SnapshotTaken(taken.id, taken.seq if alone else older_seq))
 
@@ -559,7 +317,7 @@ class Cluster:
         if snapshot is None:
             return False
         head = snapshot.content.head
-        self.say(f"{member} stores a snapshot of {snapshot.id.position}")
+        self.transcript.say(f"{member} stores a snapshot of {snapshot.id.position}")
         member.loads.append(
             events.SnapshotStored(
                 snapshot.id, head.configuration_seq, head.configuration, head.time
@@ -597,17 +355,17 @@ class Cluster:
             self._report_applied(member)
             for item in told:
                 if isinstance(item, Done):
-                    self._on_done(member, item)
+                    self.clients.on_done(member, item)
                 else:
-                    self._on_opened(member, item)
+                    self.clients.on_opened(member, item)
             member.running.master.origins.pop(entry.seq, None)
             results = [each for item in told if isinstance(item, Done) for each in item.outcomes]
             text = describe_entry(entry, results)
-            if self.notes is not None:
-                self.notes.mark(member.id, "apply", f"{entry.seq} {text}")
-            self.say(f"{member} applies {text}")
+            if self.transcript.notes is not None:
+                self.transcript.notes.mark(member.id, "apply", f"{entry.seq} {text}")
+            self.transcript.say(f"{member} applies {text}")
         self.post(member, events.Applied(machine.applied, machine.checksum))
-        self._serve_reads(member)
+        self.clients.serve_reads(member)
         return True
 
     def _install(self, member: Member, wanted: SnapshotId) -> None:
@@ -619,9 +377,9 @@ class Cluster:
         member.asked_apply = max(member.asked_apply, machine.applied)
         self._report_executed(machine, 0)
         self._report_applied(member)
-        if self.notes is not None:
-            self.notes.mark(member.id, "apply", f"snapshot of {wanted.position}")
-        self.say(f"{member} installs the snapshot of {wanted.position}")
+        if self.transcript.notes is not None:
+            self.transcript.notes.mark(member.id, "apply", f"snapshot of {wanted.position}")
+        self.transcript.say(f"{member} installs the snapshot of {wanted.position}")
 
     def _report_executed(self, machine: Machine, first: int) -> None:
         """Tell the checker of the requests in ``machine.executed`` from index ``first`` on."""
@@ -633,11 +391,11 @@ class Cluster:
         if machine.numbers.skew == 0:
             self.ghost.history.on_applied(member, machine.applied, machine.checksum)
 
-    # -- network
+    # -- incoming packets
 
     def deliver(self, source: str, target: str, place: int = 0, *, keep: bool = False) -> bool:
         """Deliver the packet at index ``place`` of a link. ``keep`` leaves a copy in flight."""
-        waiting = self.links.get((source, target), [])
+        waiting = self.network.links.get((source, target), [])
         if place >= len(waiting):
             return False
         packet = waiting[place] if keep else waiting.pop(place)
@@ -646,39 +404,33 @@ class Cluster:
 
     def receive(self, member: Member, packet: Packet) -> None:
         """Pass a packet to a member, which handles it immediately."""
-        if self.notes is not None:
+        if self.transcript.notes is not None:
             is_for = packet.to in (NO_MEMBER, member.name)
             fate: Fate = "delivered" if member.replica is not None and is_for else "lost"
-            self.notes.ended(member.id, packet, fate)
+            self.transcript.notes.ended(member.id, packet, fate)
         if member.replica is None or packet.to not in (NO_MEMBER, member.name):
             return
         message = decode(packet.data)
-        self.say(f"{member_id_of(packet.source)} -> {member}  {describe(message)}", detail=True)
+        self.transcript.say(
+            f"{member_id_of(packet.source)} -> {member}  {describe(message)}", detail=True
+        )
         follows = isinstance(message, messages.Accept | messages.StartParticipation)
         if follows and not member.store.cluster_id:
             member.store.cluster_id = member.local.cluster_id = CLUSTER_ID
         elif isinstance(message, messages.Identify):
             reply = encode(messages.Identity(message.nonce, member.store.cluster_id))
             target = self.members[packet.source]
-            self.send(member, target, Packet(member.name, reply, "identity"))
+            self.network.send(member, target, Packet(member.name, reply, "identity"))
         elif isinstance(message, messages.SubmitReply):
-            self._on_submit_reply(member, message)
+            self.clients.on_submit_reply(member, message)
         elif isinstance(message, messages.SessionOpened):
-            self._on_session(member, message.nonce, message.session)
+            self.clients.on_session(member, message.nonce, message.session)
         elif isinstance(message, messages.ReadTell):
-            self._on_read_tell(member, message.nonce, message.granted, message.seq)
+            self.clients.on_read_tell(member, message.nonce, message.granted, message.seq)
         elif isinstance(message, messages.MembershipReply):
-            self._on_changed(member, message.nonce, message.refusal)
+            self.clients.on_changed(member, message.nonce, message.refusal)
         else:
             self.turn(member, [events.Received(packet.source, message)])
-
-    def _on_role(self, member: Member, effect: effects.RoleChanged) -> None:
-        if self.notes is not None:
-            self.notes.role(member.id, effect)
-        whom = ""
-        if effect.master and effect.role in (Role.FOLLOWER, Role.LEARNER, Role.UNJOINED):
-            whom = f" of {member_id_of(effect.master)}"
-        self.say(f"{member} is {effect.role}{whom} in {effect.ballot}: {effect.reason}")
 
     # -- time
 
@@ -708,7 +460,7 @@ class Cluster:
                 busy = self.work(self.by_id[member_id]) or busy
             for source in chosen:
                 for target in chosen:
-                    for _ in range(len(self.links.get((source, target), ()))):
+                    for _ in range(len(self.network.links.get((source, target), ()))):
                         busy = self.deliver(source, target) or busy
             if not busy:
                 return

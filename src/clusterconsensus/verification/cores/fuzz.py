@@ -22,8 +22,9 @@ from clusterconsensus.consensus.messages import Action
 from clusterconsensus.consensus.types import Configuration, EntryKind, Incarnation
 from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.checkers.member_view import decode_configuration
-from clusterconsensus.verification.cores.cluster import Cluster, Packet
+from clusterconsensus.verification.cores.cluster import Cluster
 from clusterconsensus.verification.cores.member import Member
+from clusterconsensus.verification.cores.recorder import Packet
 
 CHANGES = (Action.REMOVE, Action.PROMOTE, Action.DEMOTE, Action.PRIORITY, Action.ADD_LEARNER)
 
@@ -56,7 +57,7 @@ class Schedule:
             settings = msgspec.structs.replace(settings, lease_reads=True)
         self.random = draw
         self.cluster = Cluster(settings, draw.random)
-        self.cluster.tells = tells
+        self.cluster.transcript.tells = tells
         self.cluster.found("abcde"[: draw.choice((1, 2, 3, 3, 3, 3, 4, 5, 5))])
         self.spare = list("def" if len(self.cluster.by_id) < 4 else "fg")
         self.delayed: list[tuple[str, Packet]] = []
@@ -121,8 +122,8 @@ class Schedule:
 
     def heal_and_check(self) -> None:
         cluster = self.cluster
-        cluster.say("-- healing")
-        cluster.cuts.clear()
+        cluster.transcript.say("-- healing")
+        cluster.network.cuts.clear()
         self.delayed.clear()
         for member in cluster.by_id.values():
             member.holds_disk = member.holds_apply = False
@@ -133,21 +134,21 @@ class Schedule:
             cluster.sync(member)
             cluster.apply(member)
         first = self.stable_member()
-        (last_call,) = cluster.submit(first, "n+1")
+        (last_call,) = cluster.clients.submit(first, "n+1")
         began = cluster.now
         while not last_call.outcome or last_call.outcome == "session expired":
             if last_call.outcome or self.stable_member() is not first:
                 first = self.stable_member()
-                (last_call,) = cluster.submit(first, "n+1")
+                (last_call,) = cluster.clients.submit(first, "n+1")
             if cluster.now > began + WAIT_SECONDS:
                 raise AssertionError(f"I-22: no change was applied within {WAIT_SECONDS} s")
             cluster.run(0.1)
             for member in cluster.by_id.values():
-                cluster.send_calls(member)
+                cluster.clients.send_calls(member)
         for _ in range(100):
             cluster.run(0.1)
             for member in cluster.by_id.values():
-                cluster.send_calls(member)
+                cluster.clients.send_calls(member)
             if self.replace_lost():
                 continue
             if not self._unconverged():
@@ -218,7 +219,7 @@ class Schedule:
     # -- random actions
 
     def link(self) -> tuple[str, str] | None:
-        full = [link for link, waiting in self.cluster.links.items() if waiting]
+        full = [link for link, waiting in self.cluster.network.links.items() if waiting]
         return self.random.choice(full) if full else None
 
     def progress(self) -> None:
@@ -251,7 +252,7 @@ class Schedule:
             self.wait()
 
     def deliver(self, link: tuple[str, str]) -> None:
-        waiting = self.cluster.links.get(link)
+        waiting = self.cluster.network.links.get(link)
         if not waiting:
             return
         place = 0
@@ -298,24 +299,24 @@ class Schedule:
         text = self.random.choice((f"x={self.change}", "n+1", "n+1", "oops!"))
         if self.random.random() < 0.1:
             text = f"{'long' * 60}={self.change}"
-        self.cluster.submit(member, text)
+        self.cluster.clients.submit(member, text)
         if self.random.random() < 0.7:
-            self.cluster.send_calls(member)
+            self.cluster.clients.send_calls(member)
 
     def retry(self) -> None:
         member = self.member()
         if member is not None:
-            self.cluster.send_calls(member)
+            self.cluster.clients.send_calls(member)
 
     def give_up(self) -> None:
         member = self.member()
         if member is not None and member.client.calls:
-            self.cluster.give_up(member, self.random.choice(sorted(member.client.calls)))
+            self.cluster.clients.give_up(member, self.random.choice(sorted(member.client.calls)))
 
     def read(self) -> None:
         member = self.member()
         if member is not None:
-            self.cluster.read(member, lease=self.by_lease and self.random.random() < 0.7)
+            self.cluster.clients.read(member, lease=self.by_lease and self.random.random() < 0.7)
 
     def settle(self) -> None:
         self.cluster.settle()
@@ -328,7 +329,7 @@ class Schedule:
 
     def _forget_submits_to(self, member: Member) -> None:
         """Drop the submits in flight to a member, because connections end with its process."""
-        for (_, target), waiting in self.cluster.links.items():
+        for (_, target), waiting in self.cluster.network.links.items():
             if target == member.id:
                 waiting[:] = [packet for packet in waiting if packet.kind != "submit"]
         self.delayed = [
@@ -364,7 +365,7 @@ class Schedule:
         how = self.random.random()
         if how < 0.4:
             source, target = self.random.sample(ids, 2)
-            self.cluster.cut(source, target, both=self.random.random() < 0.5)
+            self.cluster.network.cut(source, target, both=self.random.random() < 0.5)
         elif how < 0.7:
             self._isolate(self.random.choice(ids))
         else:
@@ -372,7 +373,7 @@ class Schedule:
             for one in sorted(left):
                 for other in ids:
                     if other not in left:
-                        self.cluster.cut(one, other)
+                        self.cluster.network.cut(one, other)
 
     def _isolate(self, member_id: str) -> None:
         both = self.random.random() < 0.7
@@ -380,10 +381,10 @@ class Schedule:
         for other in sorted(self.cluster.by_id):
             if other != member_id:
                 link = (member_id, other) if both or outwards else (other, member_id)
-                self.cluster.cut(*link, both=both)
+                self.cluster.network.cut(*link, both=both)
 
     def heal(self) -> None:
-        self.cluster.cuts.clear()
+        self.cluster.network.cuts.clear()
 
     def masters(self) -> list[Member]:
         return [m for m in self.cluster.by_id.values() if m.is_up and m.local.leads]
@@ -408,7 +409,7 @@ class Schedule:
         old = self.random.choice(masters)
         for other in sorted(cluster.by_id):
             if other != old.id:
-                cluster.cut(old.id, other)
+                cluster.network.cut(old.id, other)
         others = [member_id for member_id in cluster.by_id if member_id != old.id]
         for _ in range(20):
             cluster.now += 0.2
@@ -421,13 +422,13 @@ class Schedule:
         for member in new[:1]:
             for _ in range(3):
                 self.change += 1
-                cluster.submit(member, f"x={self.change}")
-                cluster.send_calls(member)
+                cluster.clients.submit(member, f"x={self.change}")
+                cluster.clients.send_calls(member)
                 cluster.settle(others)
         if old.is_up:
-            cluster.read(old)
-            cluster.submit(old, "n+1")
-            cluster.send_calls(old)
+            cluster.clients.read(old)
+            cluster.clients.submit(old, "n+1")
+            cluster.clients.send_calls(old)
             cluster.work(old)
 
     def one_accept_only(self) -> None:
@@ -435,13 +436,13 @@ class Schedule:
         for member in self.masters():
             links = [
                 link
-                for link, waiting in self.cluster.links.items()
+                for link, waiting in self.cluster.network.links.items()
                 if link[0] == member.id and any(packet.kind == "accept" for packet in waiting)
             ]
             if not links:
                 continue
             link = self.random.choice(links)
-            waiting = self.cluster.links[link]
+            waiting = self.cluster.network.links[link]
             place = next(i for i, packet in enumerate(waiting) if packet.kind == "accept")
             self.cluster.deliver(*link, place)
             self._isolate(member.id)
@@ -456,7 +457,7 @@ class Schedule:
         for _ in range(self.random.choice((1, 2))):
             if via.is_up:
                 target = self.cluster.by_id[self.random.choice(sorted(self.cluster.by_id))]
-                self.cluster.add(via, target)
+                self.cluster.clients.add(via, target)
 
     def stand(self) -> None:
         member = self.member()
@@ -469,7 +470,7 @@ class Schedule:
             return
         one, other = self.random.sample(ids, 2)
         for source, target in ((one, other), (other, one)):
-            self.cluster.links.pop((source, target), None)
+            self.cluster.network.links.pop((source, target), None)
             name = self.cluster.by_id[source].name
             if self.random.random() < 0.9:
                 self.cluster.turn(self.cluster.by_id[target], [events.Disconnected(name)])
@@ -550,7 +551,9 @@ class Schedule:
         """
         cluster = self.cluster
         if self._lost(member.name) or any(
-            packet.kind in MEMBERSHIP_KINDS for held in cluster.links.values() for packet in held
+            packet.kind in MEMBERSHIP_KINDS
+            for held in cluster.network.links.values()
+            for packet in held
         ):
             return False
         if any(
@@ -602,7 +605,7 @@ class Schedule:
                     requested = True
                     waits = f"replace {seat.id}" in via.client.asked.values()
                     if via.is_up and not waits:
-                        self.cluster.change(via, Action.REPLACE, seat.id)
+                        self.cluster.clients.change(via, Action.REPLACE, seat.id)
         return requested
 
     # -- membership
@@ -616,11 +619,11 @@ class Schedule:
         action = self.random.choice(CHANGES)
         member_id = self.random.choice(sorted(self.cluster.by_id))
         priority = self.random.choice((0, 1, 1, 2)) if action is Action.PRIORITY else 1
-        self.cluster.change(via, action, member_id, priority=priority)
+        self.cluster.clients.change(via, action, member_id, priority=priority)
 
     def transfer(self) -> None:
         """Request a handover of the mastership through a random member."""
         via = self.member()
         if via is not None:
             target = self.random.choice(["", *sorted(self.cluster.by_id)])
-            self.cluster.change(via, Action.TRANSFER, target)
+            self.cluster.clients.change(via, Action.TRANSFER, target)

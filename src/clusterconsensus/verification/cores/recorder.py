@@ -1,27 +1,36 @@
-"""Records a run of the core harness, so that a story can be drawn like a simulator run.
+"""Records a run of the core harness, as text and for a diagram like that of a simulator run.
 
 Most events in the harness take no time, so the recording counts steps instead of seconds.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, replace
 
 import msgspec
 
 from clusterconsensus.consensus import effects
 from clusterconsensus.consensus.messages import Accept, Message
-from clusterconsensus.consensus.types import member_id_of
+from clusterconsensus.consensus.types import NO_MEMBER, Incarnation, member_id_of
 from clusterconsensus.simulation.report.describe import describe
 from clusterconsensus.simulation.report.recording import Fate, MarkKind, Recorder, SpanKind
-
-if TYPE_CHECKING:
-    from clusterconsensus.verification.cores.cluster import Packet
 
 _decode = msgspec.msgpack.Decoder(Message).decode
 
 UNNUMBERED = -1
+
+
+@dataclass(frozen=True)
+class Packet:
+    """A message in flight."""
+
+    source: Incarnation
+    data: bytes
+    kind: str
+    number: int = UNNUMBERED
+    """The packet's number in the recording, if one is made."""
+    to: Incarnation = NO_MEMBER
+    """The recipient. A member with another disk at the same address does not receive it (I4)."""
 
 
 class Notes:
@@ -97,3 +106,21 @@ class Notes:
     def healed(self, source: str, target: str) -> None:
         """Record that the link from ``source`` to ``target`` was restored."""
         self.recorder.healed(self.step(), source, target)
+
+
+class Transcript:
+    """The description of a run, line by line."""
+
+    def __init__(self) -> None:
+        self.notes: Notes | None = None
+        """Records the run for a diagram, if set."""
+        self.told: list[str] = []
+        self.tells = False
+        self.tells_details = True
+        """Whether the transcript includes messages and disk writes."""
+
+    def say(self, text: str, *, detail: bool = False) -> None:
+        if self.tells and (self.tells_details or not detail):
+            self.told.append(text)
+        if self.notes is not None:
+            self.notes.recorder.say(text)

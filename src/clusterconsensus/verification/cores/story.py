@@ -88,8 +88,9 @@ from clusterconsensus.consensus.replicated_time import SLOWEST_TIME
 from clusterconsensus.consensus.sessions import encode_requests
 from clusterconsensus.consensus.types import Ballot, Role
 from clusterconsensus.settings import Settings
-from clusterconsensus.verification.cores.cluster import WALL_START, Cluster, Packet
+from clusterconsensus.verification.cores.cluster import WALL_START, Cluster
 from clusterconsensus.verification.cores.member import Member
+from clusterconsensus.verification.cores.recorder import Packet
 
 ELECTION_KINDS = ("probe", "probereply", "prepare", "promise", "promisepull", "promisepart")
 
@@ -117,7 +118,7 @@ class Story:
 
     def __init__(self) -> None:
         self.cluster = Cluster(chance=random.Random(4).random)
-        self.cluster.tells = True
+        self.cluster.transcript.tells = True
         self.said: list[str] = []
         self.stashed: dict[str, tuple[str, Packet]] = {}
         self.is_lenient = False
@@ -145,7 +146,7 @@ class Story:
             "unstash": self.unstash,
             "cut": self.cut,
             "isolate": self.isolate,
-            "heal": lambda words: self.cluster.cuts.clear(),
+            "heal": lambda words: self.cluster.network.cuts.clear(),
             "crash": self.crash,
             "restart": lambda words: self.cluster.restart(self.member(words[0])),
             "hold": self.hold,
@@ -154,7 +155,7 @@ class Story:
             "session": self.session,
             "submit": self.submit,
             "append": self.append,
-            "resend": lambda words: self.cluster.send_calls(self.member(words[0])),
+            "resend": lambda words: self.cluster.clients.send_calls(self.member(words[0])),
             "give": self.give_up,
             "read": self.read,
             "stand": lambda words: self.step(words[0], events.StartElection()),
@@ -224,15 +225,21 @@ class Story:
             return []
         if name not in self.commands:
             raise StoryError(f"no such command: {name}")
-        self.cluster.tells_details = name not in ("elect", "win", "run", "settle", "session")
+        self.cluster.transcript.tells_details = name not in (
+            "elect",
+            "win",
+            "run",
+            "settle",
+            "session",
+        )
         try:
             self.commands[name](words)
         except StoryError as error:
             if not self.is_lenient:
                 raise
-            self.cluster.say(f"skipped: {error}")
+            self.cluster.transcript.say(f"skipped: {error}")
         self.rest()
-        said, self.cluster.told = self.cluster.told, []
+        said, self.cluster.transcript.told = self.cluster.transcript.told, []
         self.said = said
         for member in self.cluster.by_id.values():
             if member.is_up:
@@ -331,7 +338,7 @@ class Story:
     def pass_on(self, group: list[str]) -> None:
         for source in group:
             for target in group:
-                waiting = self.cluster.links.get((source, target), [])
+                waiting = self.cluster.network.links.get((source, target), [])
                 for packet in [p for p in waiting if p.kind in ELECTION_KINDS]:
                     waiting.remove(packet)
                     self.cluster.receive(self.member(target), packet)
@@ -366,13 +373,13 @@ class Story:
     def drop(self, words: list[str]) -> None:
         link = self.link(words[0])
         if words[1:] == ["all"]:
-            self.cluster.links.pop(link, None)
+            self.cluster.network.links.pop(link, None)
         else:
-            self.cluster.links[link].pop(self.place(link, words[1:]))
+            self.cluster.network.links[link].pop(self.place(link, words[1:]))
 
     def stash(self, words: list[str]) -> None:
         link = self.link(words[0])
-        packet = self.cluster.links[link].pop(self.place(link, words[1:2]))
+        packet = self.cluster.network.links[link].pop(self.place(link, words[1:2]))
         self.stashed[words[2]] = (link[1], packet)
 
     def unstash(self, words: list[str]) -> None:
@@ -383,15 +390,15 @@ class Story:
 
     def cut(self, words: list[str]) -> None:
         if len(words) == 1:
-            self.cluster.cut(*self.link(words[0]), both=False)
+            self.cluster.network.cut(*self.link(words[0]), both=False)
         else:
-            self.cluster.cut(self.member(words[0]).id, self.member(words[1]).id)
+            self.cluster.network.cut(self.member(words[0]).id, self.member(words[1]).id)
 
     def isolate(self, words: list[str]) -> None:
         for member_id in words:
             for other in self.cluster.by_id:
                 if other != member_id:
-                    self.cluster.cut(self.member(member_id).id, other)
+                    self.cluster.network.cut(self.member(member_id).id, other)
 
     def crash(self, words: list[str]) -> None:
         member = self.member(words[0])
@@ -425,30 +432,30 @@ class Story:
     def session(self, words: list[str]) -> None:
         for member_id in words:
             member = self.member(member_id)
-            self.cluster.send_calls(member, [])
+            self.cluster.clients.send_calls(member, [])
             self.cluster.settle()
             self.expect(member.client.session > 0, f"{member} has a session")
 
     def submit(self, words: list[str]) -> None:
         member = self.member(words[0])
         self.expect(member.client.session > 0, f"{member} has a session")
-        calls = self.cluster.submit(member, *words[1:])
-        self.cluster.send_calls(member, [call.number for call in calls])
+        calls = self.cluster.clients.submit(member, *words[1:])
+        self.cluster.clients.send_calls(member, [call.number for call in calls])
 
     def append(self, words: list[str]) -> None:
         """Submit a change without a session. It is replicated normally, but never executed."""
-        attempt = self.cluster.next_attempt
-        self.cluster.next_attempt += 1
+        attempt = self.cluster.clients.next_attempt
+        self.cluster.clients.next_attempt += 1
         group = Group(0, 1, 1, 1, encode_requests([words[1].encode()]))
         self.cluster.turn(self.member(words[0]), [events.SubmitLocal(attempt, group)])
 
     def give_up(self, words: list[str]) -> None:
         member = self.member(words[1])
         number = next(call.number for call in member.client.calls.values() if call.text == words[2])
-        self.cluster.give_up(member, number)
+        self.cluster.clients.give_up(member, number)
 
     def read(self, words: list[str]) -> None:
-        call = self.cluster.read(self.member(words[0]), lease=words[1:] == ["lease"])
+        call = self.cluster.clients.read(self.member(words[0]), lease=words[1:] == ["lease"])
         self.expect(call is not None, "the member knows a master")
 
     def disconnect(self, words: list[str]) -> None:
@@ -495,7 +502,7 @@ class Story:
         self.expect(words[1] == "via", "the command must include `via MEMBER`")
         via = self.member(words[2])
         force = words[3:] == ["force"]
-        self.cluster.change(via, action, words[0], priority=priority, force=force)
+        self.cluster.clients.change(via, action, words[0], priority=priority, force=force)
 
     def add(self, words: list[str]) -> None:
         learner = words[3:] == ["learner"]
@@ -552,13 +559,13 @@ class Story:
     def place(self, link: tuple[str, str], kinds: list[str]) -> int:
         """Return the index of a message on a link, selected by kind or number, else the first."""
         if kinds and kinds[0].isdigit():
-            if 0 < int(kinds[0]) <= len(self.cluster.links.get(link, ())):
+            if 0 < int(kinds[0]) <= len(self.cluster.network.links.get(link, ())):
                 return int(kinds[0]) - 1
             raise StoryError(f"no message {kinds[0]} on {link[0]}->{link[1]}")
-        for place, packet in enumerate(self.cluster.links.get(link, ())):
+        for place, packet in enumerate(self.cluster.network.links.get(link, ())):
             if not kinds or packet.kind == kinds[0]:
                 return place
-        waiting = [packet.kind for packet in self.cluster.links.get(link, ())]
+        waiting = [packet.kind for packet in self.cluster.network.links.get(link, ())]
         raise StoryError(f"no such message on {link[0]}->{link[1]}: {waiting}")
 
     def expect(self, holds: bool, text: str) -> None:
@@ -616,7 +623,9 @@ class Story:
         self.place(self.link(words[1]), words[2:])
 
     def expect_nothing(self, words: list[str]) -> None:
-        waiting = [packet.kind for packet in self.cluster.links.get(self.link(words[0]), ())]
+        waiting = [
+            packet.kind for packet in self.cluster.network.links.get(self.link(words[0]), ())
+        ]
         found = [kind for kind in waiting if not words[1:] or kind == words[1]]
         self.expect(not found, f"messages in flight: {found}")
 
@@ -681,6 +690,6 @@ def tell(text: str) -> str:
             try:
                 lines.extend("    " + said for said in story.command(line[2:]))
             except AssertionError as error:
-                recent = "\n".join(["", *story.said[-5:], *story.cluster.told[-20:]])
+                recent = "\n".join(["", *story.said[-5:], *story.cluster.transcript.told[-20:]])
                 raise StoryError(f"line {number}, {line[2:]}: {error}{recent}") from error
     return "\n".join(lines) + "\n"

@@ -46,7 +46,8 @@ from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.checkers.durable_log import DurableLog
 from clusterconsensus.simulation.checkers.invariants import rule_of
 from clusterconsensus.util.checksum import crc32
-from clusterconsensus.verification.cores.cluster import WALL_START, encode
+from clusterconsensus.verification.cores.cluster import WALL_START
+from clusterconsensus.verification.cores.network import encode
 from clusterconsensus.verification.explorer import checks
 from clusterconsensus.verification.explorer.checks import Observation
 from clusterconsensus.verification.explorer.disks import Disk

@@ -22,7 +22,8 @@ from clusterconsensus.consensus.sessions import encode_requests
 from clusterconsensus.consensus.types import (
     incarnation,
 )
-from clusterconsensus.verification.cores.cluster import decode, founding_entry
+from clusterconsensus.verification.cores.cluster import founding_entry
+from clusterconsensus.verification.cores.network import decode
 from clusterconsensus.verification.explorer.bounds import COUNTED, Bounds
 from clusterconsensus.verification.explorer.checks import Observation, Truth, View
 from clusterconsensus.verification.explorer.member_state import (

@@ -21,9 +21,10 @@ from clusterconsensus.simulation.faults import plan
 from clusterconsensus.simulation.runner import seeds
 from clusterconsensus.simulation.runner.subprocesses import answer
 from clusterconsensus.verification import stories
-from clusterconsensus.verification.cores.cluster import Cluster, Packet
+from clusterconsensus.verification.cores.cluster import Cluster
 from clusterconsensus.verification.cores.fuzz import Schedule
 from clusterconsensus.verification.cores.member import Member
+from clusterconsensus.verification.cores.recorder import Packet
 from clusterconsensus.verification.cores.story import StoryError, tell
 from clusterconsensus.verification.journals.crash_states import whole_writes
 from clusterconsensus.verification.journals.scenarios import DisprovedError, JournalScenario, live
@@ -173,7 +174,7 @@ def order_digest(seeds: range = ORDER_SEEDS) -> str:
         for seed in seeds:
             schedule = Schedule(seed, tells=True)
             schedule.run()
-            digest.update("\n".join(schedule.cluster.told).encode())
+            digest.update("\n".join(schedule.cluster.transcript.told).encode())
     return digest.hexdigest()
 
 
