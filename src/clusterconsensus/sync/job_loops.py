@@ -17,7 +17,7 @@ from weakref import WeakSet
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store.caller.arguments import Duration
 from clusterconsensus.store.caller.drain import CANCEL_SECONDS, Drain, LoopGroup
-from clusterconsensus.store.running.executor import check_parameters
+from clusterconsensus.store.running.job_checks import check_parameters
 from clusterconsensus.store.running.loops import JobLoop, Loops
 from clusterconsensus.sync.bridge import Bridge
 from clusterconsensus.sync.call_queue import Call

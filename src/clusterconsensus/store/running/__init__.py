@@ -2,5 +2,5 @@
 
 ``loops`` claims work and acknowledges it, and ``executor`` calls each job in its ``job_context``.
 ``isolation`` decides when a job must run alone, which ``charges`` records in the store. The recipes
-supply the claims.
+supply the claims. ``job_checks`` rejects unusable jobs, and ``frames`` cleans up after failed ones.
 """

@@ -10,65 +10,21 @@ import itertools
 import logging
 import os
 import signal
-import sys
 import threading
 import traceback
 import types
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from typing import Any, TypeVar
 
-from clusterconsensus.store.caller.arguments import Duration, duration
+from clusterconsensus.store.caller.arguments import Duration
 from clusterconsensus.store.caller.background import background
 from clusterconsensus.store.caller.drain import CANCEL_SECONDS
 from clusterconsensus.store.caller.keeper import LeaseState
 from clusterconsensus.store.running import django_connections
+from clusterconsensus.store.running.job_checks import checked_time_limit
 from clusterconsensus.store.running.job_context import new_job_context, sentry_scope
 
 ArgumentT = TypeVar("ArgumentT")
-
-
-def signature_of(function: Callable[..., object], **options: Any) -> inspect.Signature:
-    """Return a signature, even if its annotations name what only type checkers import."""
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        options["annotation_format"] = annotationlib.Format.FORWARDREF
-    return inspect.signature(function, **options)
-
-
-def release_frames(error: BaseException | None) -> None:
-    """Free the local variables of a failed job, after its exception has been logged.
-
-    The frames of a traceback often refer back to its exception, and the garbage collector finds
-    such a cycle only much later.
-    """
-    pending = [error]
-    while pending:
-        if (each := pending.pop()) is not None and each.__traceback__ is not None:
-            each.__traceback__ = None
-            pending += [each.__cause__, each.__context__]
-            pending += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
-
-
-def check_parameters(job: Callable[..., object], argument: str) -> None:
-    """Reject a job that cannot take one argument, because it would use up every entry or tick."""
-    try:
-        signature = signature_of(job, follow_wrapped=False)
-    except (TypeError, ValueError):  # some built-in functions have none
-        return
-    try:
-        signature.bind(None)
-    except TypeError as error:
-        raise TypeError(f"job must accept the {argument} as its only argument: {error}") from None
-
-
-def checked_time_limit(time_limit: Duration | None) -> float | None:
-    """Return a job's time limit in seconds, or None if it has none."""
-    if time_limit is None:
-        return None
-    if not (seconds := duration("time_limit", time_limit)):
-        raise ValueError("time_limit must be positive; omit it for a job without a limit")
-    return seconds
 
 
 def limit_reason(time_limit: float) -> str:

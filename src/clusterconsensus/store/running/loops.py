@@ -25,7 +25,8 @@ from clusterconsensus.store.caller.drain import LoopGroup
 from clusterconsensus.store.caller.keeper import CLOSED
 from clusterconsensus.store.caller.redirectable import STATEFUL
 from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS, may_pass
-from clusterconsensus.store.running.executor import Executor, release_frames
+from clusterconsensus.store.running.executor import Executor
+from clusterconsensus.store.running.frames import release_frames
 from clusterconsensus.store.running.job_context import sentry_scope
 from clusterconsensus.util.loggers import enable_loggers
 

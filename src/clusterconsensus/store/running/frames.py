@@ -1,0 +1,15 @@
+"""Frees the stack frames of failed jobs."""
+
+
+def release_frames(error: BaseException | None) -> None:
+    """Free the local variables of a failed job, after its exception has been logged.
+
+    The frames of a traceback often refer back to its exception, and the garbage collector finds
+    such a cycle only much later.
+    """
+    pending = [error]
+    while pending:
+        if (each := pending.pop()) is not None and each.__traceback__ is not None:
+            each.__traceback__ = None
+            pending += [each.__cause__, each.__context__]
+            pending += each.exceptions if isinstance(each, BaseExceptionGroup) else ()

@@ -1,0 +1,40 @@
+"""Checks a job's signature and time limit, before the job first runs."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from clusterconsensus.store.caller.arguments import Duration, duration
+
+
+def signature_of(function: Callable[..., object], **options: Any) -> inspect.Signature:
+    """Return a signature, even if its annotations name what only type checkers import."""
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        options["annotation_format"] = annotationlib.Format.FORWARDREF
+    return inspect.signature(function, **options)
+
+
+def check_parameters(job: Callable[..., object], argument: str) -> None:
+    """Reject a job that cannot take one argument, because it would use up every entry or tick."""
+    try:
+        signature = signature_of(job, follow_wrapped=False)
+    except (TypeError, ValueError):  # some built-in functions have none
+        return
+    try:
+        signature.bind(None)
+    except TypeError as error:
+        raise TypeError(f"job must accept the {argument} as its only argument: {error}") from None
+
+
+def checked_time_limit(time_limit: Duration | None) -> float | None:
+    """Return a job's time limit in seconds, or None if it has none."""
+    if time_limit is None:
+        return None
+    if not (seconds := duration("time_limit", time_limit)):
+        raise ValueError("time_limit must be positive; omit it for a job without a limit")
+    return seconds
