@@ -383,7 +383,7 @@ async def served() -> AsyncIterator[Feed]:
 
 def request(verb: str, body: bytes) -> bytes:
     """A call over HTTP."""
-    from clusterconsensus.transport.http.paths import path_of
+    from clusterconsensus.transport.paths import path_of
 
     head = f"POST {path_of('shop', verb)} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}"
     return head.encode() + b"\r\n\r\n" + body

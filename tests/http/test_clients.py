@@ -14,7 +14,7 @@ from clusterconsensus.calls import Permission
 from clusterconsensus.errors import ConsensusError, NoMasterError, OverloadedError
 from clusterconsensus.store.model.errors import CompactedError
 from clusterconsensus.transport.asgi import listener
-from clusterconsensus.transport.http.paths import ENDPOINTS
+from clusterconsensus.transport.paths import ENDPOINTS
 from tests.http.helpers import Scripted, served
 from tests.transport.helpers import run
 

@@ -25,7 +25,7 @@ from clusterconsensus.cli.main import build_parser
 from clusterconsensus.etcd.methods import methods
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.transport.grpc import clients_pb2
-from clusterconsensus.transport.http.paths import ENDPOINTS, PREFIX
+from clusterconsensus.transport.paths import ENDPOINTS, PREFIX
 
 RELEASED = Path(__file__).with_name("released.txt")
 
@@ -109,13 +109,14 @@ def documented() -> list[str]:
 
 
 def public(module: str) -> Iterator[tuple[str, Any]]:
-    """Return a module's public names."""
+    """Return a module's public names. Those of ``calls`` are defined in its submodules."""
     held = import_module(module)
     if hasattr(held, "__all__"):
         yield from ((name, getattr(held, name)) for name in held.__all__)
     else:
         for name, value in sorted(vars(held).items()):
-            if not name.startswith("_") and getattr(value, "__module__", None) == module:
+            home = re.sub(r"(?<=\.calls)\.\w+", "", getattr(value, "__module__", ""))
+            if not name.startswith("_") and home == module:
                 yield name, value
 
 

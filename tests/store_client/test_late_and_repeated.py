@@ -12,7 +12,7 @@ from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.levels import FEATURE_LEVEL, OLDEST_LEVEL
 from clusterconsensus.store import wire
 from clusterconsensus.store.member.watch_server import _Budget, _Stream
-from clusterconsensus.transport.http.paths import INFO_HEADER, ClusterInfo
+from clusterconsensus.transport.paths import INFO_HEADER, ClusterInfo
 from clusterconsensus.transport.responder import BadRequestError
 from tests.store_client.rig import simulate, take
 

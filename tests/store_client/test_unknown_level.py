@@ -9,7 +9,7 @@ from clusterconsensus.levels import FEATURE_LEVEL, OLDEST_LEVEL
 from clusterconsensus.store import UnsupportedOperationError
 from clusterconsensus.store.caller.fallback import Fallback
 from clusterconsensus.store.model.operations import SetQuota
-from clusterconsensus.transport.http.paths import ClusterInfo
+from clusterconsensus.transport.paths import ClusterInfo
 from tests.store_client.rig import simulate
 
 REPORTED = "clusterconsensus.consensus.acceptor.FEATURE_LEVEL"

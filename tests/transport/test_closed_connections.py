@@ -27,7 +27,7 @@ from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.asgi import connection, listener
 from clusterconsensus.transport.grpc import GrpcTransport, batches, members_pb2, unary
 from clusterconsensus.transport.http import HttpTransport
-from clusterconsensus.transport.http.paths import path_of
+from clusterconsensus.transport.paths import path_of
 from clusterconsensus.transport.tcp import TcpTransport, incoming
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.garbage import left_in_cycles

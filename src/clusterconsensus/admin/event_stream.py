@@ -24,7 +24,7 @@ from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.monitoring.health import Finding, findings
 from clusterconsensus.monitoring.job_health import job_findings
 from clusterconsensus.participant.client_handler import plain
-from clusterconsensus.transport.http.paths import KEEP_ALIVE_SECONDS
+from clusterconsensus.transport.paths import KEEP_ALIVE_SECONDS
 
 Put = Callable[[bytes], Awaitable[None]]
 """Sends one encoded event to the client."""

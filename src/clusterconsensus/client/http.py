@@ -21,7 +21,7 @@ from clusterconsensus.transport.address import connect, parse_address, reason_to
 from clusterconsensus.transport.expiry import ExpiryTimer
 from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.forking import drop_at_fork
-from clusterconsensus.transport.http.paths import JSON_TYPE, UNIX_PREFIX, path_of
+from clusterconsensus.transport.paths import JSON_TYPE, UNIX_PREFIX, path_of
 from clusterconsensus.transport.sockets import disown, open_transport
 from clusterconsensus.transport.tls import Tls, names_in
 

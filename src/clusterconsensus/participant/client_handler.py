@@ -28,7 +28,7 @@ from clusterconsensus.runtime.tracebacks import TracebackLog
 from clusterconsensus.settings import Settings
 from clusterconsensus.state import hooks_of
 from clusterconsensus.transport.certificate_files import Validity
-from clusterconsensus.transport.http.paths import ClusterInfo
+from clusterconsensus.transport.paths import ClusterInfo
 from clusterconsensus.transport.responder import ALL_PERMISSIONS, Body, Caller, Responder
 
 

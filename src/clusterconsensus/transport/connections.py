@@ -91,6 +91,8 @@ class ConnectionManager(ABC):
         self._endpoint: Endpoint | None = None
         self._server: Server | None = None
         self._peers: dict[str, Peer] = {}
+        self._channels: dict[str, dict[Member, Channel]] = {}
+        """The outgoing channels of each attached cluster."""
         self._retiring: set[Peer] = set()
         """Peers that are shutting down. Their addresses may already have new peers."""
         self._listening: str | None = None
@@ -145,6 +147,7 @@ class ConnectionManager(ABC):
             self._check_certificate(endpoint, member.id)
             attachment = Attachment(endpoint, cluster, member, receiver)
             self._attachments[cluster] = attachment
+            self._channels[cluster] = {}
             server.attached(attachment)
 
     def _member_ids(self) -> list[str]:
@@ -167,7 +170,7 @@ class ConnectionManager(ABC):
         loop = asyncio.get_running_loop()
         endpoint = Endpoint(loop, self._address, self._settings, self._counters, self._tls)
         endpoint.attachments = self._attachments
-        endpoint.peers = self._peers
+        endpoint.on_contact = self._on_contact
         server = self._new_server(endpoint)
         try:
             self._listening = await server.start()
@@ -193,11 +196,10 @@ class ConnectionManager(ABC):
             if attachment is None:
                 return
             attachment.is_live = False
-            for channel in attachment.channels.values():
+            for channel in self._channels.pop(cluster).values():
                 channel.peer.close_channel(channel)
                 if channel.peer.is_finishing:
                     self._retire(channel.peer)
-            attachment.channels.clear()
             if self._server is not None:
                 self._server.detached(attachment)
             leaving = list(self._retiring)
@@ -246,16 +248,14 @@ class ConnectionManager(ABC):
 
     def obstacle(self, cluster: str, to: Member) -> str:
         """Return why messages to a member are not arriving, or "" if no problem is known."""
-        attachment = self._attachments.get(cluster)
-        channel = None if attachment is None else attachment.channels.get(to)
+        channel = self._channels.get(cluster, {}).get(to)
         return "" if channel is None else channel.obstacle or channel.peer.obstacle
 
     def backlog_seconds(self, cluster: str, to: Member) -> float:
         """Return the age of a cluster's oldest queued message to a member, or 0 if none is
         queued.
         """
-        attachment = self._attachments.get(cluster)
-        channel = None if attachment is None else attachment.channels.get(to)
+        channel = self._channels.get(cluster, {}).get(to)
         return 0.0 if channel is None else channel.peer.backlog_seconds(channel)
 
     @property
@@ -311,7 +311,7 @@ class ConnectionManager(ABC):
                 self._settings.max_message_bytes,
             )
             return None
-        return attachment.channels.get(to) or self._open_channel(attachment, to)
+        return self._channels[cluster].get(to) or self._open_channel(attachment, to)
 
     def _open_channel(self, attachment: Attachment, to: Member) -> Channel | None:
         """Open a channel for the first message to a member, creating its peer if needed."""
@@ -333,15 +333,21 @@ class ConnectionManager(ABC):
                 endpoint.log.warn(to.address, "peers", f"the limit of {MAX_PEERS} peers is reached")
                 return None
             peer = self._peers[key] = Peer(endpoint, to.address, self._connect)
-        channel = attachment.channels[to] = peer.open_channel(attachment, to)
+        channel = self._channels[attachment.cluster][to] = peer.open_channel(attachment, to)
         return channel
+
+    def _on_contact(self, address: str) -> None:
+        """Reset the reconnect backoff for an address whose member has just contacted this one."""
+        for peer in self._peers.values():
+            if peer.address == address:
+                peer.hurry()
 
     def _make_room(self) -> bool:
         """Evict an idle peer. Return False if there is none."""
         for peer in self._peers.values():
             if peer.is_idle and not peer.queue:
                 for channel in peer.channels.values():
-                    channel.attachment.channels.pop(channel.member, None)
+                    self._channels[channel.attachment.cluster].pop(channel.member, None)
                 self._retire(peer)
                 peer.abort()
                 return True

@@ -10,7 +10,6 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -22,9 +21,6 @@ from clusterconsensus.transport.frames import Fault
 from clusterconsensus.transport.sockets import open_transport
 from clusterconsensus.transport.tls import Tls
 from clusterconsensus.util.printable import printable
-
-if TYPE_CHECKING:
-    from clusterconsensus.transport.peer import Channel, Peer
 
 logger = logging.getLogger("clusterconsensus.transport")
 
@@ -138,7 +134,7 @@ class RateLimitedLog:
 class Attachment:
     """A cluster attached to a transport: its name, local member and receiver."""
 
-    __slots__ = ("_endpoint", "_extra", "channels", "cluster", "is_live", "member", "receiver")
+    __slots__ = ("_endpoint", "_extra", "cluster", "is_live", "member", "receiver")
 
     def __init__(
         self, endpoint: Endpoint, cluster: str, member: Member, receiver: Receiver
@@ -147,8 +143,6 @@ class Attachment:
         self.cluster = cluster
         self.member = member
         self.receiver = receiver
-        self.channels: dict[Member, Channel] = {}
-        """The outgoing channels to the cluster's other members."""
         self._extra = {"cluster": cluster, "member": member.id}
         self.is_live = True
         """False after detachment, when the receiver must no longer be called."""
@@ -215,7 +209,8 @@ class Endpoint:
         self.log = RateLimitedLog()
         self.attachments: dict[str, Attachment] = {}
         """The attached clusters, by name."""
-        self.peers: dict[str, Peer] = {}
+        self.on_contact: Callable[[str], None] = lambda address: None
+        """Called with the address of each member that connects."""
 
     def why_refused(self, member_id: str) -> str:
         """Return why peers would reject the local certificate for a member, or ""."""
@@ -244,9 +239,3 @@ class Endpoint:
                 ssl_handshake_timeout=HANDSHAKE_SECONDS,
                 ssl_shutdown_timeout=HANDSHAKE_SECONDS,
             )
-
-    def on_contact(self, address: str) -> None:
-        """Reset the reconnect backoff for an address whose member has just contacted this one."""
-        for peer in self.peers.values():
-            if peer.address == address:
-                peer.hurry()

@@ -15,7 +15,7 @@ from clusterconsensus.calls import Call, Permission
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.transport.base import ClientHandler
 from clusterconsensus.transport.certificate_files import Validity
-from clusterconsensus.transport.http.paths import JSON_TYPE, ClusterInfo
+from clusterconsensus.transport.paths import JSON_TYPE, ClusterInfo
 
 ALL_PERMISSIONS = frozenset(Permission)
 

@@ -28,7 +28,7 @@ from clusterconsensus.store.member.watch import Watch, WatchHub
 from clusterconsensus.store.model.errors import StoreError
 from clusterconsensus.store.model.operations import Event, Range
 from clusterconsensus.store.model.validation import check_question, end_of
-from clusterconsensus.transport.http.paths import FRAMES_TYPE
+from clusterconsensus.transport.paths import FRAMES_TYPE
 from clusterconsensus.transport.responder import BadRequestError, Body
 from clusterconsensus.util.clock import CLOCK_DRIFT, duration_clock
 

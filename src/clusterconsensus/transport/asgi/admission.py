@@ -12,13 +12,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any, Generic, Protocol, TypeVar
 
 from clusterconsensus.errors import OverloadedError
 from clusterconsensus.transport.endpoint import RateLimitedLog
-
-if TYPE_CHECKING:
-    from clusterconsensus.transport.asgi.connection import HttpConnection
 
 KEPT_PART = 8
 """One in this many slots is not available to clients."""
@@ -30,7 +27,27 @@ MAX_UNREAD_BYTES = 128 * 1024 * 1024
 """Responses that all clients together may leave unread."""
 
 
-class Admission:
+class Connection(Protocol):
+    """The part of ``connection.HttpConnection`` that admission control uses."""
+
+    loop: asyncio.AbstractEventLoop
+    transport: asyncio.Transport
+    scope: Any
+    used_at: float
+    is_member: bool
+
+    @property
+    def is_busy(self) -> bool: ...
+    @property
+    def may_end(self) -> bool: ...
+    @property
+    def has_news(self) -> bool: ...
+
+
+ConnectionT = TypeVar("ConnectionT", bound=Connection)
+
+
+class Admission(Generic[ConnectionT]):
     """The connections of one listener, and the choice of which to evict.
 
     Arguments:
@@ -47,18 +64,18 @@ class Admission:
         """Set when the last connection has ended."""
         self._is_member = is_member
         self.for_clients = most - most // KEPT_PART
-        self.connections: dict[HttpConnection, None] = {}
+        self.connections: dict[ConnectionT, None] = {}
         """All open connections."""
-        self._newcomers: dict[HttpConnection, None] = {}
+        self._newcomers: dict[ConnectionT, None] = {}
         """Connections without a request, or with a refused one; oldest first."""
-        self._clients: dict[HttpConnection, None] = {}
+        self._clients: dict[ConnectionT, None] = {}
         """Connections that hold a client slot."""
         self._look_at = 0.0
-        self._blocked: dict[HttpConnection, int] = {}
+        self._blocked: dict[ConnectionT, int] = {}
         """Buffered bytes of connections whose clients are not reading, longest blocked first."""
         self.unread_bytes = 0
 
-    def on_blocked(self, connection: HttpConnection, size: int) -> None:
+    def on_blocked(self, connection: ConnectionT, size: int) -> None:
         """Count a full write buffer. Above the budget, drop the clients that stalled first."""
         self.on_drained(connection)
         while self._blocked and self.unread_bytes + size > MAX_UNREAD_BYTES:
@@ -74,11 +91,11 @@ class Admission:
         self._blocked[connection] = size
         self.unread_bytes += size
 
-    def on_drained(self, connection: HttpConnection) -> None:
+    def on_drained(self, connection: ConnectionT) -> None:
         """Stop counting a connection's write buffer."""
         self.unread_bytes -= self._blocked.pop(connection, 0)
 
-    def enter(self, newest: HttpConnection) -> None:
+    def enter(self, newest: ConnectionT) -> None:
         """Add a connection. If the listener is full, evict another one or drop this one."""
         if len(self.connections) >= self.most:
             silent = (held for held in self._newcomers if held.may_end and not held.has_news)
@@ -94,7 +111,7 @@ class Admission:
             )
         self.connections[newest] = self._newcomers[newest] = None
 
-    def leave(self, connection: HttpConnection) -> None:
+    def leave(self, connection: ConnectionT) -> None:
         """Remove a closed connection."""
         self.on_drained(connection)
         for where in (self.connections, self._newcomers, self._clients):
@@ -102,7 +119,7 @@ class Admission:
         if not self.connections:
             self.emptied.set()
 
-    def ask(self, connection: HttpConnection) -> OverloadedError | None:
+    def ask(self, connection: ConnectionT) -> OverloadedError | None:
         """Admit a request, or return the error if there is no slot for its client."""
         connection.is_member = self._is_member(connection.scope)
         if connection in self._clients:
@@ -123,7 +140,7 @@ class Admission:
         self._newcomers.pop(connection, None)
         return None
 
-    def _rested(self, among: Iterable[HttpConnection]) -> HttpConnection | None:
+    def _rested(self, among: Iterable[ConnectionT]) -> ConnectionT | None:
         """Choose a connection to evict: the longest idle, then the slowest sender; members last."""
         now = next(iter(self.connections)).loop.time()
         if now < self._look_at:

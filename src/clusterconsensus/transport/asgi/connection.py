@@ -174,7 +174,7 @@ class HttpConnection(HttpToolsProtocol):
         app_state: dict[str, Any],
         max_body_bytes: int,
         lifetime_seconds: float,
-        admission: Admission,
+        admission: Admission[HttpConnection],
         on_certificate: Callable[[Mapping[str, Any] | None], None],
     ) -> None:
         super().__init__(config, state, app_state, asyncio.get_running_loop())

@@ -36,7 +36,7 @@ from clusterconsensus.transport.certificate_files import Validity
 from clusterconsensus.transport.expiry import ExpiryTimer
 from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.forking import drop_at_fork
-from clusterconsensus.transport.http.paths import UNIX_PREFIX
+from clusterconsensus.transport.paths import UNIX_PREFIX
 from clusterconsensus.transport.sockets import Acceptor, open_transport
 from clusterconsensus.transport.tls import (
     CONNECTION_SECONDS,
@@ -124,7 +124,7 @@ class Listener:
         if max_connections is None:
             max_connections = within_file_limit(MAX_CONNECTIONS, PART_OF_FILES)
         self._max_connections = max_connections
-        self._admission = Admission(max_connections, is_member)
+        self._admission: Admission[HttpConnection] = Admission(max_connections, is_member)
         self._config = Config(
             app,
             http=HttpConnection,

@@ -38,7 +38,7 @@ from clusterconsensus.transport.grpc import clients_pb2 as pb
 from clusterconsensus.transport.grpc import unary
 from clusterconsensus.transport.grpc.credentials import Context, caller_of, names_of, period_of
 from clusterconsensus.transport.grpc.unread import UnreadResponses
-from clusterconsensus.transport.http.paths import CLUSTER_ID_HEADER
+from clusterconsensus.transport.paths import CLUSTER_ID_HEADER
 from clusterconsensus.transport.responder import (
     ALL_PERMISSIONS,
     Caller,

@@ -1,7 +1,7 @@
 """HTTP and JSON between members: messages that a person can read and send with ``curl``.
 
-``HttpTransport`` needs the extra ``http`` and is imported on first use. ``paths`` has the paths and
-headers of the client protocol; the server is in ``transport.asgi``.
+``HttpTransport`` needs the extra ``http`` and is imported on first use. ``transport.paths`` has the
+paths and headers of the client protocol; the server is in ``transport.asgi``.
 """
 
 from __future__ import annotations

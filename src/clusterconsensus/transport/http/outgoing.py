@@ -34,7 +34,7 @@ from clusterconsensus.transport.http.bodies import (
     max_body_bytes,
     written,
 )
-from clusterconsensus.transport.http.paths import path_of
+from clusterconsensus.transport.paths import path_of
 from clusterconsensus.transport.peer import STABLE_SECONDS, Channel, Peer, SocketConnection
 from clusterconsensus.transport.tls import names_in
 

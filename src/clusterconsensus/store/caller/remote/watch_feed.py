@@ -39,7 +39,7 @@ from clusterconsensus.store.caller.remote.long_poll import poll
 from clusterconsensus.store.caller.remote.watches import Subscriptions
 from clusterconsensus.store.model.limits import MAX_INTEGER
 from clusterconsensus.store.model.operations import Event
-from clusterconsensus.transport.http.paths import WATCH_ENDPOINT
+from clusterconsensus.transport.paths import WATCH_ENDPOINT
 
 MAX_REQUEST_BYTES = 4 * 1024 * 1024
 """The size of the watches in one request; the rest follow as updates."""
