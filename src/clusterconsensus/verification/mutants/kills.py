@@ -21,9 +21,9 @@ from clusterconsensus.simulation.faults import plan
 from clusterconsensus.simulation.runner import seeds
 from clusterconsensus.simulation.runner.subprocesses import answer
 from clusterconsensus.verification import stories
-from clusterconsensus.verification.cores.cluster import Cluster
 from clusterconsensus.verification.cores.fuzz import Schedule
 from clusterconsensus.verification.cores.member import Member
+from clusterconsensus.verification.cores.network import Network
 from clusterconsensus.verification.cores.recorder import Packet
 from clusterconsensus.verification.cores.story import StoryError, tell
 from clusterconsensus.verification.journals.crash_states import whole_writes
@@ -164,13 +164,13 @@ ORDER_SEEDS = range(4)
 def order_digest(seeds: range = ORDER_SEEDS) -> str:
     """Return a digest of all messages and output of a few random schedules, in order."""
     digest = hashlib.sha256()
-    send = Cluster.send
+    send = Network.send
 
-    def noted(cluster: Cluster, source: Member, target: Member, packet: Packet) -> None:
+    def noted(network: Network, source: Member, target: Member, packet: Packet) -> None:
         digest.update(f"{source} {target} ".encode() + packet.data)
-        send(cluster, source, target, packet)
+        send(network, source, target, packet)
 
-    with patch.object(Cluster, "send", noted):
+    with patch.object(Network, "send", noted):
         for seed in seeds:
             schedule = Schedule(seed, tells=True)
             schedule.run()
