@@ -188,6 +188,38 @@ def test_stream_releases_the_lock_that_its_endpoint_has_acquired(store, threads,
     assert store.lock("l").contenders() == []
 
 
+def test_refused_endpoint_neither_sees_nor_releases_the_lock_held_on_its_thread(store, threads):
+    def endpoint():
+        assert (lock.acquire(timeout=0), lock.held) == (False, False)
+        with pytest.raises(RuntimeError, match="not held by this thread"):
+            lock.release()
+
+    one, lock = threads[0], store.lock("l")
+    assert one(lock.acquire)
+    for _ in range(2):
+        one(endpoint)
+    one(lock.release)
+    assert lock.contenders() == []
+
+
+def test_generator_cannot_release_the_block_of_another_thread(store, threads):
+    def stream():
+        yield lock.release()
+
+    lock = store.lock("l")
+    with lock, pytest.raises(RuntimeError, match="not held by this thread"):
+        threads[0](next, stream())
+
+
+def test_locks_that_an_ended_thread_acquired_in_a_generator_can_be_released(store):
+    locks = [store.lock(name, timeout=0) for name in "ab"]
+    for _ in range(2):
+        with ThreadPoolExecutor(1) as pool:
+            assert pool.submit(all, (each.acquire() for each in locks)).result()
+        for each in locks:
+            each.release()
+
+
 def test_block_refuses_reentry_also_in_a_new_context(store):
     with store.lock("l"), pytest.raises(RuntimeError, match="not reentrant"):
         contextvars.Context().run(store.lock("l", timeout=0).acquire)

@@ -17,6 +17,8 @@ from types import FrameType
 from clusterconsensus.util.affinity import is_in_event_loop
 
 _in_context: ContextVar[tuple[Owner, ...]] = ContextVar("clusterconsensus.owners")
+_rivals: ContextVar[tuple[Owner, ...]] = ContextVar("clusterconsensus.rivals")
+"""The owners that this context has contended with, and so cannot be."""
 
 
 class Owner:
@@ -39,10 +41,15 @@ class Owner:
         """Return whether the owner's thread is now serving another caller."""
         return self._is_bound and not self.generators and self not in _in_context.get(())
 
+    def note_contender(self) -> None:
+        """Note that the caller makes its own attempt, perhaps on the owner's thread."""
+        if self.is_other_context() and self not in (known := _rivals.get(())):
+            _rivals.set((*[each for each in known if each._is_bound], self))
+
     def is_running(self) -> bool:
         """Return whether the calling code is this owner."""
         if not self.generators:
-            return self.thread is threading.current_thread()
+            return self.thread is threading.current_thread() and self not in _rivals.get(())
         if self.thread is threading.current_thread() and self in _in_context.get(()):
             return True
         return not self.generators.isdisjoint(running_generators())
