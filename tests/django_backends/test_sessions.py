@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import itertools
+import json
 
 import pytest
 from django.contrib.sessions.backends import cache as django_engine
@@ -154,6 +155,26 @@ def test_save_takes_one_request_and_renews_the_expiry(store, monkeypatch):
     store.advance(5 * 86400)
     with pytest.raises(UpdateError):
         session.save()
+
+
+class HexCache(cache.Cache):
+    def get(self, key, default=None, version=None):
+        text = super().get(key, None, version)
+        return default if text is None else json.loads(bytes.fromhex(text))
+
+    def set(self, key, value, *args):
+        super().set(key, json.dumps(value).encode().hex(), *args)
+
+    def add(self, key, value, *args):
+        return super().add(key, json.dumps(value).encode().hex(), *args)
+
+
+def test_save_uses_the_encoding_of_a_subclass_of_the_cache():
+    with project(CACHES={"default": {"BACKEND": f"{__name__}.HexCache"}}):
+        session = sessions.SessionStore(key := saved())
+        session["user"] = "bob"
+        session.save()
+        assert sessions.SessionStore(key)["user"] == "bob"
 
 
 def test_session_that_was_never_loaded_is_not_created_by_a_save():
