@@ -5,6 +5,7 @@ import threading
 import time
 
 import pytest
+from django.db import connections
 
 from tests.django_backends import task_app
 from tests.django_backends.task_app import MODULE, backend, configured, refreshed, work
@@ -37,6 +38,14 @@ def test_slow_task_stops_in_each_attempt_before_the_next_begins(app, signalled):
     assert [each.exception_class for each in result.errors] == [TimeoutError] * 3
     assert "in newsletter" in result.errors[0].traceback
     assert [each for _, each in signalled] == ["READY", *["RUNNING"] * 3, "FAILED"]
+
+
+def test_task_runs_although_an_unused_database_has_no_driver(app, monkeypatch):
+    with configured(TIME_LIMIT=3600, STOP_AT_LIMIT=True), monkeypatch.context() as patch:
+        patch.setitem(connections.settings, "legacy", {"ENGINE": "missing_driver"})
+        result = app.echo.enqueue()
+        work(app)
+    assert refreshed(result).status == "SUCCESSFUL"
 
 
 def test_async_task_is_cancelled_at_a_limit_that_stops(app):

@@ -31,7 +31,11 @@ def refresh() -> None:
 
 def of_thread() -> list[Any]:
     """Return this thread's connection objects, which connect at their first query."""
-    return list(sys.modules["django.db"].connections.all()) if _is_in_use() else []
+    connections, found = sys.modules["django.db"].connections if _is_in_use() else {}, []
+    for alias in connections:
+        with contextlib.suppress(Exception):  # only a job that uses it needs its driver
+            found.append(connections[alias])
+    return found
 
 
 def cancel_queries(connections: list[Any], frames: Iterable[FrameType]) -> None:
