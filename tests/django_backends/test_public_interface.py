@@ -16,6 +16,7 @@ SHARED = {
         "jobs.queue_writes",  # to add an entry or a dead letter in a conditional transaction
     },
     "execution.py": {
+        "jobs.attempts",  # to name the thread of an async task
         "store.recipes.queue",  # to apply MAX_TRIES as the queue counts deaths and outages
         "util.clock",  # which freezegun does not move
     },

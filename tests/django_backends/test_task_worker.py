@@ -3,6 +3,7 @@
 import json
 import re
 import signal
+import sys
 from pathlib import Path
 from unittest import mock
 
@@ -74,6 +75,10 @@ def newsletter(context):
 def render():
     note("render")
     re.fullmatch("(a+)+", "a" * 60 + "!")
+
+@task
+async def render_async():
+    render.call()
 
 @task(takes_context=True)
 def charge(context):
@@ -314,6 +319,22 @@ def test_regular_expression_blocks_a_worker_once_for_each_attempt(site):
     )
     assert site.lines("began") == ["render", "render", "1"]
     assert [each.poll() for each in workers] == [None, None]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows which thread is running")
+def test_async_task_that_blocks_its_worker_uses_no_try_of_its_neighbour(site):
+    limits = {"shop.render_async": {"TIME_LIMIT": 1, "STOP_AT_LIMIT": True}}
+    configure(site, PER_TASK=limits, MAX_TRIES=1, CLAIM_TTL=600)
+    worker(site, "--threads", "2")
+    run(site, "hold.enqueue()")
+    until(lambda: site.lines("began"))
+    run(site, "render_async.enqueue()")
+    until(lambda: site.logged("has blocked the worker"))
+    assert not site.logged(" or try 1 of")
+    site.write("release", "")
+    until(lambda: statuses(site) == ["FAILED", "SUCCESSFUL"])
+    assert sorted(map(errors, records(site))) == [[], ["builtins.TimeoutError"]]
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ import pytest
 import sentry_sdk
 
 from clusterconsensus.jobs import Jobs, runner, time_limit
+from clusterconsensus.jobs.attempts import current_attempt
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
 from tests.patience import PATIENCE
 from tests.sync.helpers import until
@@ -180,6 +181,18 @@ def test_thread_that_stays_keeps_its_entry_while_the_queue_goes_on(store, soon_h
         until(lambda: not job.queue.size())
         until(lambda: len(jobs.internals.runner.group.loops) == 1)
     assert (tries.count(b"stuck") > 1, b"went on" in tries) == (True, False)
+
+
+def test_hang_after_the_store_has_closed_is_only_logged(caplog):
+    attempts = []
+    with BlockingTemporaryStore() as store:
+        jobs = Jobs(store)
+        register = jobs.queue("x", time_limit=3600, stop_at_limit=True)
+        register(lambda value: attempts.append(current_attempt.get())).put("a")
+        with jobs:
+            until(lambda: attempts)
+    attempts[0].report_hang(TimeoutError())
+    assert "hangs after its time limit" in caplog.text
 
 
 def test_only_a_limited_number_of_loops_is_replaced(store, soon_hanging, monkeypatch, caplog):

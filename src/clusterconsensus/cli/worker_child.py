@@ -97,7 +97,7 @@ def _describe(attempt: Attempt) -> dict[str, Any]:
     deadline = attempt.deadline
     ttl = attempt.ttl if attempt.may_be_retried else max(attempt.ttl, TICK_TTL)
     return {
-        "thread": attempt.thread,
+        "threads": attempt.threads,
         "hangs_at": None if deadline is None else deadline + STAY_SECONDS,
         "max_silence": ttl * BLOCKED_SHARE,
         "grace": attempt.loop.grace,

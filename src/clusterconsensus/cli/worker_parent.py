@@ -97,7 +97,7 @@ class _Child:
         running = {thread for thread, state in states.items() if state == b"R"}
         self._spinning = running if self._spinning is None else self._spinning & running
         runs = list(self._runs.values())
-        suspects = [run for run in runs if run["thread"] in self._spinning] or runs
+        suspects = [run for run in runs if self._spinning.intersection(run["threads"])] or runs
         due = [run for run in runs if self._is_due(run, run in suspects)]
         if due and self._silence >= BLOCKED_SECONDS:
             titles = " or ".join(run["claim"]["title"] for run in suspects[:10])

@@ -44,7 +44,7 @@ class Attempt:
     """Starts a successor for the loop, which keeps the entry or tick while its job hangs."""
     id: str = ""
     """Identifies the entry to ``OwnLimits.on_timeout``."""
-    thread: int = field(default_factory=threading.get_native_id)
+    threads: list[int] = field(default_factory=lambda: [threading.get_native_id()])
     deadline: float | None = None
     """When the job is stopped, in ``steady_seconds``."""
     reason: str = ""
@@ -72,6 +72,11 @@ class Attempt:
         self.deadline, self.reason = deadline, reason
         self._announce()
 
+    def add_thread(self) -> None:
+        """Note that the job also runs in the calling thread, so that it is blamed for a block."""
+        self.threads.append(threading.get_native_id())
+        self._announce()
+
     def report_hang(self, error: TimeoutError) -> None:
         """Log where the job hangs, and replace the process or else the job's loop."""
         self.hangs, self.loop.overdue = True, self.reason
@@ -81,7 +86,8 @@ class Attempt:
         if observer is not None:
             observer.on_hang()
         else:
-            self.replace_loop()
+            with contextlib.suppress(RuntimeError):  # the event loop is closed
+                self.replace_loop()
 
     def _announce(self) -> None:
         if Attempt.observer is not None:
