@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import signal
@@ -10,13 +11,16 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock, call
 
 import msgspec
 import pytest
 
+from clusterconsensus import NotAppliedError, OutcomeUnknownError
+from clusterconsensus.cli.demo import member
 from clusterconsensus.cli.demo.report import Report
 from clusterconsensus.cli.demo.writer import TransferOutcome, read_journal
-from tests.patience import PATIENCE
+from tests.patience import PATIENCE, until
 from tests.searches import how_many
 
 COMMAND = (
@@ -35,9 +39,9 @@ def temporary_fixture(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def run_demo(*options: str) -> tuple[int, Report]:
+def run_demo(*options: str, command: tuple[str, ...] = COMMAND) -> tuple[int, Report]:
     process = subprocess.run(
-        [*COMMAND, *options], capture_output=True, timeout=PATIENCE, check=False
+        [*command, *options], capture_output=True, timeout=PATIENCE, check=False
     )
     if process.returncode not in (0, 1):
         pytest.fail(f"exit status {process.returncode}: {process.stderr.decode()}")
@@ -79,6 +83,44 @@ def test_demo_detects_writes_lost_by_early_acknowledgement(temporary: Path) -> N
     assert report.lost_examples
     assert report.directory is None
     assert list(temporary.iterdir()) == []
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("temporary")
+def test_early_acknowledgement_loses_nothing_without_a_kill() -> None:
+    calm = "from clusterconsensus.cli.demo import supervisor as s; s.plan_faults = lambda *_: ()"
+    command = (*COMMAND[:2], f"{calm}; {COMMAND[2]}", *COMMAND[3:])
+    status, report = run_demo(
+        "--members", "1", "--seconds", "3", "--unsafe-acknowledge-early", command=command
+    )
+    assert report.acknowledged > 0
+    assert (status, report.lost, report.failovers) == (0, 0, [])
+
+
+def test_early_acknowledger_retries_and_keeps_its_newest_transfer_until_a_flush(
+    monkeypatch,
+) -> None:
+    """The kept transfer is what makes every kill lose one, whenever it comes."""
+    monkeypatch.setattr(member, "EARLY_SECONDS", 0)
+    participant, unknown = AsyncMock(), OutcomeUnknownError("timed out")
+    participant.submit.side_effect = [NotAppliedError("overloaded"), unknown, 1]
+
+    async def scenario():
+        early = member.EarlyAcknowledger(participant)
+        early.flush()  # as when the cluster is created
+        await early.submit("old")
+        await early.submit("new")
+        async with asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(early.run())
+            await until(lambda: early.waiting < 2)
+            assert participant.mock_calls == [*[call.submit("old")] * 2, call.retry(unknown)]
+            assert early.waiting == 1
+            early.flush()
+            await until(lambda: early.waiting == 0)
+            assert participant.mock_calls[3:] == [call.submit("new")]
+            running.cancel()
+
+    asyncio.run(scenario())
 
 
 @contextlib.contextmanager

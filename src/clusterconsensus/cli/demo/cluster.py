@@ -54,11 +54,11 @@ class ClusterMember:
         self.port = order.port
         self.process = Child(f"member {order.id}", order, log, ended)
 
-    async def status(self) -> Status | None:
+    async def status(self, *, flush: bool = False) -> Status | None:
         """Return the member's status, or None if it does not respond."""
         if self.process.state is not ProcessState.UP:
             return None
-        answer = await request_once(self.port, GetStatus(), STATUS_TIMEOUT_SECONDS)
+        answer = await request_once(self.port, GetStatus(flush), STATUS_TIMEOUT_SECONDS)
         return answer if isinstance(answer, Status) else None
 
 
@@ -150,9 +150,9 @@ class Cluster:
                 f"request {order} to member {member.id} failed: {answer or 'no response'}"
             )
 
-    async def statuses(self) -> list[Status | None]:
+    async def statuses(self, *, flush: bool = False) -> list[Status | None]:
         """Return the current status of each member."""
-        return list(await asyncio.gather(*(member.status() for member in self.members)))
+        return list(await asyncio.gather(*(member.status(flush=flush) for member in self.members)))
 
     async def master(self) -> ClusterMember:
         """Wait for a master and return it.
@@ -203,7 +203,7 @@ class Cluster:
 
         async def look() -> bool | None:
             nonlocal before
-            now = [status for status in await self.statuses() if status is not None]
+            now = [status for status in await self.statuses(flush=True) if status is not None]
             marks = [(status.applied, status.ballot) for status in now]
             agreed = (
                 len(now) == len(self.members)

@@ -17,7 +17,9 @@ from clusterconsensus import (
     ConsensusError,
     Member,
     MsgpackCodec,
+    NotAppliedError,
     Outcome,
+    OutcomeUnknownError,
     Participant,
     Settings,
     TcpTransport,
@@ -54,32 +56,54 @@ class EarlyAcknowledger:
     """A deliberate durability bug, so that a test can see the check fail.
 
     A transfer is acknowledged when it is queued and submitted only later. Killing the process loses
-    the queued transfers. The newest one always stays queued, so it is lost even without a kill.
+    the queued transfers. The newest one stays queued until ``flush``, so that a kill never finds
+    the queue empty while the writers run.
     """
 
     def __init__(self, participant: Participant[Bank]) -> None:
         self._participant = participant
         self._queue: asyncio.Queue[Transfer] = asyncio.Queue(MAX_EARLY)
+        self._held_back = 0
         self._handing_over = 0
 
     @property
     def waiting(self) -> int:
         """The number of acknowledged transfers that are yet to be committed."""
-        return max(0, self._queue.qsize() - 1) + self._handing_over
+        return self._queue.qsize() + self._handing_over
 
     async def submit(self, transfer: Transfer) -> None:
         """Queue a transfer; wait only if the queue is full."""
         await self._queue.put(transfer)
+        self._held_back = 1
+
+    def flush(self) -> None:
+        """Let the next round submit the newest transfer too."""
+        self._held_back = 0
 
     async def run(self) -> None:
         """Submit the queued transfers periodically."""
         while True:
             await asyncio.sleep(EARLY_SECONDS)
-            changes = [self._queue.get_nowait() for _ in range(self._queue.qsize() - 1)]
-            self._handing_over = len(changes)
-            outcomes = (self._participant.submit(change) for change in changes)
-            await asyncio.gather(*outcomes, return_exceptions=True)
+            self._handing_over = self._queue.qsize() - self._held_back
+            changes = [self._queue.get_nowait() for _ in range(self._handing_over)]
+            await asyncio.gather(*map(self._commit, changes))
             self._handing_over = 0
+
+    async def _commit(self, transfer: Transfer) -> None:
+        """Apply a transfer exactly once, so that an overload or a failover does not lose it."""
+        unknown = None
+        while True:
+            try:
+                if unknown is None:
+                    await self._participant.submit(transfer)
+                else:
+                    await self._participant.retry(unknown)
+                return
+            except OutcomeUnknownError as error:
+                unknown = unknown or error
+            except NotAppliedError:
+                pass
+            await asyncio.sleep(EARLY_SECONDS)
 
 
 class MemberServer:
@@ -121,7 +145,9 @@ class MemberServer:
                 submitter = participant if self._early is None else self._early
                 await submitter.submit(transfer)
                 return Done()
-            case GetStatus():
+            case GetStatus(flush=flush):
+                if flush and self._early is not None:
+                    self._early.flush()
                 return self._status()
             case GetBook(linearizable=False):
                 return BookResponse(participant.state.book)

@@ -35,6 +35,9 @@ class DoTransfer(Request, frozen=True, tag="transfer"):
 class GetStatus(Request, frozen=True, tag="status"):
     """A request for the member's local ``Status``."""
 
+    flush: bool = False
+    """Whether a member that acknowledges too early should commit all its queued transfers."""
+
 
 class GetBook(Request, frozen=True, tag="book"):
     """A request for the bank's state, read linearizably or locally."""
