@@ -1,9 +1,12 @@
 """Stores, recipes and entries show what they are, without a request."""
 
+import functools
+
 import pytest
 
 from clusterconsensus import Store, sync
 from clusterconsensus.client import Client
+from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import StoreClient
 from clusterconsensus.testing import BlockingTemporaryStore
 
@@ -15,6 +18,7 @@ RECIPES = {
     "Election": lambda store, name: store.election(name),
     "Term": lambda store, name: store.election(name).lead(),
     "Queue": lambda store, name: store.queue(name),
+    "QueueClaim": lambda store, name: store.queue(name).take(),
     "Schedule": lambda store, name: store.schedule(name, every=60),
     "Counter": lambda store, name: store.counter(name),
     "Cache": lambda store, name: store.cache(name, max_entries=1, max_bytes=1000),
@@ -55,3 +59,32 @@ def test_entry_shows_its_delivery_but_not_its_value_and_a_lease_its_state():
         with store.lease(5) as lease:
             assert repr(lease) == f"<blocking Lease {lease.id:x}, ttl=5, alive=True>"
         assert repr(lease).endswith("alive=False>")
+
+
+@pytest.mark.parametrize(("kind", "prefix"), [(StoreClient, ""), (sync.StoreClient, "blocking ")])
+def test_presence_shows_its_group_and_member_but_not_its_data(kind, prefix):
+    presence = kind("127.0.0.1:1").group("workers").join("a", "secret")
+    assert repr(presence) == f"<{prefix}Presence 'workers/a'>"
+
+
+def test_claim_shows_no_value_in_its_block_or_after_the_store_has_closed():
+    with BlockingTemporaryStore() as store:
+        store.queue("mails").put("secret")
+        with (claim := store.queue("mails").take()):
+            assert repr(claim) == "<blocking QueueClaim 'mails'>"
+    assert repr(claim) == "<blocking QueueClaim 'mails'>"
+
+
+def send(mail: str, password=""): ...
+
+
+@pytest.mark.parametrize("kind", [StoreClient, sync.StoreClient])
+def test_jobs_show_their_names_but_no_bound_arguments(kind):
+    jobs = Jobs(kind("127.0.0.1:1"))
+    assert repr(jobs) == "<Jobs []>"
+    assert repr(jobs.queue("mails")(send)) == "<Job send>"
+    jobs.schedule("report", every=60)(lambda: None)
+    assert repr(jobs) == "<Jobs [queue 'mails', schedule 'report']>"
+    bound = functools.partial(send, password="secret")
+    assert repr(jobs.queue("x" * 300, str)(bound)) == "<Job partial>"
+    assert len(repr(jobs)) < 220
