@@ -30,6 +30,7 @@ from clusterconsensus.store import Store
 from clusterconsensus.transport.grpc import GrpcTransport, clients_pb2, clients_pb2_grpc
 from clusterconsensus.transport.http import HttpTransport
 from tests.documents import FENCE, PAGES, ROOT, TEXTS, read
+from tests.harness.processes import PIPES, Process, at_home
 from tests.http.helpers import running
 from tests.manual.pages import ADDRESS, Page, stated_output
 from tests.participant.helpers import Ports
@@ -151,8 +152,9 @@ def assert_sells_two_apples(page, capsys):
 @examples_of("README.md")
 def test_readme_programs_run_as_typed(page, monkeypatch, capsys):
     assert_sells_two_apples(page, capsys)
-    page.run("class Till")
-    assert re.fullmatch(r"importing .* \d+\nleading\nsold 2\n", capsys.readouterr().out)
+    with patch.multiple(sys, argv=["till.py", "a"], stdin=["2\n"]):
+        page.run("class Till")
+    assert capsys.readouterr().out == "sold 2\n"
 
     monkeypatch.setenv(*re.search(r"^export (\w+)=(.*)$", page.text, re.MULTILINE).groups())
     page.run("Flask")
@@ -165,6 +167,28 @@ def test_readme_programs_run_as_typed(page, monkeypatch, capsys):
             until(lambda: page["confirm"].queue.size() == 0)
     stop_member(Path("~/app-data").expanduser())
     assert capsys.readouterr().out == "sending a mail to ada\n" * 2
+
+
+@pytest.mark.slow
+def test_readme_class_shares_its_total_among_three_processes_and_survives_a_kill(tmp_path):
+    [source] = [each for each in Page("README.md", None).remaining if "class Till" in each]
+    with contextlib.closing(Ports()) as ports, contextlib.ExitStack() as stack:
+        (tmp_path / "till.py").write_text(ADDRESS.sub(lambda _: ports.take(), source))
+
+        def start(name):
+            command = [sys.executable, "-u", tmp_path / "till.py", name]
+            log = tmp_path / f"{name}.log"
+            return stack.enter_context(Process(command, log, env=at_home(tmp_path), **PIPES))
+
+        def sell(process):
+            process.write_line(b"2")
+            return process.read_line()
+
+        a, b, c = map(start, "abc")
+        assert [sell(a), sell(b), sell(c)] == [b"sold 2", b"sold 4", b"sold 6"]
+        a.end()
+        assert sell(b) == b"sold 8"
+        assert sell(start("a")) == b"sold 10"
 
 
 @examples_of("examples/bank_accounts.py")
