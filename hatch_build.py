@@ -1,4 +1,4 @@
-"""Build hook that compiles the optional C part of the journal writer.
+"""Build hooks that derive the description, and compile the optional C part of the journal writer.
 
 ``CLUSTERCONSENSUS_COMPILED=1`` makes a failed compilation an error, which suits wheels built for
 distribution, and ``0`` skips it. By default a failure gives a slower, pure Python package.
@@ -7,6 +7,7 @@ distribution, and ``0`` skips it. By default a failure gives a slower, pure Pyth
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -16,9 +17,41 @@ from pathlib import Path
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+from hatchling.metadata.plugin.interface import MetadataHookInterface
 
 SOURCE = "src/clusterconsensus/storage/disk_thread.c"
 LIBRARY = "clusterconsensus/storage/libdisk_thread.so"
+
+INSTALLATION = """The `make` commands, and the folders `docs` and `examples`, are in the source
+distribution. Install the package"""
+DOCUMENTATION = """## Documentation
+
+The source distribution contains the manual, which begins at `docs/index.md`, and `CHANGELOG.md`.
+`make docs` builds the manual, with search and the API reference. The license is Apache 2.0.
+"""
+CODE_OR_LINK = re.compile(r"```.*?```|`[^`]*`|\[([^][]+)\]\((?!https?:)([^)#]*)[^)]*\)", re.DOTALL)
+
+
+class DescriptionHook(MetadataHookInterface):
+    """Adapts the README to a package index, where relative links and images would be dead."""
+
+    def update(self, metadata: dict[str, Any]) -> None:
+        text = Path(self.root, "README.md").read_text(encoding="utf-8")
+        text = text.partition("## Documentation\n")[0] + DOCUMENTATION
+        text = text.replace("In a checkout of this repository,", INSTALLATION)
+        text = re.sub(r"(pip install '?)\.", r"\1clusterconsensus", text)
+        text = re.sub(r"^!\[.*\n\n", "", text, flags=re.MULTILINE)
+        text = CODE_OR_LINK.sub(_without_link, text)
+        metadata["readme"] = {"content-type": "text/markdown", "text": text}
+
+
+def _without_link(found: re.Match[str]) -> str:
+    """Return code unchanged, and a link as its label and the name of its file."""
+    label, path = found.groups()
+    if label is None:
+        return found[0]
+    is_named_in_paragraph = path in found.string[: found.end(1)].rpartition("\n\n")[2]
+    return label if is_named_in_paragraph else f"{label} (`{path}`)"
 
 
 class CompileHook(BuildHookInterface[Any]):

@@ -29,6 +29,12 @@ assert clusterconsensus.__version__ == importlib.metadata.version("clusterconsen
 print((folder / "storage" / "libdisk_thread.so").exists())
 """
 
+CHECK_DESCRIPTION = """
+import pathlib, sys, tests.description
+
+tests.description.check_description(pathlib.Path(sys.argv[1]))
+"""
+
 USE_A_STORE = """
 import sys
 from clusterconsensus.sync import Store
@@ -102,6 +108,7 @@ def main(path: Path) -> None:
         check_dependencies(pure, Path(scratch))
         environment.install(f"{pure}[all,test]")
         for artifact in sorted(DIST.iterdir()):
+            environment.run("-c", CHECK_DESCRIPTION, artifact, cwd=source)
             environment.install("--force-reinstall", "--no-deps", "--no-cache-dir", artifact)
             is_compiled = environment.run("-c", DESCRIBE, cwd=source).strip() == "True"
             if is_compiled != (IS_LINUX and artifact != pure):

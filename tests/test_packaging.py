@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.description import check_description
+
 ROOT = Path(__file__).parents[1]
 LIBRARY = "clusterconsensus/storage/libdisk_thread.so"
 
@@ -71,3 +73,12 @@ def test_build_fails_with_reason_if_required_compilation_fails(checkout: Path) -
     assert "disk_thread.c cannot be compiled" in trouble
     assert "/missing/cc" in trouble
     assert not wheels
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("target", ["sdist", "wheel"])
+def test_description_follows_the_readme_without_relative_links(checkout, target):
+    status, errors, _ = build(checkout, target, CLUSTERCONSENSUS_COMPILED="0")
+    assert status == 0, errors
+    [artifact] = checkout.glob("made/*")
+    check_description(artifact)
