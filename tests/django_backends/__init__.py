@@ -1,0 +1,1 @@
+"""Tests of the backends for Django's cache, sessions and tasks."""

@@ -1,0 +1,1 @@
+"""Tests of the etcd port, also in comparison with a real etcd."""

@@ -1,0 +1,1 @@
+"""Tests of the gRPC transport and its client API."""

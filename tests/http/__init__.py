@@ -1,0 +1,1 @@
+"""Tests of the HTTP transport, its listener and its client."""

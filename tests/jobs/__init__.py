@@ -1,0 +1,1 @@
+"""Tests of registered jobs and their workers."""

@@ -1,0 +1,1 @@
+"""Tests of replicated classes, their versions and their repair."""

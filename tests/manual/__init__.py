@@ -1,0 +1,1 @@
+"""Tests of the examples in the README and the manual."""

@@ -1,0 +1,1 @@
+"""Tests of metrics, alerts, traces and health checks."""

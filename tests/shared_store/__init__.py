@@ -1,0 +1,1 @@
+"""Tests of a member that the workers of one host share."""

@@ -1,0 +1,1 @@
+"""Tests of the store's keys, leases, watches and recipes."""

@@ -1,0 +1,23 @@
+"""The map in ``CONTRIBUTING.md`` matches the repository, and test packages describe themselves."""
+
+import ast
+import re
+import subprocess
+
+import pytest
+
+from tests.documents import ROOT, read
+
+
+@pytest.mark.needs("git")
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs a git checkout")
+def test_map_lists_exactly_the_folders_of_the_top_level_and_of_tests():
+    files = subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True)
+    folders = set(re.findall(r"^(?:tests/)?[\w.-]+/", files, re.MULTILINE))
+    listed = re.findall(r"^\| `(\S+/)` \|", read(ROOT / "CONTRIBUTING.md"), re.MULTILINE)
+    assert set(listed) == folders
+
+
+def test_every_test_package_has_a_description():
+    packages = (ROOT / "tests").rglob("__init__.py")
+    assert [path for path in packages if not ast.get_docstring(ast.parse(read(path)))] == []
