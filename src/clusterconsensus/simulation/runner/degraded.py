@@ -89,8 +89,10 @@ class Minority:
             LivenessError: a member or a client was not served.
         """
         cluster, seconds = self._cluster, CALL_TIMEOUTS * election_seconds
-        if not await cluster.until(lambda: not self._lacking(), CATCH_UP_SECONDS + extra_seconds):
-            self._fail(self._lacking())
+        if not await cluster.until(
+            lambda: not self._describe_laggard(), CATCH_UP_SECONDS + extra_seconds
+        ):
+            self._fail(self._describe_laggard())
         for machine in self._remaining():
             if (
                 not await self._is_served(clients, machine, seconds)
@@ -140,7 +142,7 @@ class Minority:
     def _remaining(self) -> list[Machine]:
         return [each for each in self._cluster.sound_voters() if each not in self.machines]
 
-    def _lacking(self) -> str:
+    def _describe_laggard(self) -> str:
         """Describe a remaining member that lags or has a reduced feature level, or return ""."""
         masters = [each.life for each in self._cluster.masters if each not in self.machines]
         for machine in self._remaining():

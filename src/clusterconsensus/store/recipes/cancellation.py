@@ -100,7 +100,7 @@ class Cancellation:
             query = replace(query, key=found.kvs[-1].key + b"\0")
 
     def _removal_by_key(self, key: bytes) -> Transaction:
-        """Return the removal of a ready entry by its own key, or of a delayed one by its timer."""
+        """Return a transaction that removes an entry, given its key or, if delayed, its timer's."""
         if key.startswith(self._keys.entries):
             return self._removal(key.removeprefix(self._keys.entries), CompareTarget.MOD, 0, None)
         _, name = self._keys.parse_timer(key)

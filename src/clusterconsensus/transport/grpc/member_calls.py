@@ -50,7 +50,7 @@ def _same(name: str) -> Fits:
     return lambda request, reply: getattr(request, name) == getattr(reply, name)
 
 
-def _covers(accept: messages.Accept, reply: messages.Accepted | messages.Reject) -> bool:
+def _is_final_reply(accept: messages.Accept, reply: messages.Accepted | messages.Reject) -> bool:
     """Return whether ``reply`` is the final reply to ``accept``.
 
     A follower replies twice: on receipt, and again once it has stored the entries.
@@ -66,7 +66,7 @@ KINDS = {
     "Accept": Kind(
         messages.Accept,
         (messages.Accepted, messages.Reject),
-        _covers,
+        _is_final_reply,
     ),
     "AddMember": Kind(messages.AddMember, (messages.MembershipReply,), _same("nonce")),
     "RemoveMember": Kind(
