@@ -8,7 +8,12 @@ import clusterconsensus.django
 
 PUBLIC = {f"clusterconsensus{name}" for name in ("", ".store", ".sync", ".jobs")}
 SHARED = {
-    "clusterconsensus_worker.py": {"cli.commands.worker", "cli.parsers", "cli.worker_child"},
+    "clusterconsensus_worker.py": {
+        "cli.commands.worker",
+        "cli.parsers",
+        "cli.worker_child",
+        "util.platforms",
+    },
     "clusterconsensus_failed.py": {"util.printable"},
     "cache.py": {"sync.recipes"},  # to replace a session only if it exists
     "records.py": {

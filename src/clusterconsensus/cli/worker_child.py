@@ -14,9 +14,12 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from clusterconsensus.cli import supervisor, worker_parent
 from clusterconsensus.jobs.attempts import STAY_SECONDS, Attempt
 from clusterconsensus.jobs.handover import Claim, claim_of
+from clusterconsensus.util.platforms import IS_WINDOWS
+
+if not IS_WINDOWS:
+    from clusterconsensus.cli import supervisor, worker_parent
 
 BLOCKED_SHARE = 0.5
 """The part of its TTL for which a job may block the process. A claim that was due for renewal then
@@ -108,6 +111,8 @@ def _describe(attempt: Attempt) -> dict[str, Any]:
 
 def find_parent() -> Parent | None:
     """Connect to the parent, if ``start_parent`` has started this process."""
+    if IS_WINDOWS:
+        return None
     pid, _, descriptor = os.environ.pop(worker_parent.VARIABLE, "").partition(":")
     if not pid:
         return None

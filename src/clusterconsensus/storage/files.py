@@ -33,6 +33,7 @@ from clusterconsensus.storage.locks import UNKNOWN_HOLDER as UNKNOWN_HOLDER
 from clusterconsensus.storage.locks import LockHeldError as LockHeldError
 from clusterconsensus.storage.locks import describe_holder as describe_holder
 from clusterconsensus.storage.system import is_full as is_full
+from clusterconsensus.util.platforms import refuse_on_windows
 
 logger = logging.getLogger("clusterconsensus.storage")
 
@@ -294,7 +295,7 @@ class RealFiles:
     """Open descriptors of the locked directories, by path."""
 
     def __new__(cls, *_: object, **__: object) -> Self:
-        system.check_system()
+        refuse_on_windows()
         instance = super().__new__(cls)
         instance._settled = {}
         return instance

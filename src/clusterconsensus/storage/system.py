@@ -19,8 +19,6 @@ try:
 except ModuleNotFoundError:  # Windows
     fcntl = None  # type: ignore[assignment]
 
-from clusterconsensus.errors import UnsupportedError
-
 UNLIMITED_BYTES = sys.maxsize
 """The free space reported for a file system without a size limit."""
 
@@ -30,19 +28,6 @@ _UNSUPPORTED = {errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, err
 _FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 _sync = getattr(os, "fdatasync", os.fsync)
 _allocate = getattr(os, "posix_fallocate", None)
-
-
-def check_system() -> None:
-    """Check that this operating system can run a member.
-
-    Raises:
-        UnsupportedError: the system has no ``flock``.
-    """
-    if fcntl is None:
-        raise UnsupportedError(
-            f"members do not run on {sys.platform}, which lacks the required file locking and "
-            "syncing; only a Client does. Use Linux (WSL and containers are fine), macOS or a BSD"
-        )
 
 
 def sync_data(descriptor: int) -> None:

@@ -16,6 +16,7 @@ from typing import Any, TypeVar, cast
 
 from clusterconsensus.runtime.worker import check_threads
 from clusterconsensus.util.clock import steady_seconds
+from clusterconsensus.util.platforms import IS_WINDOWS, SIGNAL_POLL_SECONDS
 
 MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 
@@ -77,6 +78,11 @@ class Latch:
             return True
         if self._lock is None:
             self._wait_in_greenlet(math.inf if timeout is None else timeout)
+        elif IS_WINDOWS:
+            deadline = math.inf if timeout is None else steady_seconds() + timeout
+            while not self.is_set and (left := deadline - steady_seconds()) > 0:
+                if self._lock.acquire(timeout=min(left, SIGNAL_POLL_SECONDS)):
+                    self._lock.release()
         elif timeout is None:
             with self._lock:
                 pass

@@ -113,7 +113,7 @@ def settled(path: str | os.PathLike[str], what: str) -> str:
     if not given:
         raise SettingsError(f"the path of {what} is an empty string")
     given = expand_home(given)
-    if os.path.isabs(given):
+    if os.path.isabs(given) or given.startswith("/"):  # a simulated disk has no drive letter
         return given
     try:
         return os.path.join(os.getcwd(), given)

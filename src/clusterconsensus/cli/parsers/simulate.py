@@ -113,7 +113,7 @@ def add_to(commands: Commands) -> None:
         "--jobs",
         type=values.whole_number(1, 256),
         metavar="N",
-        help="number of worker processes (default: one per CPU core)",
+        help="number of worker processes (default: one per CPU core); always 1 on Windows",
     )
     how.add_argument("--keep-going", action="store_true", help="do not stop at the first failure")
     how.add_argument(

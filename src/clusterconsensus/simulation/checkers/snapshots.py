@@ -14,7 +14,6 @@ from clusterconsensus.simulation.checkers.replay import Memory
 from clusterconsensus.simulation.checkers.state_invariants import APPLIED_BYTES, digest
 from clusterconsensus.simulation.world.content import Content
 from clusterconsensus.simulation.world.disk import Disk
-from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.snapshot_format import SnapshotFile, SnapshotHead, SnapshotRecordKind
 
 
@@ -34,10 +33,11 @@ class ValidSnapshot(NamedTuple):
         return self.head.position.seq
 
 
-class _DurableFile(RealFiles):
+class _DurableFile(Disk):
     """A ``Files`` implementation that reads the durable bytes of one file."""
 
     def __init__(self, content: Content) -> None:
+        super().__init__()
         self._content = content
 
     def read(self, path: str, offset: int = 0, size: int | None = None) -> bytes:
