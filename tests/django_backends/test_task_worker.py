@@ -275,6 +275,22 @@ def errors(record):
 
 
 @pytest.mark.slow
+def test_worker_with_a_parent_starts_although_its_script_changes_the_directory(site):
+    configure(site, **STOP)
+    (site.directory / "data").mkdir()
+    program = """
+import os
+from django.core.management import execute_from_command_line
+os.chdir(os.path.join(os.path.dirname(__file__), "data"))
+execute_from_command_line()
+"""
+    site.write("manage.py", program)
+    process = site.python("manage.py", "clusterconsensus_worker")
+    until(lambda: site.logged("running queue") or process.poll() is not None)
+    assert process.poll() is None
+
+
+@pytest.mark.slow
 def test_slow_task_never_runs_beside_its_retry(site):
     configure(site, **STOP)
     worker(site, "--threads", "4")

@@ -126,5 +126,7 @@ def start_parent() -> NoReturn:
     sys.stdout.flush()
     sys.stderr.flush()
     os.chdir(_DIRECTORY)
-    python = sys.executable
-    os.execv(python, [python, "-P", worker_parent.__file__, python, *sys.orig_argv[1:]])
+    python, arguments, script = sys.executable, sys.orig_argv[1:], sys.argv[0]
+    if script in arguments and not os.path.exists(script):  # ``manage.py`` has changed directory
+        arguments[arguments.index(script)] = getattr(sys.modules["__main__"], "__file__", script)
+    os.execv(python, [python, "-P", worker_parent.__file__, python, *arguments])
