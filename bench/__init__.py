@@ -19,6 +19,8 @@ and the memory of a large store, beside those of an earlier release (``pauses.py
 The report has the minimum, median and maximum of each figure. Ratios are computed within a round,
 so a temporary slowdown affects both sides.
 
+With ``--sync-delay-ms``, the web and Django stages run on a simulated disk (``slow_disk.py``).
+
 ``processes.py`` controls child processes, ``workload.py`` generates load, ``figures.py`` collects
 results, and ``report.py`` formats them: JSON on stdout, tables on stderr.
 """

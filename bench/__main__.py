@@ -9,6 +9,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -21,6 +22,7 @@ from bench.django import scenarios as django
 from bench.figures import Figures
 from bench.processes import BenchError
 from bench.report import build_report, console, print_table
+from bench.slow_disk import SlowDisk, slow_disk
 from bench.store import scenarios
 from bench.store.deployments import VARIANTS
 from bench.web import scenarios as web
@@ -30,6 +32,10 @@ LOAD_STAGES = ("submit", "read", "idle", "catchup")
 MEMORY_STAGES = ("memory",)
 """These need a fresh cluster: memory freed after earlier load would hide the growth."""
 OUTAGE_STAGES = ("failover", "silence")
+SLOW_DISK_STAGES = ("web", "django")
+"""These verify that a sync delay reaches each system."""
+MAX_SYNC_DELAY_MS = 20
+"""With longer syncs, a turn has too few operations."""
 STAGES = (
     "store",
     "web",
@@ -76,6 +82,7 @@ class Benchmark:
         plan: Plan,
         directory: Path,
         transport: str,
+        disk: SlowDisk | None,
     ) -> None:
         self.figures = Figures()
         self._stages = stages
@@ -83,6 +90,7 @@ class Benchmark:
         self._plan = plan
         self._directory = directory
         self._transport = transport
+        self._disk = disk
 
     def run(self) -> None:
         """Run all rounds, then the stages that run only once."""
@@ -126,10 +134,12 @@ class Benchmark:
         self._attempt("store", partial(scenarios.measure, self.figures, path, variants, seconds))
 
     def _web(self, path: Path) -> None:
-        web.measure(self.figures, path / "web", self._rows, self._plan.load_seconds / 12)
+        web.measure(
+            self.figures, path / "web", self._rows, self._plan.load_seconds / 12, self._disk
+        )
 
     def _django(self, path: Path) -> None:
-        django.measure(self.figures, path / "django", self._plan.load_seconds / 12)
+        django.measure(self.figures, path / "django", self._plan.load_seconds / 12, self._disk)
 
     def _limits(self, path: Path) -> None:
         limits.measure(self.figures, path / "limits", quick=self._plan.rounds == 1)
@@ -234,7 +244,22 @@ def parse_arguments() -> argparse.Namespace:
         help="transport for the engine's stages; the stage 'transports' compares all of them",
     )
     parser.add_argument("--keep", action="store_true", help="keep directories and logs")
-    return parser.parse_args()
+    parser.add_argument(
+        "--sync-delay-ms",
+        type=float,
+        default=0.0,
+        metavar="MS",
+        help="simulate a slower disk: add this time to each sync of every system, and run only "
+        "the stages 'web' and 'django' (needs Linux and cc)",
+    )
+    arguments = parser.parse_args()
+    if not 0 <= (delay := arguments.sync_delay_ms) <= MAX_SYNC_DELAY_MS:
+        parser.error(f"--sync-delay-ms must be between 0 and {MAX_SYNC_DELAY_MS}, not {delay:g}")
+    possible = SLOW_DISK_STAGES if delay else STAGES
+    arguments.only = tuple(arguments.only or possible)
+    if not set(arguments.only) <= set(possible):
+        parser.error("--sync-delay-ms supports only the stages 'web' and 'django'")
+    return arguments
 
 
 def end_on_signal(number: int, frame: FrameType | None) -> NoReturn:
@@ -245,16 +270,32 @@ def main() -> int:
     arguments = parse_arguments()
     signal.signal(signal.SIGTERM, end_on_signal)
     signal.signal(signal.SIGINT, end_on_signal)
+    delay = arguments.sync_delay_ms
+    try:
+        with slow_disk(delay) if delay else nullcontext() as disk:
+            return run_and_report(arguments, disk)
+    except BenchError as error:
+        sys.exit(str(error))
+
+
+def run_and_report(arguments: argparse.Namespace, disk: SlowDisk | None) -> int:
+    """Run the benchmark, print its report, and return the exit status."""
     plan = QUICK if arguments.quick else FULL
-    stages = tuple(arguments.only) if arguments.only else STAGES
+    stages, rows = arguments.only, arguments.row or web.ROWS
     arguments.directory.mkdir(parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(prefix="bench-", dir=arguments.directory)).resolve()
     begin = time.monotonic()
-    benchmark = Benchmark(stages, arguments.row or web.ROWS, plan, directory, arguments.transport)
+    benchmark = Benchmark(stages, rows, plan, directory, arguments.transport, disk)
     try:
         benchmark.run()
         seconds = time.monotonic() - begin
-        report = build_report(benchmark.figures, directory, quick=arguments.quick, seconds=seconds)
+        report = build_report(
+            benchmark.figures,
+            directory,
+            quick=arguments.quick,
+            seconds=seconds,
+            sync_delay_ms=arguments.sync_delay_ms,
+        )
     finally:
         if arguments.keep:
             console.print(f"kept {directory}")

@@ -116,6 +116,8 @@ class Report(msgspec.Struct):
     taken: str
     seconds: float
     quick: bool
+    simulated_sync_delay_ms: float
+    """The time that was added to each sync; 0 for the real disk."""
     revision: str
     packages: dict[str, str]
     machine: Machine
@@ -174,7 +176,9 @@ def installed(package: str) -> str:
         return "not installed"
 
 
-def build_report(figures: Figures, directory: Path, *, quick: bool, seconds: float) -> Report:
+def build_report(
+    figures: Figures, directory: Path, *, quick: bool, seconds: float, sync_delay_ms: float
+) -> Report:
     """Compute the ratios and collect the details of the machine."""
     file_system, device = mount_of(directory)
     notes = [
@@ -189,7 +193,7 @@ def build_report(figures: Figures, directory: Path, *, quick: bool, seconds: flo
         "a round trip between two cores approximates one between hosts; on one core it is faster",
         "clusterconsensus runs with its default settings; pauses.* have longer timeouts",
     ]
-    if file_system in ("tmpfs", "ramfs"):
+    if file_system in ("tmpfs", "ramfs") and not sync_delay_ms:
         notes.append(f"{directory} is in memory ({file_system}): a sync costs nothing here")
     for ratio in RATIOS:
         figures.ratio(*ratio)
@@ -202,6 +206,7 @@ def build_report(figures: Figures, directory: Path, *, quick: bool, seconds: flo
         taken=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         seconds=round(seconds, 1),
         quick=quick,
+        simulated_sync_delay_ms=sync_delay_ms,
         revision=revision(),
         packages={name: installed(name) for name in ("clusterconsensus", "pysyncobj", "msgspec")},
         machine=Machine(
@@ -261,9 +266,11 @@ def print_table(report: Report) -> None:
         console.print(f"[dim]* {note}[/dim]", highlight=False)
     if store:
         console.print(comparison_table(store))
+    delay = report.simulated_sync_delay_ms
+    disk = f"simulated disk: {delay:g} ms added to each sync" if delay else "measured disk"
     if workers:
-        console.print(web.comparison_table(workers))
+        console.print(web.comparison_table(workers, disk))
     if sites:
-        console.print(django.comparison_table(sites))
+        console.print(django.comparison_table(sites, disk))
     for failure in report.failures:
         console.print(f"[red]failed: {failure}[/red]", highlight=False, markup=True)

@@ -65,6 +65,8 @@ class Deployment:
     def __init__(self, variant: str, directory: Path, stack: ExitStack) -> None:
         directory.mkdir(parents=True)
         self.variant = variant
+        self.durable_servers: list[int] = []
+        """The processes that sync each write. Default Redis does not."""
         self._directory = directory
         self._stack = stack
         self._pids: list[int] = []
@@ -84,7 +86,8 @@ class Deployment:
         ask_all(self.webs, Command("log_in", count=VISITORS_PER_HOST), object)
         ask_all(self.webs, Command("requests", 0.2, path="/throttled"), object)
         if variant == "ours":
-            self._pids += [member_pid(directory / host) for host in HOSTS]
+            self.durable_servers = [member_pid(directory / host) for host in HOSTS]
+        self._pids += self.durable_servers
         self.web = self.webs[0]
         """The web process that makes single calls."""
 
@@ -168,7 +171,7 @@ class Deployment:
 
     def _start_postgres(self) -> dict[str, Any]:
         pid, database = postgres.start(self._directory, self._stack)
-        self._pids.append(pid)
+        self.durable_servers = [pid]
         cache = {
             "BACKEND": "django.core.cache.backends.db.DatabaseCache",
             "LOCATION": "cache",

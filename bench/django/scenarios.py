@@ -7,13 +7,15 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from statistics import median
 from time import monotonic
 
-from bench.django.deployments import Deployment, available_variants
+from bench.django.deployments import VARIANTS, Deployment, available_variants
 from bench.figures import Figures
 from bench.processes import Command
+from bench.slow_disk import SlowDisk
 from bench.web.deployments import ask_all
 
 TURNS = 5
@@ -63,10 +65,14 @@ def _lone_tasks(system: Deployment, seconds: float) -> Samples:
         yield "start", (system.last_start() - began) * 1e3
 
 
-def measure(figures: Figures, directory: Path, seconds: float) -> None:
+def measure(figures: Figures, directory: Path, seconds: float, disk: SlowDisk | None) -> None:
     """Measure the ``django.*`` figures for one round. The variants take turns of ``seconds``."""
     with ExitStack() as stack:
         systems = [Deployment(each, directory / each, stack) for each in available_variants()]
+        for system in systems:
+            if disk and system.durable_servers:
+                write = partial(system.web.do, Command("requests", path="/throttled"))
+                disk.verify(VARIANTS[system.variant], system.durable_servers, write)
         serving = [each for each in systems if each.variant != "rq_simple"]
         _take_turns(figures, _requests, serving, seconds)
         for system in systems:

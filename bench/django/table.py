@@ -39,12 +39,12 @@ def add_ratios(figures: Figures) -> None:
                 figures.ratio(f"ratio.{name}", [name], [f"django.{row}.{BASELINE}"])
 
 
-def comparison_table(summaries: Mapping[str, Summary]) -> Table:
+def comparison_table(summaries: Mapping[str, Summary], disk: str) -> Table:
     """Return the table for the figures that were measured, given by name."""
     caption = "only clusterconsensus replicates; default Redis syncs nothing"
     if len(available_variants()) < len(VARIANTS):
         caption = "the empty columns need postgres, and valkey-server or redis-server, on the PATH"
-    title = "Django beside PostgreSQL and RQ: ratio and median (range of the rounds)"
+    title = f"Django beside PostgreSQL and RQ: ratio and median (range of the rounds)\n{disk}"
     table = Table("", title=title, caption=caption)
     for heading in VARIANTS.values():
         table.add_column(heading, justify="right", no_wrap=True)

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from bench.figures import Figures, cpu_seconds, proc_field, resident_bytes
 from bench.processes import BenchError, Command
+from bench.slow_disk import SlowDisk
 from bench.web.deployments import HOSTS, OURS, VARIANTS, Deployment, ask_all, redis_server
 
 TURNS = 5
@@ -151,7 +152,9 @@ ROWS = (*TIMED, "memory", "idle", "failover")
 """The names by which rows can be selected."""
 
 
-def measure(figures: Figures, directory: Path, rows: Collection[str], seconds: float) -> None:
+def measure(
+    figures: Figures, directory: Path, rows: Collection[str], seconds: float, disk: SlowDisk | None
+) -> None:
     """Measure the ``web.*`` figures for one round, with turns of ``seconds``.
 
     The speed of a shared machine changes within seconds. All variants therefore run at once, and
@@ -160,6 +163,10 @@ def measure(figures: Figures, directory: Path, rows: Collection[str], seconds: f
     variants = VARIANTS if redis_server() else OURS
     with ExitStack() as stack:
         systems = [Deployment(variant, directory / variant, stack) for variant in variants]
+        for system in systems:
+            if disk and system.variant != "redis":  # default Redis syncs no write
+                write = partial(system.workers[0].do, Command("prepare"))
+                disk.verify(VARIANTS[system.variant], system.servers, write)
         if "memory" in rows:
             _add_memory(figures, systems)
         for name, row in TIMED.items():

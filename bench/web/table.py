@@ -78,7 +78,7 @@ def add_ratios(figures: Figures) -> None:
                     figures.ratio(f"ratio.{name}", [name], [_baseline(row)])
 
 
-def comparison_table(summaries: Mapping[str, Summary]) -> Table:
+def comparison_table(summaries: Mapping[str, Summary], disk: str) -> Table:
     """Return the table for the figures that were measured, given by name."""
 
     def cell(row: str, variant: str) -> str:
@@ -87,7 +87,7 @@ def comparison_table(summaries: Mapping[str, Summary]) -> Table:
     caption = "durable Redis syncs each write on a primary and on one of two replicas"
     table = Table(
         "",
-        title="Web workers beside Redis: ratio and median (range of the rounds)",
+        title=f"Web workers beside Redis: ratio and median (range of the rounds)\n{disk}",
         caption=caption if redis_server() else NO_REDIS,
     )
     for heading in VARIANTS.values():

@@ -1,0 +1,108 @@
+"""The benchmark's simulated disk, and the labels and ranges of its report."""
+
+import os
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from bench import report
+from bench.__main__ import parse_arguments
+from bench.figures import Figures
+from bench.processes import BenchError
+from bench.slow_disk import slow_disk
+from tests.harness.processes import PIPES, Process
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmark needs Linux")
+
+SERVER = """
+import os, sys
+path, method = sys.argv[1:]
+file = os.open(path, os.O_CREAT | os.O_WRONLY | (os.O_DSYNC if method == "O_DSYNC" else 0))
+for number, _ in enumerate(sys.stdin):
+    os.write(file, b"x")
+    if method != "O_DSYNC":
+        getattr(os, method)(file)
+    elif number == 0:
+        os.fsync(file)  # like a checkpoint
+    print(flush=True)
+"""
+
+
+@pytest.fixture
+def start(tmp_path):
+    def start(method):
+        command = [sys.executable, "-S", "-c", SERVER, tmp_path / "data", method]
+        return stack.enter_context(Process(command, **PIPES))
+
+    with ExitStack() as stack:
+        yield start
+
+
+def write(*servers):
+    for server in servers:
+        server.write_line(b"")
+        server.read_line()
+
+
+def verify(disk, *servers):
+    disk.verify("the system", [server.pid for server in servers], lambda: write(*servers))
+
+
+@pytest.mark.needs("cc")
+class TestSlowDisk:
+    @pytest.mark.parametrize("method", ["fsync", "fdatasync"])
+    def test_sync_is_delayed_and_verified(self, start, method):
+        before = dict(os.environ)
+        with slow_disk(5) as disk:
+            write(server := start(method))
+            began = time.monotonic()
+            write(server)
+            assert time.monotonic() - began >= 0.005
+            verify(disk, server)
+        assert os.environ == before
+
+    def test_server_that_writes_with_o_dsync_is_refused(self, start):
+        with slow_disk(0.1) as disk, pytest.raises(BenchError, match=r"made \[1\] delayed"):
+            verify(disk, start("O_DSYNC"))
+
+    def test_one_server_without_the_library_is_refused(self, start):
+        early = start("fsync")
+        with slow_disk(0.1) as disk, pytest.raises(BenchError, match=r"made \[0, 40, 40\]"):
+            verify(disk, early, start("fsync"), start("fsync"))
+
+    def test_library_that_cannot_be_preloaded_is_refused(self, tmp_path, monkeypatch):
+        (folder := tmp_path / "two words").mkdir()
+        monkeypatch.setattr(tempfile, "tempdir", str(folder))
+        with pytest.raises(BenchError, match="failed to preload"), slow_disk(2):
+            pass
+
+    def test_missing_compiler_is_reported(self, tmp_path, monkeypatch):
+        monkeypatch.setenv("PATH", str(tmp_path))
+        with pytest.raises(BenchError, match="C compiler"), slow_disk(2):
+            pass
+
+
+@pytest.mark.parametrize("flags", ["-1", "nan", "2000", "2 --only etcd"])
+def test_unsupported_delay_or_stage_is_refused(flags, monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["bench", "--sync-delay-ms", *flags.split()])
+    with pytest.raises(SystemExit):
+        parse_arguments()
+    assert "error: --sync-delay-ms" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("delay", "label"), [(0, "measured disk"), (2, "simulated disk: 2 ms")])
+def test_tables_name_the_disk_and_the_range_of_each_ratio(tmp_path, delay, label):
+    figures = Figures()
+    for ours, theirs in [(70, 100), (260, 200), (300, 300)]:
+        figures.round += 1
+        for name in ("web.jobs_rq_4.shared", "django.backlog.ours"):
+            figures.add(name, ours, "1/s")
+        for name in ("web.jobs_rq_4.redis", "django.backlog.postgres"):
+            figures.add(name, theirs, "1/s")
+    built = report.build_report(figures, tmp_path, quick=False, seconds=1, sync_delay_ms=delay)
+    with report.console.capture() as printed:
+        report.print_table(built)
+    assert printed.get().count(label) == printed.get().count("(0.7-1.3)") == 2
