@@ -188,6 +188,54 @@ def test_default_that_would_change_on_its_way_is_not_logged():
     assert logged(taking(Odd), [{"unknown": 1}])[1] == [{"unknown": 1}]
 
 
+@dataclass
+class Invoice:
+    lines: list[int]
+    total: int = 0
+    half: int = 0
+    tags: list[str] = field(default_factory=list)
+    day: date | None = None
+    number: str = ""
+
+    def __post_init__(self):
+        self.total += sum(self.lines)
+        self.half = self.total / 2
+        self.tags.append("new")
+        self.day = self.day or date.today()
+        self.number = self.number or uuid4().hex
+
+
+def test_derived_field_is_computed_once_beside_logged_ones():
+    invoice = arrived(Invoice, {"lines": [1, 2]})
+    assert (invoice.total, invoice.half, invoice.tags) == (3, 1.5, ["new"])
+    [plain] = logged(taking(Invoice), [{"lines": [1, 2]}])[1]
+    assert plain.keys() == {"lines", "day", "number"}
+
+
+@pytest.mark.parametrize("plain", [{}, []])
+def test_default_that_a_caller_must_not_send_is_accepted(plain):
+    class Page(msgspec.Struct, array_like=plain == []):
+        after: str | None = None
+        size: int = 10
+        limit: Annotated[int, msgspec.Meta(ge=1)] = -1
+
+    assert arrived(Page, plain) == Page()
+
+
+def test_derived_field_that_excludes_a_given_one_is_accepted():
+    class Price(pydantic.BaseModel):
+        euros: int | None = None
+        cents: int | None = None
+
+        @pydantic.model_validator(mode="after")
+        def in_cents(self):
+            assert not (self.euros and self.cents)
+            self.cents = self.cents or 100 * self.euros
+            return self
+
+    assert arrived(Price, {"euros": 2}).cents == 200
+
+
 def test_field_that_is_overwritten_at_random_is_refused():
     @dataclass
     class Stamped:

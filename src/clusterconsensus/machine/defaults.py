@@ -17,7 +17,7 @@ from clusterconsensus.codec.models import convert, encode, encode_field
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import is_model
 from clusterconsensus.machine.corrections import children
-from clusterconsensus.machine.evolution import Adapter
+from clusterconsensus.machine.evolution import Adapter, as_array
 from clusterconsensus.machine.fields import Field, types_in
 from clusterconsensus.machine.methods import CODEC_ERRORS, Arguments, Method
 from clusterconsensus.machine.slots import Record, Slot
@@ -70,13 +70,41 @@ class _Filler(Adapter):
         data, record = dict(super().adapt_record(data, records, slot)), records[0]
         if omitted := [field for key, field in record.fields.items() if key not in data]:
             with suppress(*CODEC_ERRORS):  # it may be valid only within its parent
-                given = [*record.tag.values(), *data.values()] if record.is_array else data
-                made = convert(_decode(encode(given)), record.kind)
-                for field in omitted:
-                    with suppress(AttributeError, *CODEC_ERRORS):  # unset, or not encodable
-                        if _may_differ(record, field, value := getattr(made, field.name)):
-                            data[field.key] = _decode(encode_field(value))
+                data |= _values_to_log(record, data, omitted)
         return data
+
+
+def _values_to_log(record: Record, data: dict[Any, Any], omitted: list[Field]) -> dict[str, Any]:
+    """Return the values of the omitted fields that members must not compute themselves."""
+    made, values = _build(record, data), {}
+    for field in omitted:
+        with suppress(AttributeError, *CODEC_ERRORS):  # unset, or not encodable
+            if _may_differ(record, field, value := getattr(made, field.name)):
+                values[field.key] = _decode(encode_field(value))
+
+    def reproduces(added: dict[str, Any], *fields: Field) -> bool:
+        with suppress(Exception):  # validators may raise anything
+            again = _build(record, data | added)
+            found = [getattr(again, each.name) for each in fields]
+            return encode_field(found) == encode_field(
+                [getattr(made, each.name) for each in fields]
+            )
+        return False
+
+    # A constant default, or what the record derives from it, stays omitted if the record would
+    # refuse or change it as a given value, as with ``self.total += ...`` in ``__post_init__``.
+    constants = [each for each in omitted if each.full_default and each.key in values]
+    if constants and not reproduces(values, *constants):
+        for field in constants:
+            if reproduces({}, field) and not reproduces({field.key: values[field.key]}, field):
+                del values[field.key]
+    return values
+
+
+def _build(record: Record, data: dict[Any, Any]) -> Any:
+    return convert(
+        _decode(encode(as_array(record, data) if record.is_array else data)), record.kind
+    )
 
 
 def _has_option(value: Any) -> bool:

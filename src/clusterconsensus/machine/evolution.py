@@ -153,16 +153,7 @@ class Adapter:
     def _adapt_array(self, data: Sequence[Any], record: Record, slot: Slot) -> list[Any]:
         items = data[len(record.tag) :]
         named = name_items(record, items, self._writer, self._earlier_than(record.kind))
-        named = self.adapt_record(named, [record], slot)
-        keys = list(record.fields)
-        while keys and keys[-1] not in named:
-            keys.pop()
-        adapted = list(data[: len(record.tag)])
-        for key in keys:
-            if key not in named and not record.fields[key].full_default:
-                raise TypeError(f"{record.name}.{key} is missing, and has no constant default")
-            adapted.append(named[key] if key in named else _decode(record.fields[key].full_default))
-        return adapted
+        return as_array(record, self.adapt_record(named, [record], slot))
 
     def _earlier_than(self, kind: Any) -> set[str]:
         """Return the field names of the record types that precede one in ``Fields``."""
@@ -182,3 +173,16 @@ def _same_or(parts: list[Any], data: Any) -> Any:
     if len(parts) == len(data) and all(map(operator.is_, parts, data)):
         return data
     return tuple(parts) if isinstance(data, tuple) else parts
+
+
+def as_array(record: Record, named: Mapping[Any, Any]) -> list[Any]:
+    """Return the fields of an ``array_like`` Struct in order, with defaults in the gaps."""
+    keys = list(record.fields)
+    while keys and keys[-1] not in named:
+        keys.pop()
+    adapted = list(record.tag.values())
+    for key in keys:
+        if key not in named and not record.fields[key].full_default:
+            raise TypeError(f"{record.name}.{key} is missing, and has no constant default")
+        adapted.append(named[key] if key in named else _decode(record.fields[key].full_default))
+    return adapted
