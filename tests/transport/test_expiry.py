@@ -15,6 +15,7 @@ from prometheus_client import generate_latest
 
 from clusterconsensus import TcpTransport, Tls, sync
 from clusterconsensus.admin import Admin
+from clusterconsensus.cli.ca import make_authority
 from clusterconsensus.client.connector import ConnectError
 from clusterconsensus.client.http import HttpConnector
 from clusterconsensus.etcd.front import EtcdFront
@@ -134,6 +135,15 @@ def test_expiring_ca_in_a_bundle_counts_if_it_is_the_issuer(issuer, tmp_path, cl
     of_ca = [each for each in warnings() if f"the CA certificate {tls.authority} expires" in each]
     assert (len(warnings()), len(of_ca)) == ((2, 1) if issuer == "ours" else (0, 0))
     assert (tls.period().ends > ends) == (issuer == "lasting")
+
+
+def test_new_ca_with_the_same_name_does_not_hide_the_issuer(tmp_path, clock, warnings):
+    tls = write(tmp_path, ["app"], days=399)
+    with open(tls.authority, "a") as file:
+        file.write(make_authority("ours", days=4000).certificate_pem())
+    clock.now = periods(tls.pem().authority)[0].ends - 10 * DAY
+    run(check_once(tls))
+    assert any(f"the CA certificate {tls.authority} expires" in each for each in warnings())
 
 
 def test_member_warns_once_a_day_until_it_is_renewed(tmp_path, issue, clock, warnings):
