@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import sys
 from dataclasses import dataclass
 from typing import Any
 
@@ -97,6 +98,20 @@ def test_dropped_changes_of_mastership_still_alternate():
         handler.gate.set()
         await queue.aclose()
         assert handler.seen == ["master", "lost"] * 2
+
+    run(main())
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
+def test_callbacks_continue_after_an_eager_one_that_never_waits():
+    async def main():
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+        handler, queue = Gated(), Callbacks(3)
+        handler.gate.set()
+        queue.call(handler.on_become_master)
+        queue.call(handler.on_lose_master)
+        await queue.aclose()
+        assert handler.seen == ["master", "lost"]
 
     run(main())
 

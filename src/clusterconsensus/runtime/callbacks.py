@@ -72,6 +72,8 @@ class Callbacks:
 
     async def _run(self, first: Coroutine[Any, Any, object]) -> None:
         try:
+            if self._task is None:  # an eager task starts before it is assigned
+                await asyncio.sleep(0)
             await self._finish(lambda: first)
             while self._pending:
                 callback, arguments = self._pending.popleft()
