@@ -276,6 +276,18 @@ def test_missing_key_is_refused_after_the_same_read_has_passed(tmp_path, monkeyp
     run(main())
 
 
+def test_refusal_names_the_query_of_a_state_with_a_defaultdict(tmp_path):
+    def rotate(game):
+        game.cache.move_to_end("a")
+
+    async def main():
+        async with cluster(tmp_path, "a", state=Game()) as members:
+            with pytest.raises(InvalidChangeError, match="rotate tried to change Game"):
+                await members["a"].read(rotate)
+
+    run(main())
+
+
 def test_member_restarts_and_guards_its_collections(tmp_path):
     async def main():
         async with cluster(tmp_path, "a", state=Game()) as members:

@@ -133,6 +133,7 @@ READS = [
     *LOOKUPS,
     matched,
     lambda chat: json.dumps({"lines": chat.page.lines}, default=str),
+    lambda chat: json.dumps(chat.rooms, default=lambda room: room.__dict__),
     lambda chat: (chat.rooms, chat.recent, chat.queue, chat.tags, chat.page, chat.room("busy")),
     lambda chat: Room("copy", chat.page.lines),
     lambda chat: Page(lines=chat.page.lines),

@@ -161,7 +161,8 @@ def _without_new_keys(query: Callable[[Any], T], machine: Machine) -> T:
 
 
 def _refusal_of(call: partial[Any], machine: Machine) -> InvalidChangeError:
-    name = getattr(call.func, "__qualname__", "a query")
+    function = call.args[0] if call.func is _without_new_keys else call.func
+    name = getattr(function, "__qualname__", "a query")
     return refusal(machine, f"{name} tried to change {type(machine).__name__}")
 
 

@@ -62,8 +62,10 @@ def run_read_only(
     try:
         return attempt(_Copies.lazily)
     except Exception as error:
-        # An operator, or a function that is written in C, may have refused a stand-in.
-        if not (isinstance(error, TypeError) or _LargeObject.__name__ in str(error)):
+        # An operator, or a function that is written in C, may have refused a stand-in, or passed it
+        # to a hook for unknown types.
+        is_refusal = isinstance(error, TypeError | AttributeError)
+        if not (is_refusal or _LargeObject.__name__ in str(error)):
             raise
     return attempt(_Copies.completely)
 
