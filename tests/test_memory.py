@@ -82,14 +82,13 @@ def test_sliced_steps_that_leave_many_objects_trigger_no_full_collection():
     """)
 
 
-def test_server_can_avoid_full_collections():
+def test_server_does_not_collect_its_imported_modules():
     run_alone("""
         import sys
         from clusterconsensus.cli.commands import serve
         from clusterconsensus.cli.main import main
-        from clusterconsensus.util.memory import promote
 
-        serve.run = lambda options: 0 if promote() else 1
+        serve.run = lambda options: any(each is serve.Admin for each in gc.get_objects())
         sys.argv[1:] = "serve --name a --members a=127.0.0.1:1 --directory unused".split()
         sys.exit(main())
     """)

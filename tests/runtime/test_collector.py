@@ -48,10 +48,10 @@ async def main():
 """
 
 
-def run_alone(scenario):
+def run_alone(scenario, before=""):
     """Run the body of a coroutine in an interpreter whose collector no test has influenced."""
     body = textwrap.indent(textwrap.dedent(scenario), "    ")
-    program = f"{PRELUDE}\nasync def scenario():{body}\nasyncio.run(main())"
+    program = f"{before}{PRELUDE}\nasync def scenario():{body}\nasyncio.run(main())"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=PATIENCE)
 
 
@@ -91,17 +91,21 @@ def test_many_live_objects_cause_one_full_collection():
     """)
 
 
-def test_loading_a_state_causes_no_collection_that_visits_it():
+def test_loading_a_state_causes_no_collection_that_visits_all_of_it():
     run_alone("""
-        from clusterconsensus.util.memory import long_lived_allocations
+        from clusterconsensus.util.memory import is_building, long_lived_allocations
+        gc.freeze()
+        visited = []
+        gc.callbacks.append(lambda *_: visited.append(gc.is_tracked(state)))
         with long_lived_allocations():
-            state = [[] for _ in range(2 * len(gc.get_objects()) + collector.SPARE_OBJECTS)]
+            state = [[] for _ in range(2 * running._survivors + collector.SPARE_OBJECTS)]
             await tick()
+            assert is_building()
         await tick()
-        assert generations == []
         garbage = [weakref.ref(Cycle()) for _ in range(1000)]
         await tick()
-        assert generations == [0] and not any(each() for each in garbage)
+        assert not any(each() for each in garbage)
+        assert set(generations) == {0} and not any(visited) and gc.is_tracked(state)
     """)
 
 
@@ -119,15 +123,20 @@ def test_tuples_of_a_loading_state_are_untracked_before_a_full_collection():
     """)
 
 
-def test_copies_of_large_lists_are_not_visited_by_a_collection():
+def test_young_collection_visits_a_bounded_part_of_new_lists():
     run_alone("""
-        blocks = [list(range(500))] * 1000
-        copies = [block.copy() for block in blocks]
-        await tick()
-        assert generations == []
-        garbage = [weakref.ref(Cycle()) for _ in range(1000)]
-        await tick()
-        assert generations == [0] and not any(each() for each in garbage)
+        from clusterconsensus.util.short_collections import STEP_ITEMS
+        blocks, visited = [[b"key"] * 500 for _ in range(1000)], [0]
+        def note(phase, info):
+            visited.append(sum(map(len, filter(gc.is_tracked, blocks))))
+        gc.callbacks.append(note)
+        for _ in range(12):
+            before = visited[-1]
+            garbage = [weakref.ref(Cycle()) for _ in range(1000)]
+            collector.collect_young()
+            assert visited[-1] - before <= STEP_ITEMS
+            assert all(map(gc.is_tracked, blocks)) and not any(each() for each in garbage)
+        assert visited[-1] == 500_000, "all lists must become old in the end"
     """)
 
 
@@ -292,7 +301,7 @@ def test_collections_continue_without_a_free_file_descriptor():
     "start",
     [
         "from clusterconsensus.store.shared.process import member\n"
-        "member._run = check\n"
+        "member._run = lambda *_: gc.get_freeze_count() > 10_000 and check()\n"
         "member.main(None, 0)",
         "from clusterconsensus.cli import main\n"
         "from clusterconsensus.cli.commands import serve\n"
@@ -409,14 +418,13 @@ def test_cost_of_returning_memory_sets_its_interval(frozen, interval):
 
 @pytest.mark.parametrize("ctypes", ["None", "types.SimpleNamespace(pythonapi=object())"])
 def test_collections_continue_without_ctypes_or_glibc(ctypes):
-    run_alone(f"""
-        import sys, types
+    scenario = """
         errors = []
         asyncio.get_running_loop().set_exception_handler(lambda _, error: errors.append(error))
-        sys.modules["ctypes"] = {ctypes}
         garbage = [weakref.ref(Cycle()) for _ in range(1000)]
         await tick()
         kept = b"x" * (40 * MIB)
         await tick()
         assert not errors and not any(each() for each in garbage) and 2 in generations
-    """)
+    """
+    run_alone(scenario, before=f"import sys, types; sys.modules['ctypes'] = {ctypes}")

@@ -23,7 +23,7 @@ class Member:
             "sys": SimpleNamespace(getallocatedblocks=self._count_blocks),
             "time": SimpleNamespace(thread_time=lambda: 0.045 * self.done["trim"]),
             "collect_in_steps": self._collect,
-            "_collect_young": self._collect_young,
+            "collect_young": self._collect_young,
             "_count_tracked": lambda: self.done.update(["count"]) or self.tracked,
             "_trim_heap": lambda: self.done.update(["trim"]),
         }

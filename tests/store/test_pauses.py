@@ -1,6 +1,7 @@
 """The work of a change does not grow with the store, whatever its member did before."""
 
 import asyncio
+import gc
 import sys
 
 import pytest
@@ -8,7 +9,13 @@ import pytest
 from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.state import Context
 from clusterconsensus.store import StoreState
-from clusterconsensus.store.model.atomic_operations import Append, Enqueue, Take
+from clusterconsensus.store.model.atomic_operations import (
+    Append,
+    CacheAction,
+    CacheWrite,
+    Enqueue,
+    Take,
+)
 from clusterconsensus.store.model.layout import waiter_name
 from clusterconsensus.store.model.operations import (
     Compact,
@@ -17,7 +24,7 @@ from clusterconsensus.store.model.operations import (
     Transaction,
 )
 from clusterconsensus.store.replicated import history, indexes, keyspace
-from clusterconsensus.util import memory
+from clusterconsensus.util import memory, sharded
 from tests.store.states import reloaded, work
 
 SIZES = (100, 1000)
@@ -54,6 +61,33 @@ def test_claim_does_not_visit_held_entries(held, prepare):
     states = list(map(state_with, SIZES))
     assert_constant(states, Take(b"q", 5, 10**6, 9))
     assert not any(each.space.available.keys for each in states)
+
+
+def visited_by_a_full_collection(state):
+    """Count the references that the garbage collector follows from a state's own containers."""
+    gc.collect()
+    pending, seen, count = [state.space, state.leases], set(), 0
+    while pending:
+        each = pending.pop()
+        if id(each) not in seen and not callable(each):
+            seen.add(id(each))
+            pending += (parts := gc.get_referents(each))
+            count += len(parts) * gc.is_tracked(each)
+    return count
+
+
+@pytest.mark.parametrize("prepare", [reloaded, lambda state: state], ids=["restarted", "running"])
+def test_garbage_collector_visits_neither_keys_nor_leases(prepare, monkeypatch):
+    def state_with(count):
+        batches = [tuple((b"%d.%d" % (n, m), b"") for m in range(256)) for n in range(count // 256)]
+        writes = [CacheWrite(b"c", CacheAction.SET, each, 60, 10**6, 2**30) for each in batches]
+        state = prepare(filled(writes))
+        assert len(state.leases) == count
+        return state
+
+    monkeypatch.setattr(sharded, "MAX_UNSHARDED", 100)
+    small, large = (visited_by_a_full_collection(state_with(count)) for count in (1024, 3072))
+    assert large - small < 2048 / 4
 
 
 def test_first_waiter_after_a_restart_does_not_index_the_wait_queue():

@@ -1,12 +1,14 @@
 """Schedules the garbage collections of a process that runs nothing but a member.
 
-A full collection visits every key of a store. Python schedules it by the number of objects that it
-tracks, which keys are not, so it runs as often as for a small heap. Its thresholds mean different
-things in different versions, so a timer takes over instead.
+Python schedules full collections by the number of objects that it tracks, whatever their size. Its
+thresholds also mean different things in different versions, so a timer takes over instead.
 
 A few objects of garbage can hold much memory, so a full collection is due whenever the memory has
 changed by a quarter. A steady store needs none, and a growing one logarithmically many. Shrinking
 counts too, because the garbage that a large member may keep is too much for a small one.
+
+A full collection is short, because it visits neither the imported modules, which the process
+freezes before it creates the member, nor a store's keys (``util/tracking``).
 
 The same timer returns free memory to the system. glibc's ``malloc`` shrinks a heap only at its end,
 so the gaps that each snapshot's copies leave would otherwise stay resident.
@@ -25,17 +27,14 @@ from contextlib import suppress
 from operator import call
 
 from clusterconsensus.util import footprint
-from clusterconsensus.util.full_collection import collect_in_steps, tracked_lists
-from clusterconsensus.util.memory import is_building, promote
+from clusterconsensus.util.memory import is_building
+from clusterconsensus.util.short_collections import collect_in_steps, collect_young
 
 INTERVAL_SECONDS = 0.1
 QUICK_BYTES = 1024 * 1024
 """After a change by this much, the next interval is a tenth as long."""
 YOUNG_OBJECTS = 700
 """Fewer new objects than this are not worth a collection."""
-MAX_YOUNG_ITEMS = 100_000
-"""If new lists have more items, all new objects are promoted without a collection, which would
-visit each item. That happens after a snapshot, when writes replace blocks of keys with copies."""
 
 SPARE_SHARE, MIN_SPARE_BYTES = 0.25, 32 * 1024 * 1024
 """A full collection is due when the memory has changed by this share, and by at least this much.
@@ -87,7 +86,7 @@ class Collector:
             if is_building():  # a state's new containers are large, and none of them is garbage
                 self._has_built, self._steps = True, None
                 if gc.get_count()[0] >= YOUNG_OBJECTS:
-                    _collect_young()  # untracks its tuples, which a full collection would visit
+                    collect_young()  # untracks its tuples, which a full collection would visit
             elif self._steps is None:
                 self._check()
             else:
@@ -105,11 +104,10 @@ class Collector:
     def _check(self) -> None:
         """Collect the young objects, and begin a full collection if it is due."""
         now = self._loop.time()
-        if self._has_built:
-            promote()
-            self._has_built, self._survivors, self._counted_at = False, _count_tracked(), now
         if gc.get_count()[0] >= YOUNG_OBJECTS:
-            _collect_young()
+            collect_young()
+        if self._has_built:
+            self._has_built, self._survivors, self._counted_at = False, _count_tracked(), now
         is_due = self._highest - self._lowest > _spare_bytes(self._lowest)
         if self._max_blocks < math.inf:  # counting takes a millisecond in a large heap
             is_due |= sys.getallocatedblocks() > self._max_blocks
@@ -154,11 +152,6 @@ def _trim_heap() -> None:
         import ctypes
 
         ctypes.pythonapi.malloc_trim(ctypes.c_size_t(0))
-
-
-def _collect_young() -> None:
-    if sum(map(len, tracked_lists(0))) <= MAX_YOUNG_ITEMS or not promote():
-        gc.collect(0)
 
 
 def _count_tracked() -> int:

@@ -36,7 +36,7 @@ _CONTAINERS = frozenset((dict, list, set))
 _IS_FREEZING_QUICK = not sysconfig.get_config_var("Py_GIL_DISABLED")
 
 _active: set[object] = set()
-"""The callbacks that promote. A forked child lacks the threads that would remove them."""
+"""One callback for each block. A forked child lacks the threads that would remove them."""
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_active.clear)
 
@@ -61,10 +61,12 @@ def is_building() -> bool:
 @contextmanager
 def long_lived_allocations() -> Iterator[None]:
     """Promote the survivors of each young collection, so that a block triggers no full one."""
+    may_promote = True
 
     def on_collection(phase: str, info: object) -> None:
-        if phase == "stop" and on_collection in _active and not promote():
-            _active.discard(on_collection)
+        nonlocal may_promote
+        if phase == "stop" and may_promote and on_collection in _active:
+            may_promote = promote()
 
     _active.add(on_collection)
     gc.callbacks.append(on_collection)

@@ -10,6 +10,8 @@ from collections.abc import Iterator, Mapping, MutableMapping
 from itertools import chain
 from typing import TypeAlias, TypeVar
 
+from clusterconsensus.util.tracking import acyclic
+
 V = TypeVar("V")
 
 MAX_UNSHARDED = 8192
@@ -18,10 +20,10 @@ SHARDS = 509
 
 
 class Sharded(MutableMapping[int, V]):
-    """A table that consists of many small dicts. Its order is arbitrary."""
+    """A table of many small dicts, in arbitrary order. No value may refer to the table."""
 
     def __init__(self, entries: Mapping[int, V]) -> None:
-        self._shards: list[dict[int, V]] = [{} for _ in range(SHARDS)]
+        self._shards: list[dict[int, V]] = [acyclic({}) for _ in range(SHARDS)]
         self._length = 0
         self.update(entries)
 
@@ -54,7 +56,8 @@ class Sharded(MutableMapping[int, V]):
     def copy(self) -> Sharded[V]:
         """Return a shallow copy."""
         duplicate: Sharded[V] = Sharded({})
-        duplicate._shards, duplicate._length = list(map(dict.copy, self._shards)), self._length
+        duplicate._shards = [acyclic(shard.copy()) for shard in self._shards]
+        duplicate._length = self._length
         return duplicate
 
 

@@ -11,6 +11,7 @@ from itertools import chain
 from typing import Any
 
 from clusterconsensus.store.model.operations import KeyValue
+from clusterconsensus.util.tracking import acyclic
 
 BLOCK = 128
 """A block of twice as many entries is split into two."""
@@ -25,7 +26,7 @@ class Order:
     def __init__(self, rank: Rank, ordered: Sequence[KeyValue]) -> None:
         self._rank = rank
         starts = range(0, len(ordered) or 1, BLOCK)
-        self._blocks = [list(ordered[start : start + BLOCK]) for start in starts]
+        self._blocks = [acyclic(list(ordered[start : start + BLOCK])) for start in starts]
         self._bounds = [rank(block[0]) for block in self._blocks[1:]]
         """The least rank that each block after the first may hold."""
 
@@ -38,7 +39,7 @@ class Order:
         block = self._blocks[position]
         insort(block, kv, key=self._rank)
         if len(block) >= 2 * BLOCK:
-            self._blocks[position : position + 1] = block[:BLOCK], block[BLOCK:]
+            self._blocks[position : position + 1] = acyclic(block[:BLOCK]), acyclic(block[BLOCK:])
             self._bounds.insert(position, self._rank(block[BLOCK]))
 
     def remove(self, kv: KeyValue) -> None:

@@ -14,6 +14,7 @@ from operator import attrgetter, itemgetter
 
 from clusterconsensus.store.model.operations import Event
 from clusterconsensus.util.memory import release_soon
+from clusterconsensus.util.tracking import acyclic
 
 Revision = tuple[int, tuple[Event, ...]]
 """A revision number and its events."""
@@ -59,7 +60,7 @@ class _Segment:
         self.last: int = _revision(events[-1])
         keys = [event.kv.key for event in events]
         order = sorted(range(len(keys)), key=keys.__getitem__)
-        self._keys: list[bytes] = [keys[index] for index in order]
+        self._keys: list[bytes] = acyclic([keys[index] for index in order])
         self._positions = None
         """The index in ``events`` of each of ``_keys``; None if the events are in key order."""
         if keys != self._keys:

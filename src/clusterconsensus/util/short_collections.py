@@ -1,8 +1,8 @@
-"""A full garbage collection that does not visit the keys of a store in one long pause.
+"""Garbage collections that do not visit long lists in one pause.
 
-A store keeps its keys in lists, and a collection visits each item of each list. But a list without
-tracked items cannot be part of a cycle. Such lists are therefore found in steps beforehand, and
-are untracked for the duration, as the interpreter does by itself with such tuples.
+A collection visits each item of each list. But a list without tracked items cannot be part of a
+cycle. Before a full collection, such lists are therefore found in steps, and are untracked for the
+duration, as the interpreter does by itself with such tuples.
 
 A list may gain a tracked item meanwhile. That is safe: a collection keeps every object to which
 an untracked one refers.
@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Generator
-from contextlib import suppress
 from functools import partial
-from itertools import chain, compress, repeat
+from itertools import accumulate, chain, compress, repeat
 from operator import call, is_
 from typing import Any, cast
 
 from clusterconsensus.util.memory import SLICE_OBJECTS, release
+from clusterconsensus.util.tracking import track, untrack
 
 MIN_ITEMS = 16
 """Visiting a shorter list costs less than untracking it."""
@@ -26,15 +26,25 @@ STEP_ITEMS = 50_000
 """The number of items that one step examines."""
 
 
+def collect_young() -> None:
+    """Collect the new objects, but of their lists only the shortest, up to ``STEP_ITEMS`` items.
+
+    The others stay new. This must not run between the steps of a full collection.
+    """
+    lists = sorted(_tracked_lists(0), key=len)
+    del lists[: sum(items <= STEP_ITEMS for items in accumulate(map(len, lists)))]
+    for each in lists:
+        untrack(each)
+    try:
+        gc.collect(0)
+    finally:
+        for each in lists:
+            track(each)
+
+
 def collect_in_steps() -> Generator[None, None, None]:
     """Free all cyclic garbage. Only one such generator may run at a time; it can be closed."""
-    lists: list[Any] = []
-    with suppress(ImportError, AttributeError):  # without ctypes, the pause is longer
-        from ctypes import PYFUNCTYPE, py_object, pythonapi
-
-        track = PYFUNCTYPE(None, py_object)(("PyObject_GC_Track", pythonapi))
-        untrack = PYFUNCTYPE(None, py_object)(("PyObject_GC_UnTrack", pythonapi))
-        lists = tracked_lists()
+    lists = _tracked_lists()
     untracked: list[Any] = []
     items = 0
     try:
@@ -59,7 +69,7 @@ def collect_in_steps() -> Generator[None, None, None]:
         release(untracked, SLICE_OBJECTS)
 
 
-def tracked_lists(generation: int | None = None) -> list[Any]:
+def _tracked_lists(generation: int | None = None) -> list[Any]:
     """Return the lists of one generation, or of all.
 
     No other thread may run while the objects are listed: it could not complete a tuple. So this
