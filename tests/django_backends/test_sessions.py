@@ -169,8 +169,20 @@ class HexCache(cache.Cache):
         return super().add(key, json.dumps(value).encode().hex(), *args)
 
 
-def test_save_uses_the_encoding_of_a_subclass_of_the_cache():
-    with project(CACHES={"default": {"BACKEND": f"{__name__}.HexCache"}}):
+class ProxyCache:
+    def __init__(self, location, params):
+        self.wrapped = HexCache(location, params)
+
+    def __getattr__(self, name):
+        return getattr(self.wrapped, name)
+
+    def __contains__(self, key):
+        return key in self.wrapped
+
+
+@pytest.mark.parametrize("backend", ["HexCache", "ProxyCache"])
+def test_save_uses_the_encoding_of_a_custom_cache(backend):
+    with project(CACHES={"default": {"BACKEND": f"{__name__}.{backend}"}}):
         session = sessions.SessionStore(key := saved())
         session["user"] = "bob"
         session.save()
