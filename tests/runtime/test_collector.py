@@ -11,6 +11,7 @@ import textwrap
 import pytest
 
 from clusterconsensus import sync
+from tests.harness.processes import Process
 from tests.patience import PATIENCE
 
 pytestmark = pytest.mark.skipif(
@@ -52,7 +53,10 @@ def run_alone(scenario, before=""):
     """Run the body of a coroutine in an interpreter whose collector no test has influenced."""
     body = textwrap.indent(textwrap.dedent(scenario), "    ")
     program = f"{before}{PRELUDE}\nasync def scenario():{body}\nasyncio.run(main())"
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=PATIENCE)
+    # A direct child would inherit this process's peak memory, which the collector reads.
+    command = ["sh", "-c", '"$@"; exit', "sh", sys.executable, "-c", program]
+    with Process(command, is_group=True) as process:
+        assert process.wait(PATIENCE) == 0
 
 
 def test_many_keys_and_short_lived_garbage_cause_no_full_collection():
