@@ -139,6 +139,8 @@ MEMBERS = [
         for shared in (False, True, "process")
     ),
     "Jobs(sync.Store.from_env())",
+    "enter(Listener(None, '127.0.0.1:0', lifespan=False))",
+    "FilesSuite().crash(DIRECTORY, print)",
     "start_member(None)",
     "cache.get('color')",
     "SessionStore().create()",
@@ -154,6 +156,8 @@ from clusterconsensus.django import start_member
 from clusterconsensus.django.sessions import SessionStore
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import Store
+from clusterconsensus.testing import FilesSuite
+from clusterconsensus.transport.http.listener import Listener
 from tasks import cache, paint
 
 DIRECTORY = os.environ["CLUSTERCONSENSUS_DIRECTORY"] = os.path.abspath("data")
@@ -200,13 +204,14 @@ REFUSED = [
 WORKING = {
     "kv put color red": "",
     "kv get color": "red",
+    "kv get city --prefix": "Łódź",
     "store overview": "keys",
     "status": "master",
     "member list": "127.0.0.1",
     "master show": "a",
     "certs cluster certs a=127.0.0.1": "member-a.pem",
     "certs show certs/member-a.pem": "member",
-    "simulate --seeds 2 --jobs 2": "1 process",
+    "simulate --seeds 2 --seconds 2 --jobs 2": "1 process",
     "explore --states 200": "states",
     "completion bash": "complete",
 }
@@ -248,6 +253,7 @@ def test_commands_that_need_unix_are_refused(windows):
 
 @pytest.mark.slow
 def test_other_commands_work(windows, store):
+    store.put("city", "Łódź")
     for command, output in outputs_of(windows, WORKING):
         assert output.endswith("exit 0"), (command, output)
         assert WORKING[command] in output, (command, output)

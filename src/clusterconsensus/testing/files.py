@@ -24,6 +24,7 @@ from clusterconsensus.testing.cluster import QUICK, Written
 from clusterconsensus.testing.peer_process import START_SECONDS
 from clusterconsensus.testing.suite import ConformanceError, Suite, require
 from clusterconsensus.transport.tcp import TcpTransport
+from clusterconsensus.util.platforms import refuse_on_windows
 
 DATA = bytes(range(256)) * 5
 POWER_FAILURES = 20
@@ -55,6 +56,7 @@ class FilesSuite(Suite):
         Returns:
             The files as the next process finds them.
         """
+        refuse_on_windows()
         context = multiprocessing.get_context("spawn")
         process = context.Process(target=_work_and_die, args=(self, directory, work), daemon=True)
         process.start()

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.testing.messages import MessageFactory
 from clusterconsensus.transport.base import Transport
+from clusterconsensus.util.platforms import refuse_on_windows
 
 if TYPE_CHECKING:
     from clusterconsensus.testing.harness import TransportHarness
@@ -105,6 +106,7 @@ async def neighbour(
         EOFError: the process failed to start; see its standard error.
         TimeoutError: the process was not ready in time.
     """
+    refuse_on_windows()
     context = multiprocessing.get_context("spawn")
     here, there = context.Pipe()
     process = context.Process(target=live, args=(suite, own, to, cluster, there), daemon=True)

@@ -33,3 +33,4 @@ for module, names in LACKING.items():
     for name in names.split():
         vars(module).pop(name, None)
 del asyncio.SelectorEventLoop.add_signal_handler, asyncio.SelectorEventLoop.remove_signal_handler
+sys.stdout.reconfigure(encoding="cp1252")
