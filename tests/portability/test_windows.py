@@ -139,7 +139,7 @@ MEMBERS = [
         for shared in (False, True, "process")
     ),
     "Jobs(sync.Store.from_env())",
-    "enter(Listener(None, '127.0.0.1:0', lifespan=False))",
+    "asyncio.run(Listener(None, '127.0.0.1:0', lifespan=False).start())",
     "FilesSuite().crash(DIRECTORY, print)",
     "start_member(None)",
     "cache.get('color')",
@@ -181,6 +181,7 @@ for way in sys.argv[1:]:
 """
 
 
+@pytest.mark.slow
 def test_every_start_of_a_member_is_refused(windows):
     lines = windows.run("-c", START_MEMBERS, *MEMBERS).splitlines()
     assert [line[: len(REFUSAL)] for line in lines] == [REFUSAL] * len(MEMBERS)
