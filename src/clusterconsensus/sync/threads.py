@@ -80,7 +80,7 @@ class Latch:
             self._wait_in_greenlet(math.inf if timeout is None else timeout)
         elif IS_WINDOWS:
             deadline = math.inf if timeout is None else steady_seconds() + timeout
-            while not self.is_set and (left := deadline - steady_seconds()) > 0:
+            while (left := deadline - steady_seconds()) > 0 and not self.is_set:
                 if self._lock.acquire(timeout=min(left, SIGNAL_POLL_SECONDS)):
                     self._lock.release()
         elif timeout is None:
