@@ -164,6 +164,7 @@ def test_show_prints_certificate_names_and_expiry(tmp_path: Path, capsys: Output
     assert re.match(r"CN=a: valid until \d{4}-\d\d-\d\d, 29 days from now\n", reported)
     assert reported.endswith("  authenticates member a\n  host ::1\n")
     assert certs("show", tmp_path / "member-a.pem", "--days", "31") == 1
+    assert "29 days from now: renew it" in capsys.readouterr().out
     both = tmp_path / "both.pem"
     both.write_text(
         (tmp_path / "authority.pem").read_text() + (tmp_path / "client-ops.pem").read_text()

@@ -143,6 +143,7 @@ def test_finding_is_complete_at_any_width(width):
 def test_silent_listener_is_reported_with_reason_and_next_step():
     view = view_with(a=[], b=[])
     view.take("silent", {"cluster": "shop", "member": "b", "reason": "b:2: refused"})
+    assert headline(view).plain.splitlines()[0].endswith(": problems")
     assert "b did not answer (b:2: refused). Check that it runs" in headline(view).plain
 
 

@@ -140,6 +140,15 @@ def test_fastapi_dependency_holds_a_blocking_lock_for_each_of_several_requests(s
         pass
 
 
+def test_fastapi_request_fails_if_its_dependency_has_lost_the_lock(site):
+    head = "from fastapi import FastAPI\napp, Store = FastAPI(), sync.Store\n"
+    losing = "\ndef import_orders(fence):\n    store.delete(store.range('lock/').kvs[0].key)\n"
+    site.write("app.py", FEED + head + example("threads.md", "Depends(") + losing)
+    _, [address] = serve(site, 1)
+    assert post(address, "/import")[0] == 500
+    until(lambda: site.logged("LeaseLostError"))
+
+
 @pytest.mark.parametrize(
     "factory",
     [
