@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -66,7 +67,8 @@ class Served:
         self.directories = {name: base / name for name in names} | dict(directories or {})
         self._options = options or {}
         self._manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self._manager.bind(str(base / "notify"))
+        self._short = tempfile.TemporaryDirectory(dir="/tmp")  # base may be too long for a socket
+        self._manager.bind(f"{self._short.name}/notify")
         self._manager.settimeout(PATIENCE)
         self.environment = {
             **os.environ,
@@ -94,6 +96,7 @@ class Served:
     def _end(self) -> None:
         self.kill(*self.processes)
         self._manager.close()
+        self._short.cleanup()
         self.ports.close()
 
     def start(self, *names: str) -> None:

@@ -24,6 +24,7 @@ from clusterconsensus.transport.forking import drop_at_fork
 from clusterconsensus.transport.paths import JSON_TYPE, UNIX_PREFIX, path_of
 from clusterconsensus.transport.sockets import disown, open_transport
 from clusterconsensus.transport.tls import Tls, names_in
+from clusterconsensus.transport.unix_paths import call_with_path
 
 try:
     import httptools
@@ -113,8 +114,6 @@ class HttpConnector:
                 await open_transport(loop.create_unix_connection, connection, sock, **options)
             else:
                 sock = await self._dial(loop, host, port)
-                with suppress(OSError):
-                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 await open_transport(loop.create_connection, connection, sock, **options)
         except (OSError, UnicodeError) as error:
             reason = str(error) if isinstance(error, ssl.SSLError) else reason_to_fail(error)
@@ -177,7 +176,7 @@ def _connect_unix(path: str) -> socket.socket:
     drop_at_fork(sock)
     try:
         sock.setblocking(False)
-        sock.connect(path)  # a Unix socket connects or fails at once
+        call_with_path(sock.connect, path)  # a Unix socket connects or fails at once
     except OSError:
         sock.close()
         raise

@@ -6,6 +6,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, cast
 
 from starlette.types import ASGIApp
@@ -98,7 +99,8 @@ class _ProtocolDetector(asyncio.Protocol):
         self._timer = asyncio.get_running_loop().call_later(DETECTION_SECONDS, self.abort)
         # A client that waits for events sends nothing, so only the kernel can notice its death.
         sock = self._transport.get_extra_info("socket")
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        with suppress(OSError):  # macOS refuses it after a reset
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self._connected.add(self)
         if len(self._connected) > self._max_connections:
             self.abort()

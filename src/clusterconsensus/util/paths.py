@@ -16,8 +16,6 @@ IDENTITY = "identity"
 """The file that makes a directory a member's; see ``storage.identity``."""
 SOCKET = "workers/socket"
 """The Unix socket in a member's directory."""
-MAX_SOCKET_PATH_BYTES = 103
-"""The longest socket path that all supported systems accept."""
 
 logger = logging.getLogger("clusterconsensus")
 

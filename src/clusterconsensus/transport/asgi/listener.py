@@ -47,6 +47,7 @@ from clusterconsensus.transport.tls import (
     period_in,
     reason_of,
 )
+from clusterconsensus.transport.unix_paths import call_with_path
 
 try:
     from uvicorn.config import Config
@@ -314,7 +315,7 @@ def listen_unix(address: str) -> socket.socket:
     drop_at_fork(sock)
     try:
         sock.setblocking(False)
-        sock.bind(path)
+        call_with_path(sock.bind, path)
         os.chmod(path, 0o600)  # no client can connect before listen()
         sock.listen(BACKLOG)
     except OSError as error:

@@ -15,7 +15,6 @@ this purpose a connection is also kept to members that only receive replies.
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections import deque
 from collections.abc import Sequence
 from http import HTTPStatus
@@ -93,7 +92,6 @@ class OutgoingConnection(SocketConnection, asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         self.names = names_in(transport.get_extra_info("peercert"))
-        transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         # The first request is the handshake. Send an empty one if nothing is queued.
         if self._peer.reached(self) and not self._send_next():
             leading = (item for item in self._peer.channels.values() if self._leads_to(item))

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import socket
 from typing import cast
 
 from clusterconsensus.transport.frames import (
@@ -62,9 +61,6 @@ class OutgoingConnection(SocketConnection, asyncio.BufferedProtocol):
         self.transport = cast(asyncio.Transport, transport)
         self.write = self.transport.write  # type: ignore[method-assign]  # saves a call
         self.names = names_in(transport.get_extra_info("peercert"))
-        self.transport.get_extra_info("socket").setsockopt(
-            socket.IPPROTO_TCP, socket.TCP_NODELAY, 1
-        )
         self.transport.set_write_buffer_limits(high=HIGH_WATER_BYTES, low=LOW_WATER_BYTES)
         if self._peer.reached(self):
             self._greet()

@@ -19,6 +19,7 @@ from typing import cast
 from clusterconsensus.store import line
 from clusterconsensus.transport.forking import drop_at_fork
 from clusterconsensus.transport.sockets import open_transport
+from clusterconsensus.transport.unix_paths import call_with_path
 
 RECONNECT_SECONDS = 1.0
 """The least time between two attempts to connect. A member of an earlier version has no line."""
@@ -40,7 +41,7 @@ def _connect(path: str) -> socket.socket:
     sock = _Socket(socket.AF_UNIX)
     drop_at_fork(sock)
     sock.setblocking(False)
-    sock.connect(path)  # a Unix socket connects or fails at once
+    call_with_path(sock.connect, path)  # a Unix socket connects or fails at once
     return sock
 
 
