@@ -7,17 +7,17 @@ import select
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from clusterconsensus.cli import main, supervisor
 from clusterconsensus.store.model.operations import RevokeLease
 from tests.cluster_lifecycle.served import PROGRAM
+from tests.harness.processes import is_alive
 from tests.patience import PATIENCE
 from tests.sync.helpers import served, until
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+needs_subreaper = pytest.mark.skipif(sys.platform != "linux", reason="only Linux adopts orphans")
 
 # Prints the pids of the supervisor, the script, a child and a daemon that ignores SIGTERM.
 TREE = """
@@ -26,12 +26,6 @@ sleep 300 & echo $!
 (setsid sh -c 'trap "" TERM; echo $$; exec sleep 300' &)
 wait
 """
-
-
-def is_alive(pid):
-    with contextlib.suppress(OSError):
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    return False
 
 
 @contextlib.contextmanager
@@ -50,6 +44,7 @@ def running(address, script, *options, pids):
                     os.kill(pid, signal.SIGKILL)
 
 
+@needs_subreaper
 @pytest.mark.parametrize(
     ("target", "number", "status"),
     [
@@ -72,6 +67,7 @@ def test_tree_is_dead_before_the_next_holder_starts(tmp_path, target, number, st
         assert process.wait(PATIENCE) == status
 
 
+@pytest.mark.slow
 def test_command_gets_its_grace_period_when_the_lock_is_broken(tmp_path):
     script = "trap 'sleep 0.1; echo cleaned; exit' TERM; sleep 300 & echo $!; wait"
     with served(tmp_path) as (store, address), running(address, script, pids=1) as (process, pids):
@@ -82,6 +78,7 @@ def test_command_gets_its_grace_period_when_the_lock_is_broken(tmp_path):
         assert not is_alive(pids[0])
 
 
+@needs_subreaper
 def test_background_job_keeps_the_lock_and_a_daemon_does_not(tmp_path):
     script = "echo $$; sleep 300 & echo $!; setsid sh -c 'echo $$; exec sleep 300' & exit 7"
     with served(tmp_path) as (store, address), running(address, script, pids=3) as (process, pids):
@@ -94,6 +91,7 @@ def test_background_job_keeps_the_lock_and_a_daemon_does_not(tmp_path):
         assert store.lock("job").acquire(timeout=0)
 
 
+@needs_subreaper
 def test_terminal_input_and_ctrl_c_reach_the_command(tmp_path):
     script = 'sleep 300 & read word </dev/tty; echo "$! got $word."; read word'
     login = (
@@ -137,3 +135,23 @@ def test_portable_scan_remembers_orphans(monkeypatch):
             assert tree.scan() == [child]
         finally:
             os.kill(child, signal.SIGKILL)
+
+
+COUNT_SCANS = """
+import socket
+from unittest.mock import Mock
+from clusterconsensus.cli import supervisor
+
+supervisor.IS_LINUX, supervisor.POLL_SECONDS = False, 3600
+supervisor._parents = scan = Mock(wraps=supervisor._parents)
+channel, other_end = socket.socketpair()
+supervisor.Supervisor(channel.fileno(), 0, supervisor.now() + 2).run(["sleep", "300"])
+print(scan.call_count)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.needs("ps")
+def test_exit_of_ps_does_not_start_the_next_portable_scan():
+    scans = subprocess.check_output([sys.executable, "-c", COUNT_SCANS], timeout=PATIENCE)
+    assert int(scans) < 15  # one at the start, and a few for the kill

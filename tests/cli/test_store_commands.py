@@ -12,6 +12,7 @@ from clusterconsensus.cli import main
 from clusterconsensus.cli.main import build_parser
 from clusterconsensus.cli.parsers.connection import addresses
 from tests.cluster_lifecycle.served import PROGRAM, Served, command
+from tests.harness.processes import is_alive
 from tests.patience import PATIENCE
 from tests.sync.helpers import until
 
@@ -76,7 +77,7 @@ def _locks(served):
         stdout=subprocess.PIPE,
         text=True,
     )
-    works = Path(f"/proc/{int(holder.stdout.readline())}/stat")
+    works = int(holder.stdout.readline())
     waiting = subprocess.Popen([*PROGRAM, "lock", "job", "--", "true"], env=served.environment)
 
     def places():
@@ -88,7 +89,7 @@ def _locks(served):
     assert places() == 1, "who is told to end leaves the line"
     holder.kill()
     holder.communicate()
-    until(lambda: not works.exists() or " Z " in works.read_text())
+    until(lambda: not is_alive(works))
 
 
 @pytest.mark.parametrize(

@@ -94,6 +94,18 @@ def send(pid, number):
         os.kill(pid, number)
 
 
+def is_alive(pid):
+    """Return whether a process exists and is not a zombie."""
+    if sys.platform == "linux":  # a container may have no ps
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/stat") as file:
+            return file.read().rpartition(")")[2].split()[0] != "Z"
+        return False
+    table = subprocess.check_output(["ps", "-A", "-o", "pid=", "-o", "stat="], text=True)
+    return any(
+        int(row[0]) == pid and row[-1][0] != "Z" for row in map(str.split, table.splitlines())
+    )
+
+
 def die_with_parent(parent):
     """Make the kernel kill this process when its parent dies, even while it is stopped (Linux)."""
     if sys.platform == "linux":

@@ -160,7 +160,8 @@ class Supervisor:
         wakeups, writer = os.pipe()
         os.set_blocking(writer, False)
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-        signal.signal(signal.SIGCHLD, lambda *_: None)
+        # Elsewhere, the exit of each scan's ``ps`` would wake the loop for another scan.
+        signal.signal(signal.SIGCHLD, (lambda *_: None) if IS_LINUX else signal.SIG_DFL)
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
             if signal.getsignal(number) != signal.SIG_IGN:  # the command inherits that, as of nohup
                 signal.signal(number, lambda *_: None)
