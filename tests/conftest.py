@@ -7,7 +7,9 @@ import gc
 import os
 import signal
 import sys
+import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -86,6 +88,13 @@ def reserved_ports(bind_watch: BindWatch) -> Iterator[None]:
         yield
     released, bind_watch.released = bind_watch.released, []
     assert not released, f"ports {released} were bound without a reservation: use Ports"
+
+
+@pytest.fixture
+def short_path() -> Iterator[Path]:
+    """Provide a folder for releases before 0.8.0, whose sockets need a short path without /proc."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        yield Path(folder).resolve()
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])

@@ -5,26 +5,35 @@ Compare the sets, not their sizes: a thread or descriptor of an earlier test can
 
 import contextlib
 import os
+import stat
 
 from tests.harness.ports import RESERVATIONS
 
 
 def thread_ids():
-    """Return the ids of all threads, including those that Python did not start."""
+    """Return the ids of all threads, including those that Python did not start (Linux)."""
     return set(os.listdir("/proc/self/task"))
 
 
 def descriptors():
-    """Return each open descriptor with the name of its file."""
+    """Return the number, the file type and the inode of each open descriptor."""
+    if os.path.isdir("/dev/fd"):
+        numbers = map(int, os.listdir("/dev/fd"))
+    else:
+        numbers = range(os.sysconf("SC_OPEN_MAX"))
     found = set()
-    for number in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(FileNotFoundError):  # closed meanwhile, as the listing's own is
-            found.add((number, os.readlink(f"/proc/self/fd/{number}")))
+    for number in numbers:
+        with contextlib.suppress(OSError):  # closed meanwhile, as the listing's own is
+            status = os.fstat(number)
+            found.add((number, stat.S_IFMT(status.st_mode), status.st_ino))
     return found
 
 
 def open_sockets():
-    """Return the names of the open sockets, except those that reserve ports."""
-    reserved = {str(each.fileno()) for each in RESERVATIONS}
-    names = (name for number, name in descriptors() if number not in reserved)
-    return {name for name in names if name.startswith("socket:")}
+    """Return an id of each open socket, except those that reserve ports."""
+    reserved = {each.fileno() for each in RESERVATIONS}
+    return {
+        inode or -number  # on macOS, a TCP socket has no inode
+        for number, kind, inode in descriptors()
+        if kind == stat.S_IFSOCK and number not in reserved
+    }

@@ -6,6 +6,7 @@ import asyncio
 import base64
 import os
 import shutil
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import count
@@ -141,7 +142,11 @@ async def browser(profile: Path) -> AsyncIterator[Page]:
         await reading
 
 
-needs_browser = pytest.mark.needs(CHROMIUM or "chromium")
+needs_browser = (
+    pytest.mark.needs(CHROMIUM or "chromium")
+    if sys.platform == "linux"
+    else pytest.mark.skip(reason="runs Linux's Chromium")
+)
 CUT_OFF = """
 [...document.querySelectorAll("body *")]
   .filter((one) => {

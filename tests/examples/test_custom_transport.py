@@ -32,7 +32,7 @@ class TestUnixTransport(TransportSuite):
     @pytest.fixture(autouse=True)
     def _directory(self) -> Iterator[None]:
         # Not pytest's: the path of a socket has at most 107 characters.
-        self.directory = Path(tempfile.mkdtemp(prefix="unix-"))
+        self.directory = Path(tempfile.mkdtemp(prefix="unix-", dir="/tmp"))
         yield
         shutil.rmtree(self.directory)
 

@@ -1,5 +1,6 @@
 """The harness leaves no process behind, and its failures say what happened."""
 
+import os
 import socket
 import subprocess
 import sys
@@ -16,7 +17,7 @@ from tests.released_ports import BindWatch
 def test_end_of_a_group_kills_the_children_too():
     with Process(["sh", "-c", "sleep 600 & echo; wait"], is_group=True, **PIPES) as shell:
         shell.read_line()
-        with open(f"/dev/fd/{shell.stdout.fileno()}", "rb") as output:
+        with open(os.dup(shell.stdout.fileno()), "rb") as output:
             shell.end()
             assert output.read() == b""  # the child held the pipe open
 
@@ -39,9 +40,10 @@ def test_wait_reports_the_last_ignored_error():
 
 def test_free_port_stays_reserved_before_and_between_its_servers():
     [port] = free_ports(1)
+    kind = socket.SOCK_STREAM if sys.platform == "linux" else socket.SOCK_DGRAM
     for _ in range(2):
         assert not is_listening(f"127.0.0.1:{port}")
-        with socket.socket() as other, pytest.raises(OSError, match="in use"):
+        with socket.socket(type=kind) as other, pytest.raises(OSError, match="in use"):
             other.bind(("127.0.0.1", port))
         socket.create_server(("127.0.0.1", port)).close()
 
@@ -59,8 +61,10 @@ def test_port_is_released_when_both_its_scope_and_its_owner_are_closed(order):
         assert held.fileno() == -1
 
 
-def test_bind_to_a_released_port_is_noticed(bind_watch):
+def test_bind_to_a_released_port_is_noticed(bind_watch, monkeypatch):
     [port] = free_ports(1)
+    if sys.platform != "linux":
+        monkeypatch.setattr("tests.released_ports.FIRST_EPHEMERAL_PORT", port)
     with BindWatch().installed() as unaware:  # the port stays reserved, but it has not seen that
         for _ in range(2):
             socket.create_server(("127.0.0.1", port)).close()

@@ -14,6 +14,7 @@ from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.asgi import connection, listener
 from clusterconsensus.transport.http import outgoing
 from clusterconsensus.transport.http.bodies import CHECKSUM_HEADER, checksum
+from clusterconsensus.transport.unix_paths import call_with_path
 from tests.http.helpers import listening, raw
 from tests.patience import PATIENCE, until
 from tests.transport.certificates import names_of, write
@@ -111,8 +112,10 @@ def test_response_is_kept_while_its_client_reads(
 
     async def main(client):
         loop, received = asyncio.get_running_loop(), 0
-        address = server.address.removeprefix("unix:")
-        await loop.sock_connect(client, address if family == "unix" else parse_address(address))
+        if family == "unix":
+            call_with_path(client.connect, server.address.removeprefix("unix:"))
+        else:
+            await loop.sock_connect(client, parse_address(server.address))
         await loop.sock_sendall(client, b"GET / HTTP/1.1\r\n\r\n")
         await until(
             lambda: any(each.flow and each.flow.write_paused for each in server.connections)

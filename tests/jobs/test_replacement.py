@@ -9,14 +9,14 @@ import pytest
 
 from clusterconsensus.cli.worker_parent import BEAT_SECONDS, BLOCKED_SECONDS
 from tests.harness.members import member_pid, stop_member
-from tests.harness.processes import Process, read_text
+from tests.harness.processes import Process, is_alive, read_text
 from tests.jobs.processes import Site
 from tests.patience import BUSY, PATIENCE
 from tests.sync.helpers import served, until
 
 pytestmark = pytest.mark.slow
 
-needs_proc = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc or prctl")
 
 PROGRAM = r"""
 import asyncio, ctypes, os, re, subprocess, threading, time
@@ -116,7 +116,7 @@ def holding(site):
 
 
 def is_gone(pid):
-    return read_text(Path(f"/proc/{pid}/stat")).rpartition(") ")[2][:1] in ("", "Z")
+    return not is_alive(pid)
 
 
 def waits_of(pid):
@@ -156,7 +156,7 @@ def test_job_that_outlasts_the_grace_period_of_a_replacement_keeps_its_only_try(
     assert (noted(site, "done")[0][0], site.held.dead()) == (1, [])
 
 
-@needs_proc
+@needs_linux
 def test_regular_expression_uses_its_own_tries_and_none_of_its_neighbour(site):
     worker = start(site)
     holding(site)
@@ -170,7 +170,7 @@ def test_regular_expression_uses_its_own_tries_and_none_of_its_neighbour(site):
     assert worker.wait(PATIENCE) == 0
 
 
-@needs_proc
+@needs_linux
 @pytest.mark.parametrize("how", ["command", "command and regex"])
 def test_commands_of_a_replaced_worker_end_before_the_retry(site, how):
     start(site)
@@ -179,7 +179,7 @@ def test_commands_of_a_replaced_worker_end_before_the_retry(site, how):
     assert is_gone(noted(site, "commands")[0][0])
 
 
-@needs_proc
+@needs_linux
 def test_worker_that_is_paused_within_the_limit_is_not_killed(site):
     worker = start(site, limit=3600, ttl=2)
     site.bad.put("sleep")
@@ -190,14 +190,13 @@ def test_worker_that_is_paused_within_the_limit_is_not_killed(site):
     assert (is_gone(child), site.logged("has blocked the worker")) == (False, 0)
 
 
-@needs_proc
+@needs_linux
 def test_log_shows_the_regular_expression_among_many_newer_threads(site):
     start(site)
     site.bad.put("threads and regex")
     until(lambda: site.logged(" in misbehave"))
 
 
-@needs_proc
 def test_blocked_worker_is_replaced_before_its_claim_expires_despite_a_long_limit(site):
     start(site, limit=3600, ttl=10)
     site.bad.put("regex")
@@ -276,8 +275,7 @@ def test_stopped_worker_whose_job_hangs_exits_without_a_successor(site, how, sta
     assert (worker.wait(PATIENCE), site.logged("running queue 'bad'")) == (status, 1)
 
 
-@needs_proc
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGHUP])
+@pytest.mark.parametrize("number", [pytest.param(signal.SIGKILL, marks=needs_linux), signal.SIGHUP])
 def test_fatal_signal_to_the_command_ends_even_a_blocked_worker(site, number):
     worker = start(site, limit=3600)
     site.bad.put("regex")

@@ -227,6 +227,6 @@ STEP = re.compile(
     ids="-".join,
 )
 def test_each_finding_ends_with_the_next_step(master, changes):
-    found = findings(replace(master, **{"followers": {"b": 1}} | changes))
+    found = findings(replace(master, **{"followers": {"b": 1}, "directory": "/data"} | changes))
     assert found
     assert [each.text for each in found if not STEP.fullmatch(each.text)] == []

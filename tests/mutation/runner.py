@@ -32,7 +32,8 @@ def forked(generate):
     if not child:
         try:
             os.setpgid(0, 0)
-            resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
+            if sys.platform == "linux":  # macOS refuses a limit below the mapped size
+                resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
             for value in generate():
                 writer.send(value)
         finally:

@@ -384,6 +384,7 @@ def test_failing_proxy_does_not_prevent_collections(proxy):
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc keeps the gaps")
+@has_proc
 def test_gaps_in_the_heap_are_returned_to_the_system():
     run_alone("""
         import mmap, pathlib

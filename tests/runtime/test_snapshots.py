@@ -164,7 +164,11 @@ def test_deferred_snapshot_is_taken_after_burst(
     run(main())
 
 
-def test_each_snapshot_defers_the_next_one_of_a_burst(tmp_path: Path) -> None:
+def test_each_snapshot_defers_the_next_one_of_a_burst(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("clusterconsensus.storage.system._FULL_SYNC", None)  # waits in real time
+
     async def main() -> None:
         stand = Stand(tmp_path, snapshot_log_bytes=10_000)
         for seq in (11, 25, 55):

@@ -4,6 +4,7 @@ import socket
 
 from clusterconsensus.client.failover import Failover
 from clusterconsensus.store import line
+from clusterconsensus.transport.unix_paths import call_with_path
 from tests.patience import PATIENCE
 from tests.sync.helpers import until
 
@@ -38,7 +39,7 @@ class RawLine(socket.socket):
     def __init__(self, directory):
         super().__init__(socket.AF_UNIX)
         self.settimeout(PATIENCE)
-        self.connect(str(directory / "workers" / "line"))
+        call_with_path(self.connect, str(directory / "workers" / "line"))
 
     def post(self, body):
         body = body if isinstance(body, bytes) else line.encode(body)

@@ -6,7 +6,6 @@ import inspect
 import itertools
 import json
 import os
-import socket
 import typing
 from unittest.mock import MagicMock, Mock
 
@@ -20,6 +19,7 @@ from clusterconsensus.store.shared import config as config_module
 from clusterconsensus.store.shared import endpoint
 from clusterconsensus.store.shared.config import MemberConfig
 from clusterconsensus.store.shared.process import bootstrap, messages
+from clusterconsensus.transport.asgi.listener import listen_unix
 from tests.patience import PATIENCE
 from tests.samples import markers, received, sample, variations
 
@@ -199,7 +199,7 @@ def test_worker_describes_itself_to_a_process_that_is_already_there(tmp_path):
                 if next(numbers):
                     await reader.read()
 
-        listener = socket.create_server(str(tmp_path / "workers/attach"), family=socket.AF_UNIX)
+        listener = listen_unix(str(tmp_path / "workers/attach"))
         server = await asyncio.start_unix_server(attach, sock=listener)
         async with asyncio.timeout(PATIENCE), server, Store(**options, shared="process"):
             return [msgspec.structs.asdict(await hellos.get()) for _ in range(2)]

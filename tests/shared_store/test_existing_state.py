@@ -11,6 +11,7 @@ import pytest
 from clusterconsensus import Settings, StorageError, sync
 from clusterconsensus.store.caller.remote import line_connections
 from clusterconsensus.store.shared.endpoint import Endpoint
+from clusterconsensus.transport.unix_paths import call_with_path
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.shared_store.helpers import member_pid, stop_member
@@ -74,7 +75,7 @@ def test_member_starts_among_leftovers_and_keeps_its_files_private(
     folder.chmod(0o777)
     for name in ("socket", "line", "attach"):
         with socket.socket(socket.AF_UNIX) as stale:
-            stale.bind(str(folder / name))
+            call_with_path(stale.bind, str(folder / name))
         (folder / name).chmod(0o666)
     (folder / "process").touch()
     (directory / "lock").write_text("9" * 1000)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus import ConsensusError, Outcome, OutcomeUnknownError, Settings, sync
+from tests.cluster_lifecycle.children import SOURCE
 from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
@@ -26,8 +27,8 @@ PATIENT = Settings(submit_timeout_seconds=PATIENCE)
 
 
 @pytest.fixture
-def options(tmp_path):
-    directory = str(tmp_path / "a")
+def options(short_path, request):
+    directory = str(short_path / getattr(request, "param", "a"))
     with contextlib.closing(Ports()) as ports:
         yield {"members": {"a": ports.take()}, "directory": directory, "shared": "process"}
     stop_member(directory)
@@ -58,6 +59,21 @@ def run(name, options, source=None):
     assert (done.returncode, done.stderr) == (0, "")
     reports = [json.loads(each) for each in done.stdout.splitlines()]
     return [each for sums, _ in reports for each in sums], sum(count for _, count in reports)
+
+
+@contextlib.contextmanager
+def running_member(options, source):
+    """Yield a process that runs the member until its input is closed."""
+    program = (
+        "import sys; from clusterconsensus import sync\n"
+        f"store = sync.Store('a', **{options | {'shared': True}!r})\n"
+        "print(store.runs_member, flush=True); sys.stdin.read()"
+    )
+    env = os.environ | {"PYTHONPATH": str(source)}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", program], env=env, text=True, **pipes) as process:
+        assert process.stdout.readline() == "True\n"
+        yield process
 
 
 @pytest.mark.parametrize("name", ["forks", "greenlets", "signals"])
@@ -112,22 +128,27 @@ def test_released_worker_shares_a_member_with_a_line(store, options, tmp_path_fa
     assert sorted(sums) == list(range(1, 41))
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="0.7.0 needs /proc for a long directory")
+@pytest.mark.parametrize("options", ["long" * 30], indirect=True, ids=["long"])
+@pytest.mark.parametrize("is_member_old", [False, True])
+def test_long_directory_is_shared_with_0_7_0(options, tmp_path_factory, is_member_old):
+    options["shared"] = True
+    old = unpacked(RELEASES[7], tmp_path_factory)
+    member, worker = (old, SOURCE) if is_member_old else (SOURCE, old)
+    with running_member(options, member):
+        assert sorted(run("locks", options, worker)[0]) == list(range(1, 21))
+
+
 def test_member_of_0_5_0_is_used_over_http(options, tmp_path_factory, http):
     with sync.Store("a", **options | {"shared": True}):
         pass  # it leaves the socket file of its line behind
-    program = (
-        "import sys; from clusterconsensus import sync\n"
-        f"store = sync.Store('a', **{options | {'shared': True}!r})\n"
-        "print(store.runs_member, flush=True); sys.stdin.read()"
-    )
-    env = os.environ | {"PYTHONPATH": str(unpacked(RELEASES[5], tmp_path_factory))}
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-c", program], env=env, text=True, **pipes) as old:
-        assert old.stdout.readline() == "True\n"
-        with sync.Store("a", **options | {"shared": True}, settings=PATIENT) as store:
-            counter = store.counter("n")
-            assert [counter.add() for _ in range(5)] == [1, 2, 3, 4, 5]
-            assert http == ["session", *["submit"] * 5]
-            old.stdin.close()
-            wait_for_line(store, http)  # this process has taken the member over
-            assert counter.add() == 6
+    with (
+        running_member(options, unpacked(RELEASES[5], tmp_path_factory)) as old,
+        sync.Store("a", **options | {"shared": True}, settings=PATIENT) as store,
+    ):
+        counter = store.counter("n")
+        assert [counter.add() for _ in range(5)] == [1, 2, 3, 4, 5]
+        assert http == ["session", *["submit"] * 5]
+        old.stdin.close()
+        wait_for_line(store, http)  # this process has taken the member over
+        assert counter.add() == 6

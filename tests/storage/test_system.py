@@ -48,6 +48,7 @@ def test_unsupported_directory_fsync_falls_back_to_global_sync(
     def refuse(descriptor: int) -> None:
         raise OSError(answers.pop(0), "refused")
 
+    monkeypatch.setattr(system, "_FULL_SYNC", None)
     monkeypatch.setattr(os, "fsync", refuse)
     monkeypatch.setattr(os, "sync", lambda: synced.append("all"))
     RealFiles().sync_directory(str(tmp_path))

@@ -15,6 +15,7 @@ from pathlib import Path
 from clusterconsensus import ConsensusError, Member, TcpTransport
 from clusterconsensus.sync import Participant
 from tests.participant.helpers import STEADY, Book
+from tests.resources import descriptors
 
 
 def make(base: Path, name: str, address: str) -> Participant[Book]:
@@ -36,14 +37,10 @@ def say(*words: object) -> None:
 def internet_sockets() -> int:
     """Return the number of internet sockets that this process holds."""
     count = 0
-    for name in os.listdir("/proc/self/fd"):
-        try:
-            if not stat.S_ISSOCK(os.fstat(int(name)).st_mode):
-                continue
-        except OSError:
-            continue  # that of the listing itself
-        with socket.socket(fileno=os.dup(int(name))) as found:
-            count += found.family == socket.AF_INET
+    for number, kind, _ in descriptors():
+        if kind == stat.S_IFSOCK:
+            with socket.socket(fileno=os.dup(number)) as found:
+                count += found.family == socket.AF_INET
     return count
 
 

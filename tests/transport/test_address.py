@@ -9,6 +9,7 @@ import functools
 import os
 import re
 import socket
+import sys
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -93,6 +94,9 @@ def run(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     return in_a_loop
 
 
+needs_second_loopback = pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")
+
+
 def resolver(monkeypatch: pytest.MonkeyPatch, name: str, *addresses: str) -> None:
     """Let a name have these addresses."""
     ask = socket.getaddrinfo
@@ -105,6 +109,7 @@ def resolver(monkeypatch: pytest.MonkeyPatch, name: str, *addresses: str) -> Non
     monkeypatch.setattr(socket, "getaddrinfo", answer)
 
 
+@needs_second_loopback
 @run
 async def test_connect_tries_next_address_if_first_hangs(
     monkeypatch: pytest.MonkeyPatch,
@@ -126,6 +131,7 @@ async def test_connect_tries_next_address_if_first_hangs(
         assert reached.getpeername() == ("127.0.0.1", port)
 
 
+@needs_second_loopback
 @run
 async def test_connect_is_refused_if_all_addresses_refuse(monkeypatch: pytest.MonkeyPatch) -> None:
     resolver(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
@@ -134,6 +140,15 @@ async def test_connect_is_refused_if_all_addresses_refuse(monkeypatch: pytest.Mo
         port = unused.getsockname()[1]
         with pytest.raises(ConnectionRefusedError):
             await connect(asyncio.get_running_loop(), "two.test", port)
+
+
+@run
+async def test_connect_disables_nagles_algorithm() -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        await connect(asyncio.get_running_loop(), *server.getsockname()) as sock,
+    ):
+        assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
 @run

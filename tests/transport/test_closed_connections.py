@@ -30,6 +30,7 @@ from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.paths import path_of
 from clusterconsensus.transport.tcp import TcpTransport, incoming
 from clusterconsensus.transport.tls import CLIENT_NAME
+from clusterconsensus.transport.unix_paths import call_with_path
 from tests.garbage import left_in_cycles
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE, until
@@ -154,7 +155,10 @@ def visit(address, context, dialogue, ending):
 def _visit(address, context, dialogue, ending):
     sock = socket.socket(socket.AF_UNIX if isinstance(address, str) else socket.AF_INET)
     sock.settimeout(PATIENCE)
-    sock.connect(address)
+    if sock.family == socket.AF_UNIX:
+        call_with_path(sock.connect, address)
+    else:
+        sock.connect(address)
     if context is not None and not ending.endswith("in the handshake"):
         sock = context.wrap_socket(sock)
     with sock:

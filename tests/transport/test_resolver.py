@@ -16,10 +16,11 @@ from clusterconsensus.client.admin import AdminClient
 from clusterconsensus.errors import ParticipantClosedError, TransportError
 from clusterconsensus.store import Store, StoreClient
 from clusterconsensus.transport import endpoint, resolver
-from clusterconsensus.transport.address import connect, listen, reason_to_fail
+from clusterconsensus.transport.address import connect, listen, parse_address, reason_to_fail
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.resolver import RESOLVER, NameLookupError
+from tests.harness.ports import Ports
 from tests.patience import PATIENCE, until
 from tests.transport.helpers import attached, member, run
 from tests.transport.names import NameServer
@@ -124,12 +125,12 @@ def test_errors_of_connecting_and_listening_name_the_lookup(names, each_loop, mo
         loop = asyncio.get_running_loop()
         with pytest.raises(TransportError, match=r"listen on b.test:0: the lookup of 'b.test' f"):
             await listen(loop, "b.test:0", 1)
-        with socket.socket() as unused:
-            unused.bind(("127.0.0.1", 0))
+        with Ports() as ports:
+            _, unused = parse_address(ports.take())
             reasons = []
             for _ in range(2):
                 with pytest.raises(ConnectionRefusedError) as raised:
-                    await connect(loop, "a.test", unused.getsockname()[1])
+                    await connect(loop, "a.test", unused)
                 reasons.append(reason_to_fail(raised.value))
                 names.hosts.clear()
         assert reasons[0] == "Connection refused"
@@ -273,8 +274,8 @@ assert os.waitpid(child, 0)[1] == 0
 def test_hanging_lookup_delays_neither_a_forked_child_nor_the_exit(threads):
     if threads == "gevent":
         pytest.importorskip("gevent")
-    with socket.socket() as unused:
-        unused.bind(("127.0.0.1", 0))
-        command = [sys.executable, "-c", PROGRAM, threads, f"a.test:{unused.getsockname()[1]}"]
+    with Ports() as ports:
+        _, unused = parse_address(ports.take())
+        command = [sys.executable, "-c", PROGRAM, threads, f"a.test:{unused}"]
         ended = subprocess.run(command, capture_output=True, timeout=PATIENCE, check=False)
     assert (ended.returncode, ended.stderr) == (0, b"")

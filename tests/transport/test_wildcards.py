@@ -1,9 +1,10 @@
-"""Listeners on ``*`` and ``[::]``. The address 127.0.0.2 stands for the host's network address."""
+"""Listeners on ``*`` and ``[::]``."""
 
 import asyncio
 import errno
 import os
 import socket
+import sys
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 
 import pytest
@@ -21,8 +22,14 @@ from clusterconsensus.transport.http import HttpTransport
 from tests.harness.ports import Ports
 from tests.participant.helpers import cluster, run
 
+NETWORK_HOST = "127.0.0.2" if sys.platform == "linux" else "127.0.0.1"
+"""Stands for the host's network address. Other systems have only one loopback address."""
+
 TRANSPORTS = {"tcp": TcpTransport, "http": HttpTransport, "grpc": GrpcTransport}
 KINDS = [*TRANSPORTS, "admin", "probes", "etcd"]
+needs_exclusive_ports = pytest.mark.skipif(
+    sys.platform != "linux", reason="BSD lets a wildcard and a specific address share a port"
+)
 both_spellings = pytest.mark.parametrize("host", ["*", "[::]"])
 
 
@@ -79,9 +86,9 @@ async def listening(kind, address, directory, *, plain_text=True):
 def test_wildcard_accepts_both_families(kind, host, port, tmp_path):
     async def main():
         async with listening(kind, f"{host}:{port}", tmp_path):
-            assert accepts("127.0.0.2", port)
+            assert accepts(NETWORK_HOST, port)
             assert accepts("::1", port)
-        assert not accepts("127.0.0.2", port)
+        assert not accepts(NETWORK_HOST, port)
         assert not accepts("::1", port)
 
     run(main())
@@ -105,11 +112,12 @@ def test_wildcard_accepts_ipv4_where_ipv6_is_off(kind, host, port, tmp_path, mon
 
     async def main():
         async with listening(kind, f"{host}:{port}", tmp_path):
-            assert accepts("127.0.0.2", port)
+            assert accepts(NETWORK_HOST, port)
 
     run(main())
 
 
+@needs_exclusive_ports
 @both_spellings
 def test_held_ipv4_port_leaves_ipv6_and_is_logged(host, port, tmp_path, caplog, monkeypatch):
     async def main():
@@ -127,7 +135,9 @@ def test_held_ipv4_port_leaves_ipv6_and_is_logged(host, port, tmp_path, caplog, 
         run(main())
 
 
-@pytest.mark.parametrize("second", ["*", "[::]", "localhost"])
+@pytest.mark.parametrize(
+    "second", ["*", "[::]", pytest.param("localhost", marks=needs_exclusive_ports)]
+)
 def test_refused_second_listener_leaves_the_first_intact(second, port, tmp_path, monkeypatch):
     found = [(socket.AF_INET, ("127.0.0.1", port)), (socket.AF_INET6, ("::1", port, 0, 0))]
     results = [(family, socket.SOCK_STREAM, 0, "", address) for family, address in found]
@@ -137,7 +147,7 @@ def test_refused_second_listener_leaves_the_first_intact(second, port, tmp_path,
         async with listening("tcp", f"*:{port}", tmp_path):
             with pytest.raises(TransportError, match="The port is held"):
                 await listen(asyncio.get_running_loop(), f"{second}:{port}", 1)
-            assert accepts("127.0.0.2", port)
+            assert accepts(NETWORK_HOST, port)
 
     run(main())
 
@@ -197,7 +207,7 @@ def test_port_zero_is_free_in_both_families(monkeypatch):
             sockets = await listen(asyncio.get_running_loop(), "*:0", 1)
             [port] = {stack.enter_context(sock).getsockname()[1] for sock in sockets}
             assert port not in rivals
-            assert accepts("127.0.0.2", port)
+            assert accepts(NETWORK_HOST, port)
             assert accepts("::1", port)
 
     run(main())

@@ -13,7 +13,6 @@ import asyncio
 import os
 import tracemalloc
 import unittest
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -313,9 +312,8 @@ class TransportSuite(TransportHarness):
 
 
 def open_descriptors() -> set[int]:
-    """Return this process's open file descriptors, or an empty set if ``/proc`` is unavailable."""
+    """Return this process's open file descriptors; without ``/proc``, those below 4,096."""
     try:
-        names: Iterable[str] = os.listdir("/proc/self/fd")
+        return set(map(int, os.listdir("/proc/self/fd")))
     except OSError:
-        return set()
-    return {int(name) for name in names}
+        return set(filter(os.path.exists, range(4096)))

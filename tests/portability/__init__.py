@@ -1,0 +1,1 @@
+"""Runs the package under imitations of other operating systems."""
