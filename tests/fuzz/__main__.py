@@ -15,17 +15,12 @@ import time
 from pathlib import Path
 from random import Random
 
+from clusterconsensus.util.footprint import current_bytes
 from tests.fuzz.mutating import mutated
 from tests.fuzz.targets import TARGETS
 
 ROOM_BYTES = 256 * 1024 * 1024
 """In addition to the process's initial memory."""
-
-
-def resident_bytes() -> int:
-    """The memory that this process holds now."""
-    pages = int(Path("/proc/self/statm").read_text().split()[1])
-    return pages * resource.getpagesize()
 
 
 async def fuzz(name: str, inputs: int, seed: int) -> None:
@@ -34,7 +29,7 @@ async def fuzz(name: str, inputs: int, seed: int) -> None:
     async with TARGETS[name]() as target:
         for sample in target.samples:
             await target.feed(sample)
-        before = resident_bytes()
+        before = current_bytes()
         begin = time.monotonic()
         for number in range(inputs):
             data = mutated(target.samples, random)
@@ -46,7 +41,7 @@ async def fuzz(name: str, inputs: int, seed: int) -> None:
             if number % 100 == 0:
                 await asyncio.sleep(0)  # timers that were cancelled go
         seconds = time.monotonic() - begin
-        grown = (resident_bytes() - before) / 2**20
+        grown = (current_bytes() - before) / 2**20
         print(f"{name}: {inputs} inputs in {seconds:.0f} s, {grown:+.1f} MiB kept", flush=True)
 
 

@@ -15,7 +15,7 @@ from typing import Any
 from clusterconsensus import Member, Participant
 from clusterconsensus.admin import Admin
 from clusterconsensus.transport.registry import make_transport
-from tests.fuzz.__main__ import resident_bytes
+from clusterconsensus.util.footprint import current_bytes
 
 
 class Echo:
@@ -67,7 +67,7 @@ async def main(kind: str, address: str, directory: str) -> None:
                 "role": status.role,
                 "ballot": str(status.ballot),
                 "longest": held.longest,
-                "bytes": resident_bytes(),
+                "bytes": current_bytes(),
             }
             held.longest = 0.0
             print(json.dumps(reported), flush=True)

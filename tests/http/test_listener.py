@@ -26,7 +26,7 @@ from clusterconsensus.transport.asgi import admission, connection, listener
 from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.http.transport import HttpTransport
 from tests.http.helpers import Raw, listening, raw
-from tests.patience import until
+from tests.patience import PATIENCE, until
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import Recorder, run
 
@@ -326,8 +326,9 @@ def test_max_connections_limits_client_count() -> None:
     run(main())
 
 
-def test_hundreds_of_clients_stay_connected() -> None:
+def test_hundreds_of_clients_stay_connected(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each client sends a request, and reuses its connection after all others have connected."""
+    monkeypatch.setattr(connection, "HEAD_SECONDS", PATIENCE)  # the first waits for 699 others
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(before[1], 20_000), before[1]))
 
