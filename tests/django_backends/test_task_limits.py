@@ -7,6 +7,7 @@ import time
 import pytest
 from django.db import connections
 
+from clusterconsensus.jobs import time_limit
 from tests.django_backends import task_app
 from tests.django_backends.task_app import MODULE, backend, configured, refreshed, work
 from tests.patience import PATIENCE
@@ -22,9 +23,14 @@ def fail(context):
     raise ValueError("no luck")
 
 
-def test_slow_task_stops_in_each_attempt_before_the_next_begins(app, signalled):
+def test_slow_task_stops_in_each_attempt_before_the_next_begins(app, signalled, monkeypatch):
+    # Only the task advances the clock, or a busy machine could reach the limit before it begins.
+    now = [time_limit.steady_seconds()]
+    monkeypatch.setattr(time_limit, "steady_seconds", lambda: now[0])
+
     def newsletter(context):
         try:
+            now[0] += STOP["TIME_LIMIT"]
             while True:
                 time.sleep(0.002)
         finally:

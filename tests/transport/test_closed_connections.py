@@ -190,6 +190,13 @@ def owner_of(each):
     return f"{type(each).__module__}.{type(each).__name__}"
 
 
+@pytest.fixture(autouse=True)
+def earlier_objects():
+    """Keep what earlier tests have left, so that it cannot become garbage during this one."""
+    gc.collect()
+    return [each for each in gc.get_objects() if type(each).__module__ != "builtins"]
+
+
 @asynccontextmanager
 async def leaving_nothing(name, owners=OWNERS):
     """Assert that neither a cycle nor a timer keeps the connections that a block has made."""
