@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import os
 import signal
 import sys
@@ -23,16 +24,29 @@ MOST_WORK_SECONDS = 60.0
 """The CPU time limit of one test, including its subprocesses. It is independent of the machine's
 load; pytest's timeout only ends tests that hang."""
 
+YOUNG_OBJECTS = 10_000
+"""The garbage collector's first threshold. With Python's own, collections slow the run."""
+FREEZE_EVERY_TESTS = 50
+_finished_tests = itertools.count(1)
+
 
 def pytest_configure() -> None:
     """Set up the environment, which subprocesses inherit. Skip the system's CA certificates, which
     take 0.1 s to load. Restore SIGINT, which shells ignore in background jobs."""
+    gc.set_threshold(YOUNG_OBJECTS)
     os.environ["SSL_CERT_FILE"] = os.devnull
     os.environ["TEST_BUSY_FACTOR"] = str(BUSY)  # parallel workers must sort by the same timeouts
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # under nohup
         signal.signal(signal.SIGHUP, lambda *_: None)  # subprocesses then get the default action
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Apply the marker ``slow_with``."""
+    for marker in item.iter_markers("slow_with"):
+        if all(item.callspec.params[name] in values for name, values in marker.kwargs.items()):
+            item.add_marker("slow")
 
 
 @pytest.hookimpl(trylast=True)
@@ -54,6 +68,13 @@ def pytest_collection_finish() -> None:
         hypothesis.find(hypothesis.strategies.none(), lambda _: True, settings=settings)
     gc.collect()
     gc.freeze()
+
+
+def pytest_runtest_logfinish() -> None:
+    """Also exclude what finished tests have left alive, such as their reports."""
+    if next(_finished_tests) % FREEZE_EVERY_TESTS == 0:
+        gc.collect()
+        gc.freeze()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

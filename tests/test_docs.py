@@ -392,6 +392,7 @@ class Shop:
             await self.kill(name)
 
 
+@pytest.mark.slow
 def test_the_apple_shop_of_the_readme_survives_a_kill(tmp_path: Path) -> None:
     async def run() -> list[int]:
         shop = Shop(tmp_path)

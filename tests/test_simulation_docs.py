@@ -76,6 +76,7 @@ def test_fixed_tutorial_example_passes(tmp_path: Path) -> None:
     assert "2 seeds in" in ended.stdout
 
 
+@pytest.mark.slow
 def test_tutorial_tests_pass(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(RIGHT, encoding="utf-8")
     fewer = IN_A_TEST
@@ -88,6 +89,7 @@ def test_tutorial_tests_pass(tmp_path: Path) -> None:
     assert "3 passed" in ended.stdout
 
 
+@pytest.mark.slow
 def test_cluster_simulation_also_catches_buggy_tutorial_example(tmp_path: Path) -> None:
     """The members' results differ, so the isolated state checks are not needed."""
     code = WRONG.replace("return list(self.reserved)", "return [self.changed]")

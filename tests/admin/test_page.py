@@ -52,6 +52,7 @@ async def another_leads(cluster: Cluster, member: ClusterMember) -> ClusterMembe
     return master
 
 
+@pytest.mark.slow
 @needs_browser
 def test_page_shows_failover_live(tmp_path: Path) -> None:
     async def main() -> None:

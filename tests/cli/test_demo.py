@@ -48,6 +48,7 @@ def run_demo(*options: str, command: tuple[str, ...] = COMMAND) -> tuple[int, Re
     return process.returncode, msgspec.json.decode(process.stdout, type=Report)
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_demo_loses_no_writes_and_keep_flag_preserves_its_directory(temporary: Path) -> None:
     status, report = run_demo("--seconds", str(how_many(3, 6)), "--seed", "5", "--keep")

@@ -83,6 +83,7 @@ class Started(Served):
                 self.must("snapshot", "save", str(base / f"{number}.snap"))
 
 
+@pytest.mark.slow
 def test_restored_cluster_is_unhealthy_until_its_members_are_added(tmp_path):
     with Started(tmp_path, "abc") as served:
         served.start_alone()

@@ -48,6 +48,7 @@ async def notes(cluster):
     return {state.bookings[0].note for state in (await cluster.states()).values()}
 
 
+@pytest.mark.slow_with(version=[FIRST])
 @pytest.mark.parametrize("version", [FIRST, DECLARED[3]])
 def test_restarts_elections_and_transfers_digest_no_large_state(monkeypatch, digests, version):
     treat_as_large(monkeypatch, 20)
@@ -136,6 +137,7 @@ def test_dict_order_causes_no_repair_and_few_digests(monkeypatch, digests):
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow_with(names=["abcde"])
 @pytest.mark.usefixtures("size")
 @pytest.mark.parametrize("names", ["abc", "abcde"])
 @pytest.mark.parametrize("victim", "ab")

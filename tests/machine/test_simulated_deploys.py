@@ -296,6 +296,7 @@ def test_followers_with_another_dependency_never_overrule_the_master(
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow_with(seed=range(1, 4))
 @pytest.mark.parametrize("seed", range(4))
 def test_transfer_without_digests_does_not_confirm_a_third_member(monkeypatch, seed):
     slow_digests(monkeypatch, 3)

@@ -156,6 +156,7 @@ def test_only_member_connected_to_majority_becomes_master(tmp_path: Path) -> Non
     live(tmp_path, "abcde", story)
 
 
+@pytest.mark.slow
 def test_cluster_makes_progress_over_lossy_and_slow_links(tmp_path: Path) -> None:
     require_hosts(*NEEDED_FOR_DELAYS)
 

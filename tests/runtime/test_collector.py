@@ -198,6 +198,7 @@ LEAK = """
         collector.COUNT_SECONDS = 1000"""
 
 
+@pytest.mark.slow_with(freed=[300])
 @has_proc
 @pytest.mark.parametrize(
     ("live", "freed", "gauge"),

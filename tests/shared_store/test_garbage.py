@@ -62,6 +62,7 @@ def work(directory, members):
             print("done", flush=True)
 
 
+@pytest.mark.slow
 def test_repeated_calls_leave_no_cycles_in_the_members(tmp_path):
     with contextlib.ExitStack() as stack:
         ports = stack.enter_context(contextlib.closing(Ports()))

@@ -166,6 +166,7 @@ async def test_queue_delivers_the_largest_value_after_a_delay(setup):
         assert entry.value == value
 
 
+@pytest.mark.slow_with(kind=["shared", "blocking-shared"])
 @on(*contract.ALL)
 async def test_queue_runs_a_job_until_the_store_is_closed(setup):
     def job(entry):
@@ -379,6 +380,7 @@ async def test_waits_can_be_cancelled_anywhere(setup):
         await at_every_point(setup, scenario)
 
 
+@pytest.mark.slow_with(kind=["remote"])
 @on(*contract.ASYNCHRONOUS)
 async def test_cancelled_take_counts_only_delivered_tries(setup):
     queue = setup.store.queue("x", ttl=TTL)

@@ -32,16 +32,19 @@ def test_random_changes_have_the_results_of_the_release_even_across_snapshots():
     assert legacy_digest(40, reloaded) == printed_by_911e203
 
 
+@pytest.mark.slow
 def test_random_changes_of_level_4_have_the_results_and_snapshots_of_the_release():
     printed_by_6d15076 = "69fdd73f43f3b71c0a0def69db6ee0c3daeed58ce0ac5067f9e25f40e1544ae1"
     assert level_4_digest(20, reloaded) == printed_by_6d15076
 
 
+@pytest.mark.slow
 def test_random_changes_of_level_5_have_the_results_and_snapshots_of_the_release():
     printed_by_1c0359d = "748905d7552650952dc2316310bb8d10285ea19e5241e2ecbdfc472d097f4c0c"
     assert level_5_digest(20, reloaded) == printed_by_1c0359d
 
 
+@pytest.mark.slow
 def test_random_changes_of_level_6_have_the_results_and_snapshots_of_the_release():
     printed_by_1d1296a3 = "6fad86d208399702aec1c5d5eb35e487ef73beb7024ed00e2ca43e4972d0aeef"
     assert level_6_digest(20, reloaded) == printed_by_1d1296a3

@@ -78,6 +78,7 @@ def limit_for(others):
     return 1.0 if others == "unjoined" else 3 * SILENCE_SECONDS
 
 
+@pytest.mark.slow_with(timeout=[500])
 @pytest.mark.parametrize("others", OTHERS)
 @pytest.mark.parametrize("timeout", [0.5, None, 500])
 @pytest.mark.parametrize("call", ["get", "delete"])
@@ -247,6 +248,7 @@ async def read_during_pause(client, seconds, fault="silent"):
     client.fault = lambda exchange: None
 
 
+@pytest.mark.slow_with(seconds=[8])
 @pytest.mark.parametrize("fault", ["silent", "broken"])
 @pytest.mark.parametrize("seconds", [1, 8])
 def test_short_reads_during_separate_pauses_do_not_move_the_client(seconds, fault):

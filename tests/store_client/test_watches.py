@@ -199,6 +199,7 @@ def test_a_watch_above_a_limit_fails_alone(monkeypatch, module, limit):
     simulate(main)
 
 
+@pytest.mark.slow_with(seed=range(2, 6))
 @pytest.mark.parametrize("seed", range(6))
 def test_watches_match_the_history_behind_a_faulty_load_balancer(monkeypatch, seed):
     async def main(rig):

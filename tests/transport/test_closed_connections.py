@@ -232,6 +232,7 @@ def shorten_timeouts(patch, ending):
 KINDS = ["tcp", "http", "admin", "etcd json", "etcd grpc", "grpc"]
 
 
+@pytest.mark.slow_with(kind=["admin", "etcd json"], is_encrypted=[True])
 @pytest.mark.usefixtures("each_loop")
 @pytest.mark.parametrize(
     ("kind", "is_encrypted"),

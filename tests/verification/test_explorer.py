@@ -168,6 +168,7 @@ def walk(space: Space, rng: random.Random, length: int) -> tuple[list[Move], Sta
     return moves, state
 
 
+@pytest.mark.slow_with(seed=range(2, 6))
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("changes", [{}, {"reorder": True}, {"probes": True}, {"members": 5}])
 def test_cached_transitions_match_scenario_runner_on_random_walk(

@@ -268,6 +268,7 @@ def test_stale_follow_updates_location_of_moved_lines(
     assert read(text.read_text())[name] == named(name)
 
 
+@pytest.mark.slow
 def test_stale_reports_closest_match_for_deleted_lines(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
