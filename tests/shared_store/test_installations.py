@@ -22,9 +22,12 @@ from tests.sync.helpers import until
 pytestmark = pytest.mark.slow
 
 WORKER = """
-import logging, sys
+import logging, os, sys
 from clusterconsensus.sync import Store
 logging.basicConfig(level="INFO")
+if "PAUSED" in os.environ:
+    import clusterconsensus.store.shared
+    input("\\n")
 store = Store.from_env()
 print(flush=True)
 for _ in sys.stdin:
@@ -136,9 +139,13 @@ def test_member_of_short_command_stays_for_worker_that_cannot_start_another(host
 
 def test_dependency_that_is_upgraded_in_place_reaches_the_member_after_a_reload(host):
     site = host.install("only")
-    stop(host.start("only"))
+    # On a busy machine, a worker's imports can take longer than the member lingers.
+    old, reloaded = host.start("only"), host.start("only", PAUSED="1")
     first = member_pid(host.directory)
-    stop(host.start("only"))
+    stop(old)
+    print(file=reloaded.stdin, flush=True)
+    assert reloaded.stdout.readline()
+    stop(reloaded)
     assert member_pid(host.directory) == first
     next(site.glob("uvicorn-*.dist-info")).rename(site / "uvicorn-99.dist-info")
     host.start("only")
