@@ -102,6 +102,15 @@ def bind_watch() -> Iterator[BindWatch]:
         yield watch
 
 
+@pytest.fixture(scope="session", autouse=True)
+def nested_temporary_root(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Give a pytest that a test starts a temporary root of its own. In the shared root, it would
+    delete the gigabytes of earlier runs before it exits, which can take minutes."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTEST_DEBUG_TEMPROOT", str(tmp_path_factory.getbasetemp()))
+        yield
+
+
 @pytest.fixture(autouse=True)
 def reserved_ports(bind_watch: BindWatch) -> Iterator[None]:
     """Keep a test's ports reserved, and fail a test that binds a released port."""
