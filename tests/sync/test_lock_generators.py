@@ -212,12 +212,52 @@ def test_generator_cannot_release_the_block_of_another_thread(store, threads):
 
 
 def test_locks_that_an_ended_thread_acquired_in_a_generator_can_be_released(store):
+    def attempts():
+        for each in locks:
+            yield each.acquire()
+
     locks = [store.lock(name, timeout=0) for name in "ab"]
     for _ in range(2):
         with ThreadPoolExecutor(1) as pool:
-            assert pool.submit(all, (each.acquire() for each in locks)).result()
+            assert pool.submit(all, attempts()).result()
         for each in locks:
             each.release()
+
+
+@pytest.mark.parametrize("form", [holding, exit_stack])
+def test_generator_cannot_release_other_forms_of_a_foreign_block(store, threads, form):
+    lock = store.lock("l")
+    for held in form(lock):
+        with pytest.raises(RuntimeError, match="not held by this thread"):
+            threads[0](list, (each.release() for each in [lock]))
+        assert held.held
+
+
+def test_stream_releases_its_endpoints_lock_early_in_its_own_block(store, threads):
+    def stream():
+        with lock.holding():
+            yield
+            lock.release()
+            yield lock.contenders()
+
+    lock, chunks = store.lock("l"), stream()
+    assert lock.acquire()
+    threads[0](next, chunks)
+    assert threads[1](list, chunks) == [[]]
+
+
+@pytest.mark.parametrize("has_thread_ended", [False, True])
+def test_generator_expression_acquires_for_its_thread(store, threads, has_thread_ended):
+    locks = [store.lock(name, timeout=0) for name in "ab"]
+    for _ in range(2):
+        attempts = (each.acquire() for each in locks)
+        with ThreadPoolExecutor(1) as pool:
+            assert (
+                pool.submit(all, attempts).result()
+                if has_thread_ended
+                else threads[0](all, attempts)
+            )
+        threads[0](list, (each.release() for each in locks))
 
 
 def test_block_refuses_reentry_also_in_a_new_context(store):

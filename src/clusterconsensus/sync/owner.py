@@ -26,7 +26,8 @@ class Owner:
 
     def __init__(self) -> None:
         self.thread = threading.current_thread()
-        self.generators = running_generators()
+        # An expression such as ``all(each.acquire() for ...)`` acquires for its caller.
+        self.generators = running_generators(skipped_name="<genexpr>")
         self._is_bound = False
         if self.generators:
             self.bind_to_context()
@@ -59,11 +60,11 @@ class Owner:
         self.generators, self._is_bound = frozenset(), False
 
 
-def running_generators() -> frozenset[FrameType]:
+def running_generators(skipped_name: str = "") -> frozenset[FrameType]:
     """Return the frames of the generators on the calling thread's stack."""
     frame, found = inspect.currentframe(), []
     while frame := frame and frame.f_back:
-        if frame.f_code.co_flags & inspect.CO_GENERATOR:
+        if frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_code.co_name != skipped_name:
             found.append(frame)
     return frozenset(found)
 
