@@ -67,7 +67,9 @@ INTERNAL = re.compile(
     r"\.recipes\..*\.(Holding|Taking|Presence|\w+T|all_of_it|alone|end|holder|is_held_by"
     r"|line|place_of|token_of)\b|\.Verbs\.held$|\.internals$|\.state\.(Hooks|hooks_of|set_hooks)"
     r"|\.(chosen_version|versions_of|installed_packages|event_loop)\b|\.testing\.Runner\."
-    r"|\.LoopThread\.(add_user|remove_user|keep_running)"
+    r"|\.LoopThread\.(add_user|remove_user|keep_running)|\.client\.(AnswerT|P|Ts)$"
+    r"|\.queue\.(charged_tries|count_outage|failure_of|set_backoff)\b"
+    r"|\.QueueLoops\.(describe|lease_of)\b|\.recipes\.replace_entry\b"
 )
 """Implementation details that have public-looking names."""
 
