@@ -3,7 +3,8 @@
 import asyncio
 import json
 import shutil
-from asyncio.subprocess import DEVNULL, PIPE, STDOUT
+import signal
+from asyncio.subprocess import PIPE, STDOUT
 from contextlib import asynccontextmanager
 from io import BytesIO
 
@@ -75,7 +76,7 @@ async def ours(base, quota_bytes=None, **options):
 
 @asynccontextmanager
 async def theirs(base):
-    """Run a one-member etcd."""
+    """Run a one-member etcd. Pytest shows its log after a failure, and its stacks after a hang."""
     ports = Ports()
     peer, client = ports.take(), ports.take()
     process = await asyncio.create_subprocess_exec(
@@ -93,8 +94,6 @@ async def theirs(base):
             f"http://{peer}",
         ),
         *("--initial-cluster", f"default=http://{peer}"),
-        stdout=DEVNULL,
-        stderr=DEVNULL,
     )
     try:
         async with aiohttp.ClientSession() as session:
@@ -107,6 +106,10 @@ async def theirs(base):
                     pass
                 await asyncio.sleep(0.05)
             yield gateway
+    except asyncio.CancelledError:
+        process.send_signal(signal.SIGQUIT)
+        await process.wait()
+        raise
     finally:
         if process.returncode is None:
             process.kill()
