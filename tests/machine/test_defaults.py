@@ -3,7 +3,8 @@
 import time
 from collections import deque
 from dataclasses import dataclass, field
-from datetime import date
+from datetime import date, timedelta
+from decimal import Decimal
 from typing import Annotated, Any, Generic, Literal, TypeVar
 from uuid import UUID, uuid4
 
@@ -210,6 +211,67 @@ def test_derived_field_is_computed_once_beside_logged_ones():
     assert (invoice.total, invoice.half, invoice.tags) == (3, 1.5, ["new"])
     [plain] = logged(taking(Invoice), [{"lines": [1, 2]}])[1]
     assert plain.keys() == {"lines", "day", "number"}
+
+
+def complete(bill):
+    bill.total += bill.price
+    bill.id = f"bill-{bill.id}"
+    bill.path += bill.id
+    bill.due += timedelta(30)
+    return bill
+
+
+@pytest.mark.parametrize(
+    ("base", "decorate", "declare"),
+    [
+        (object, dataclass, field),
+        (object, attrs.define, lambda default_factory: attrs.Factory(default_factory)),
+        (msgspec.Struct, lambda kind: kind, msgspec.field),
+        (pydantic.BaseModel, lambda kind: kind, pydantic.Field),
+    ],
+    ids=["dataclass", "attrs", "struct", "model"],
+)
+def test_record_changes_the_result_of_a_factory_once(base, decorate, declare):
+    @decorate
+    class Bill(base):
+        price: int
+        path: str = "/"
+        total: Decimal = declare(default_factory=Decimal)
+        id: str = declare(default_factory=lambda: uuid4().hex)
+        due: date = declare(default_factory=lambda: date(2030, 1, 1))
+
+        __post_init__ = __attrs_post_init__ = complete
+        check = pydantic.model_validator(mode="after")(complete)
+
+    bill = arrived(Bill, {"price": 2})
+    assert (bill.total, bill.due) == (2, date(2030, 1, 31))
+    assert (bill.id.count("bill-"), bill.path) == (1, f"/{bill.id}")
+    [plain] = logged(taking(Bill), [{"price": 2}])[1]
+    assert plain.keys() == {"price", "total", "id", "due"}
+
+
+def test_default_record_that_decoding_would_change_stays_omitted():
+    @dataclass
+    class Sum:
+        total: int = 0
+
+        def __post_init__(self):
+            self.total += 2
+
+    @dataclass
+    class Report:
+        sum: Sum = field(default_factory=Sum)
+        id: UUID = field(default_factory=uuid4)
+
+    assert arrived(Report, {}).sum.total == 2
+
+
+def test_result_of_a_factory_that_a_caller_must_not_send_is_accepted():
+    class Tip(pydantic.BaseModel):
+        amount: Decimal = pydantic.Field(default_factory=Decimal, gt=0)
+        id: UUID = pydantic.Field(default_factory=uuid4)
+
+    assert arrived(Tip, {}).amount == 0
 
 
 @pytest.mark.parametrize("plain", [{}, []])

@@ -91,14 +91,29 @@ def _values_to_log(record: Record, data: dict[Any, Any], omitted: list[Field]) -
             )
         return False
 
-    # A constant default, or what the record derives from it, stays omitted if the record would
-    # refuse or change it as a given value, as with ``self.total += ...`` in ``__post_init__``.
-    constants = [each for each in omitted if each.full_default and each.key in values]
-    if constants and not reproduces(values, *constants):
-        for field in constants:
-            if reproduces({}, field) and not reproduces({field.key: values[field.key]}, field):
-                del values[field.key]
+    logged = [each for each in omitted if each.key in values]
+    if not logged or reproduces(values, *logged):
+        return values
+    # The record changes or refuses its own result, as with ``self.total += ...`` in
+    # ``__post_init__``. So log what its factories give it, and omit what it derives.
+    for field in logged:
+        with suppress(Exception):  # the record refuses that too, or the factory needs arguments
+            if given := _from_factory(field):
+                others = [each for each in omitted if each is not field]
+                return given | _values_to_log(record, data | given, others)
+    for field in logged:
+        if reproduces({}, field) and not reproduces({field.key: values[field.key]}, field):
+            del values[field.key]
     return values
+
+
+def _from_factory(field: Field) -> dict[str, Any]:
+    """Return a field with a new default, unless that is constant or decoding would change it."""
+    if field.full_default or not callable(field.factory):
+        return {}
+    encoded = encode_field(field.factory())
+    is_unchanged = encode_field(convert(_decode(encoded), field.annotation)) == encoded
+    return {field.key: _decode(encoded)} if is_unchanged else {}
 
 
 def _build(record: Record, data: dict[Any, Any]) -> Any:
