@@ -114,6 +114,48 @@ def test_endpoint_on_any_thread_sees_the_token_of_its_dependency(store, threads,
     assert not any(each(lambda: held.held) for each in threads)
 
 
+@each_form
+def test_thread_sees_its_generators_token_until_the_object_is_contended(store, threads, form):
+    one, lock = threads[0], store.lock("l", timeout=0)
+    for _ in range(3):
+        request = form(lock)
+        one(next, request)
+        assert one(lambda: (lock.held, lock.key)) == (True, lock.describe()[0].key)
+        one(next, request, None)
+    request = form(lock)
+    one(next, request)
+    assert not threads[1](lock.acquire)
+    assert not one(lambda: lock.held)  # this may be the refused request
+    one(next, request, None)
+
+
+def test_former_holder_does_not_see_the_next_threads_acquisition(store, threads):
+    lock = store.lock("l")
+    threads[0](list, with_block(lock))
+    with lock:
+        assert not threads[0](lambda: lock.held)
+
+
+def test_generator_releases_for_an_ended_thread_until_an_attempt_has_failed(store, threads):
+    def calling(method):
+        yield method()
+
+    def acquire_on_new_thread():
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(all, calling(lock.acquire)).result()
+
+    lock = store.lock("l", timeout=0)
+    for _ in range(3):
+        assert acquire_on_new_thread()
+        threads[0](list, calling(lock.release))
+    with store.lock("l"):
+        assert not acquire_on_new_thread()
+    assert acquire_on_new_thread()
+    with pytest.raises(RuntimeError, match="not held by this thread"):
+        threads[0](list, calling(lock.release))
+    lock.release()
+
+
 def test_view_never_shows_the_token_of_the_next_request_on_its_thread(store, threads):
     one, two = threads
     lock = store.lock("l")
