@@ -250,6 +250,33 @@ def test_record_changes_the_result_of_a_factory_once(base, decorate, declare):
     assert plain.keys() == {"price", "total", "id", "due"}
 
 
+def test_clock_is_logged_although_decoding_changes_its_type():
+    @dataclass
+    class Visit:
+        began: float = field(default_factory=lambda: date.today().year)
+        billed: Decimal = field(default_factory=lambda: date.today().year)
+        seen: float = 0
+
+        def __post_init__(self):
+            self.seen = self.seen or date.today().year
+
+    [plain] = logged(taking(Visit), [{}])[1]
+    assert plain.keys() == {"began", "billed", "seen"}
+
+
+def test_id_that_is_added_to_the_result_of_a_factory_is_logged_beside_a_derived_field():
+    @dataclass
+    class Letter:
+        pages: int = 0
+        headers: dict[str, str] = field(default_factory=APPLE.copy)
+
+        def __post_init__(self):
+            self.pages += 1
+            self.headers.setdefault("id", uuid4().hex)
+
+    assert arrived(Letter, {}).pages == 1
+
+
 def test_default_record_that_decoding_would_change_stays_omitted():
     @dataclass
     class Sum:

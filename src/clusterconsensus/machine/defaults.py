@@ -85,10 +85,9 @@ def _values_to_log(record: Record, data: dict[Any, Any], omitted: list[Field]) -
     def reproduces(added: dict[str, Any], *fields: Field) -> bool:
         with suppress(Exception):  # validators may raise anything
             again = _build(record, data | added)
-            found = [getattr(again, each.name) for each in fields]
-            return encode_field(found) == encode_field(
-                [getattr(made, each.name) for each in fields]
-            )
+            found = encode_field([getattr(again, each.name) for each in fields])
+            wanted = encode_field([getattr(made, each.name) for each in fields])
+            return found == wanted or _decode(found) == _decode(wanted)  # 1 may arrive as 1.0
         return False
 
     logged = [each for each in omitted if each.key in values]
@@ -96,9 +95,10 @@ def _values_to_log(record: Record, data: dict[Any, Any], omitted: list[Field]) -
         return values
     # The record changes or refuses its own result, as with ``self.total += ...`` in
     # ``__post_init__``. So log what its factories give it, and omit what it derives.
-    for field in logged:
+    for field in [each for each in logged if callable(each.factory) and not each.full_default]:
+        own = {field.key: values[field.key]}
         with suppress(Exception):  # the record refuses that too, or the factory needs arguments
-            if given := _from_factory(field):
+            if given := own if reproduces(own, field) else _from_factory(field):
                 others = [each for each in omitted if each is not field]
                 return given | _values_to_log(record, data | given, others)
     for field in logged:
@@ -108,12 +108,11 @@ def _values_to_log(record: Record, data: dict[Any, Any], omitted: list[Field]) -
 
 
 def _from_factory(field: Field) -> dict[str, Any]:
-    """Return a field with a new default, unless that is constant or decoding would change it."""
-    if field.full_default or not callable(field.factory):
-        return {}
-    encoded = encode_field(field.factory())
-    is_unchanged = encode_field(convert(_decode(encoded), field.annotation)) == encoded
-    return {field.key: _decode(encoded)} if is_unchanged else {}
+    """Return a field with a new default, or nothing if each decoding would change that again."""
+    plain = _decode(encode_field(field.factory()))
+    once = encode_field(convert(plain, field.annotation))
+    twice = encode_field(convert(_decode(once), field.annotation))
+    return {field.key: plain} if once == twice else {}
 
 
 def _build(record: Record, data: dict[Any, Any]) -> Any:
