@@ -3,7 +3,7 @@
 import time
 from collections import deque
 from dataclasses import dataclass, field
-from datetime import date, timedelta
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from typing import Annotated, Any, Generic, Literal, TypeVar
 from uuid import UUID, uuid4
@@ -262,6 +262,24 @@ def test_clock_is_logged_although_decoding_changes_its_type():
 
     [plain] = logged(taking(Visit), [{}])[1]
     assert plain.keys() == {"began", "billed", "seen"}
+
+
+def test_clock_is_logged_although_a_model_converts_it():
+    class Receipt(pydantic.BaseModel, str_to_upper=True):
+        day: datetime = pydantic.Field(default_factory=date.today)
+        number: str = pydantic.Field(default_factory=lambda: f"r-{date.today()}")
+
+    [plain] = logged(taking(Receipt), [{}])[1]
+    assert plain.keys() == {"day", "number"}
+
+
+def test_clock_that_its_field_refuses_makes_the_call_invalid():
+    @dataclass
+    class Receipt:
+        day: datetime = field(default_factory=date.today)
+
+    with pytest.raises(InvalidChangeError, match="day"):
+        arrived(Receipt, {})
 
 
 def test_id_that_is_added_to_the_result_of_a_factory_is_logged_beside_a_derived_field():

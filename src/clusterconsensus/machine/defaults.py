@@ -18,7 +18,7 @@ from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import is_model
 from clusterconsensus.machine.corrections import children
 from clusterconsensus.machine.evolution import Adapter, as_array
-from clusterconsensus.machine.fields import Field, types_in
+from clusterconsensus.machine.fields import Field, record_fields, types_in
 from clusterconsensus.machine.methods import CODEC_ERRORS, Arguments, Method
 from clusterconsensus.machine.slots import Record, Slot
 from clusterconsensus.machine.writer import Writer
@@ -101,10 +101,15 @@ def _values_to_log(record: Record, data: dict[Any, Any], omitted: list[Field]) -
             if given := own if reproduces(own, field) else _from_factory(field):
                 others = [each for each in omitted if each is not field]
                 return given | _values_to_log(record, data | given, others)
-    for field in logged:
+    for field in [each for each in logged if _may_omit(each, getattr(made, each.name))]:
         if reproduces({}, field) and not reproduces({field.key: values[field.key]}, field):
             del values[field.key]
     return values
+
+
+def _may_omit(field: Field, value: Any) -> bool:
+    """Return False for a function's plain result: equal results do not rule out ``date.today``."""
+    return bool(field.full_default or isinstance(field.factory, type) or record_fields(type(value)))
 
 
 def _from_factory(field: Field) -> dict[str, Any]:
