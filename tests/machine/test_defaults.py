@@ -1,11 +1,17 @@
 """The defaults of a call's arguments are computed once, by the member that receives it."""
 
+import cProfile
+import json
+import math
+import sys
 import time
 from collections import deque
-from dataclasses import dataclass, field
-from datetime import date, datetime, timedelta
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from itertools import count
 from typing import Annotated, Any, Generic, Literal, TypeVar
+from unittest.mock import Mock
 from uuid import UUID, uuid4
 
 import attrs
@@ -14,14 +20,13 @@ import pydantic
 import pytest
 
 from clusterconsensus import InvalidChangeError, Machine
-from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.codec.models import encode_field
 from clusterconsensus.machine import defaults, screen
+from tests.machine.defaults import CODEC, logged, taking
 from tests.machine.helpers import NOW
 from tests.participant.helpers import STEADY, cluster, run
 
 T = TypeVar("T")
-CODEC = MsgpackCodec()
 APPLE = {"item": "apple"}
 
 
@@ -97,20 +102,6 @@ class Parsed(pydantic.BaseModel):
     ]
 
 
-def taking(annotation):
-    def take(self, value, *more, **named):
-        return value, more, named
-
-    take.__annotations__ = dict.fromkeys(["value", "more", "named"], annotation)
-    return type("Taker", (Machine,), {"take": take})()
-
-
-def logged(machine, args, named=None):
-    return CODEC.decode_change(
-        screen(machine, CODEC, CODEC.encode_change(["take", args, named or {}]))
-    )
-
-
 def arrived(annotation, plain):
     machine = taking(annotation)
     return machine.apply(logged(machine, [plain]), NOW)[0]
@@ -159,6 +150,68 @@ def test_date_and_default_computed_at_import_are_logged():
     [visit] = logged(taking(Visit), [{}])[1]
     assert visit["started"] == Visit.started
     assert before <= visit["day"] <= date.today().isoformat()
+
+
+@pytest.mark.parametrize("frozen", [False, True])
+@pytest.mark.parametrize(
+    "default", [1234.5, datetime(2030, 1, 1, 9), UUID(int=1), date(2030, 1, 1)]
+)
+def test_plain_default_is_logged_if_no_other_field_is_omitted(default, frozen):
+    def imported(value):
+        fields = [("item", str), ("value", type(default), value)]
+        return taking(list[make_dataclass("Visit", fields, frozen=frozen)])
+
+    change = logged(imported(default), [[APPLE, APPLE]])
+    assert [each.value for each in imported(None).apply(change, NOW)[0]] == [default] * 2
+
+
+@dataclass
+class Stock:
+    item: str
+    count: int = 1
+    tags: list[str] = field(default_factory=list)
+
+
+@dataclass
+class CheckedStock:
+    item: str
+    count: float = 1.0
+
+    def __post_init__(self):
+        assert self.count > 0
+
+
+class StockStruct(msgspec.Struct):
+    item: str
+    count: int = 1
+
+
+@pytest.mark.parametrize("kind", [Stock, CheckedStock, StockStruct])
+def test_constant_defaults_are_checked_once_for_all_records_of_a_call(kind, monkeypatch):
+    monkeypatch.setattr(defaults, "convert", convert := Mock(wraps=defaults.convert))
+    [rows] = logged(taking(list[kind]), [[APPLE, APPLE | {"count": 5}] * 500])[1]
+    assert rows == [APPLE | {"count": 1}, APPLE | {"count": 5}] * 500
+    assert convert.call_count <= 3
+
+
+@pytest.mark.parametrize("slots", [False, True])
+@pytest.mark.parametrize(
+    ("dump", "annotation", "default"),
+    [
+        (msgspec.json.encode, float, math.inf),
+        (msgspec.json.encode, float | None, math.inf),
+        (lambda value: json.dumps(value).encode(), datetime, datetime(2030, 1, 1, tzinfo=UTC)),
+    ],
+)
+def test_constant_that_a_custom_codec_would_change_stays_omitted(dump, annotation, default, slots):
+    machine = taking(make_dataclass("Limit", [("value", annotation, default)], slots=slots))
+    codec, sent = Mock(encode_change=dump, decode_change=json.loads), dump(["take", [{}], {}])
+    assert screen(machine, codec, sent) == sent
+
+
+def test_each_record_of_a_call_gets_its_own_id():
+    [rows] = logged(taking(list[Order]), [[APPLE] * 10])[1]
+    assert len({row["id"] for row in rows}) == 10
 
 
 def test_validator_runs_once_on_a_given_value():
@@ -353,6 +406,137 @@ def test_field_that_is_overwritten_at_random_is_refused():
 
     with pytest.raises(InvalidChangeError, match="would differ on each member"):
         arrived(Stamped, {})
+
+
+def test_id_of_a_hook_is_logged_with_the_given_field_that_it_changes():
+    @dataclass
+    class Sale:
+        price: int
+        id: str = ""
+
+        def __post_init__(self):
+            if not self.id:
+                self.id, self.price = uuid4().hex, self.price - 1
+
+    assert arrived(Sale, {"price": 10}).price == 9
+
+
+def test_record_that_a_validator_builds_is_refused_if_logging_it_would_change_it():
+    class Wrapped(pydantic.BaseModel):
+        held: Annotated[
+            Model, pydantic.BeforeValidator(lambda given: APPLE if given == "apple" else given)
+        ]
+        code: Annotated[str, pydantic.AfterValidator(lambda code: code + "!")]
+
+    with pytest.raises(InvalidChangeError, match="would differ on each member"):
+        arrived(Wrapped, {"held": "apple", "code": "a"})
+
+
+def test_partial_update_keeps_the_unset_fields_of_a_default_model():
+    class Options(pydantic.BaseModel):
+        size: int = 10
+
+    class Patch(pydantic.BaseModel):
+        options: Options = pydantic.Field(default_factory=Options)
+
+    assert arrived(Patch, {}).options.model_fields_set == set()
+
+
+def test_profiler_of_the_application_changes_nothing():
+    class Receipt(pydantic.BaseModel):
+        day: datetime = pydantic.Field(default_factory=date.today)
+        rate: Any = pydantic.Field(default_factory=lambda: Decimal("1.5"))
+
+    with cProfile.Profile():
+        profiler = sys.getprofile()
+        [plain] = logged(taking(Receipt), [{}])[1]
+        assert sys.getprofile() is profiler
+    assert plain.keys() == {"day"}
+
+
+def test_clock_is_logged_if_its_factory_takes_the_other_fields():
+    class Loan(pydantic.BaseModel):
+        days: int
+        id: UUID = pydantic.Field(default_factory=uuid4)
+        code: str = pydantic.Field(default_factory=lambda data: f"{data['id']}-{date.today()}")
+        due: datetime = pydantic.Field(
+            default_factory=lambda data: date.today() + timedelta(data["days"])
+        )
+
+    [plain] = logged(taking(Loan), [{"days": 1}])[1]
+    assert plain.keys() == {"days", "id", "code", "due"}
+    assert plain["code"].startswith(plain["id"])
+
+
+def test_clock_is_logged_if_a_hook_uses_it_only_for_a_later_record():
+    @dataclass
+    class Visit:
+        is_new: bool
+        year: float | None = None
+
+        def __post_init__(self):
+            self.year = self.year or (date.today().year if self.is_new else 1)
+
+    [visits] = logged(taking(list[Visit]), [[{"is_new": False}, {"is_new": True}]])[1]
+    assert ["year" in each for each in visits] == [False, True]
+
+
+@pytest.mark.parametrize("hold", [lambda record: record, lambda _: count(), lambda _: object()])
+def test_ids_are_logged_beside_an_object_that_cannot_be_encoded(hold):
+    @dataclass
+    class Holder:
+        held: Any = None
+        id: UUID = field(default_factory=uuid4)
+
+        def __post_init__(self):
+            self.held = hold(self)
+
+    [plain] = logged(taking(Holder), [{}])[1]
+    assert plain.keys() == {"id"}
+
+
+@pytest.mark.parametrize("is_model", [False, True])
+def test_derived_field_stays_omitted_if_another_attribute_depends_on_that(is_model):
+    def derive(self):
+        self._is_derived = self.slug is None
+        self.slug = self.slug or "slug"
+        return self
+
+    class Page(pydantic.BaseModel if is_model else object):
+        slug: str | None = None
+
+        __post_init__ = derive
+        check = pydantic.model_validator(mode="after")(derive)
+
+    assert arrived(Page if is_model else dataclass(Page), {})._is_derived
+
+
+@dataclass
+class Bids(Generic[T]):
+    bids: list[T]
+    best: T | None = None
+
+    def __post_init__(self):
+        self.best = self.best or max(self.bids)
+
+
+@dataclass
+class Auction(Generic[T]):
+    rounds: list[Bids[tuple[T, str]]]
+
+
+def test_hook_of_a_generic_record_sees_the_types_of_its_arguments():
+    assert arrived(Bids[Decimal], {"bids": ["9", "10"]}).best == 10
+    auction = arrived(Auction[Decimal], {"rounds": [{"bids": [["9", "a"], ["10", "b"]]}]})
+    assert auction.rounds[0].best == (10, "b")
+
+
+def test_deprecated_field_is_logged_without_a_warning():
+    class Old(pydantic.BaseModel):
+        id: UUID = pydantic.Field(default_factory=uuid4, deprecated=True)
+
+    [plain] = logged(taking(Old), [{}])[1]
+    assert plain.keys() == {"id"}
 
 
 def test_complete_call_is_logged_as_it_is(monkeypatch):

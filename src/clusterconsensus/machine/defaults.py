@@ -1,33 +1,58 @@
 """Adds the omitted fields of a call's records, so that only one member computes their defaults.
 
+A logged value arrives like a given one, which a record may convert, change or refuse. So values are
+logged only if the record that they give is exactly the record that the plain data gives. The
+exception is a value from a clock or from chance, which no member could compute again.
+
 The defaults of a method's own parameters are logged in its ``Signature`` instead.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import is_dataclass
 from datetime import date, datetime, time
+from functools import lru_cache, partial
+from itertools import chain
 from typing import Any
 from uuid import UUID
 
 import msgspec
 
+from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.codec.containers import COLLECTIONS, option_of
-from clusterconsensus.codec.models import convert, encode, encode_field
+from clusterconsensus.codec.models import convert, encode
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import is_model
-from clusterconsensus.machine.corrections import children
+from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.machine.evolution import Adapter, as_array
 from clusterconsensus.machine.fields import Field, record_fields, types_in
 from clusterconsensus.machine.methods import CODEC_ERRORS, Arguments, Method
+from clusterconsensus.machine.sameness import (
+    attributes,
+    deviates,
+    encode_value,
+    is_close,
+    is_same,
+    parts,
+    varies,
+)
 from clusterconsensus.machine.slots import Record, Slot
 from clusterconsensus.machine.writer import Writer
 from clusterconsensus.state import Codec
 
-_COMPUTED = (int, float, str, bytes, UUID, date, datetime, time)
+_TIMES_AND_IDS = (float, UUID, date, datetime, time)
+_COMPUTED = (int, str, bytes, *_TIMES_AND_IDS)
 """The types of plain defaults that an import may compute, as in ``started: float = time()``."""
 
+_HOOKS = ("__post_init__", "__attrs_pre_init__", "__attrs_post_init__")
+
 _decode = msgspec.msgpack.Decoder().decode
+
+Data = dict[Any, Any]
+"""The plain data of a record."""
+Comparison = Callable[[Any, Any], bool]
 
 
 def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -> bytes:
@@ -37,105 +62,226 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
         TypeError, msgspec.ValidationError: there is no such call.
     """
     name, args, named = codec.decode_change(data)  # again, since validators may have changed it
-    try:
+    complete, is_as_sent = [], False
+    with suppress(*CODEC_ERRORS):  # the arguments may hold objects that only validators understand
         complete = _decode(encode([bound[0][1:], bound[1]]))
-    except CODEC_ERRORS:
-        return data  # the arguments hold objects that only their validators understand
-
-    if [*complete[0], *complete[1].values()] == [*args, *named.values()]:
+        is_as_sent = [*complete[0], *complete[1].values()] == [*args, *named.values()]
+    if is_as_sent and not _takes_inherited_defaults(method):
         return data
 
-    def arrived(candidate: bytes) -> bytes:
-        return encode_field(method.bind(None, *codec.decode_change(candidate)[1:]))
+    def encoded(arguments: list[Any]) -> bytes:
+        return codec.encode_change([name, *arguments])
 
-    filled = method.adapted(_Filler(Writer(None, {})), args, named)
-    # The filler misses a record that a validator builds from other data, such as text.
-    for arguments in [filled] if _has_option(bound[0][1:]) else [filled, complete]:
-        candidate = codec.encode_change([name, *arguments])
-        if arrived(candidate) == arrived(candidate):
-            return candidate
+    def arrived(arguments: list[Any]) -> Arguments:
+        positional, by_name = method.bind(None, *codec.decode_change(encoded(arguments))[1:])
+        return tuple(positional), by_name
+
+    def can_log_complete(is_equal: Comparison) -> bool:
+        with suppress(Exception):  # validators may raise anything
+            return not _has_option(wanted) and is_equal(arrived(complete), wanted)
+        return False
+
+    filler, wanted = _Filler(is_as_sent), ((None, *bound[0][1:]), bound[1])
+    fill, unfilled = partial(method.adapted, filler, args, named), partial(arrived, [args, named])
+    filled = fill()
+    if is_as_sent and filled == [args, named]:
+        return data
+    # The filler checks each record alone, but its parent or a custom codec may change its data.
+    is_checked = not filler.has_filled_nested and type(codec) is MsgpackCodec
+    candidates = map(arrived, chain([filled], iter(fill, None)))
+    if is_checked or not deviates(candidates, wanted, unfilled):
+        first, second = arrived(filled), arrived(filled)
+        if not complete or encode(first) == encode(second) or is_close(first, second):
+            return encoded(filled)
+    elif not varies(unfilled) and not can_log_complete(is_same):
+        return data
+    # This also covers a record that a validator builds from other data, such as text.
+    if can_log_complete(is_close):
+        return encoded(complete)
     raise TypeError(
         f"the arguments of {name} would differ on each member: validators and __post_init__ must "
-        "be deterministic for a value that is given; use default_factory for ids and times"
+        "be deterministic for a value that is given; use default_factory for ids and times. "
+        "A custom codec must be able to encode the defaults"
+    )
+
+
+@lru_cache(maxsize=1024)
+def _takes_inherited_defaults(method: Method) -> bool:
+    """Return whether a plain default that is a time or an id can be missing from encoded arguments.
+
+    A decoded dataclass reads a plain default from its class, and msgspec then omits that field.
+    Integers and text do not count: they are rarely computed, and would slow and enlarge many calls.
+    """
+    return any(
+        type(default := getattr(kind, field.name, None)) in _TIMES_AND_IDS and default
+        for kind in filter(is_dataclass, types_in(*method.annotations.values()))
+        for field in record_fields(kind) or ()
     )
 
 
 class _Filler(Adapter):
-    """An adapter that only adds fields. Validators therefore still see the caller's own values."""
+    """An adapter that only adds fields. Validators therefore still see the caller's own values.
+
+    Arguments:
+        is_as_sent: Whether it is known that no hook changes a record of this call.
+    """
+
+    def __init__(self, is_as_sent: bool = False) -> None:
+        super().__init__(Writer(None, {}))
+        self.has_filled_nested = False
+        """Whether fields were added to a record inside another record."""
+        self._is_as_sent = is_as_sent
+        self._constants: dict[tuple[Any, ...], Data] = {}
+        """By record type and given keys, the values to add if they are the same for all records."""
+        self._varying: dict[tuple[Record, str], bool] = {}
+        """For each field that was checked, whether its factory varies."""
 
     def drops(self, record: Record, key: Any, value: Any) -> bool:
         return False
 
-    def adapt_record(self, data: dict[Any, Any], records: list[Record], slot: Slot) -> Any:
-        data, record = dict(super().adapt_record(data, records, slot)), records[0]
-        if omitted := [field for key, field in record.fields.items() if key not in data]:
-            with suppress(*CODEC_ERRORS):  # it may be valid only within its parent
-                data |= _values_to_log(record, data, omitted)
-        return data
+    def adapt_record(self, data: Data, records: list[Record], slot: Slot) -> Any:
+        adapted = super().adapt_record(data, records, slot)
+        self.has_filled_nested |= adapted != data
+        data, record = dict(adapted), records[0]
+        if record.fields.keys() <= data.keys():
+            return data
+        if (shape := (record, *data)) in self._constants:
+            return data | self._constants[shape]
+        try:
+            made = _build(record, data)
+        except Exception:
+            return data  # it may be valid only within its parent
+        values = _omitted_values(record, data, made)
+        if not values or not _changed_keys(record, data | values, made, is_same):
+            if self._has_only_constants(record, data, made):
+                self._constants[shape] = values
+            return data | values
+        for field in (record.fields[key] for key in values if record.fields[key].factory):
+            factory = _factory_of(record, data, field)
+            if (record, field.key) not in self._varying:
+                self._varying[record, field.key] = varies(factory)
+            if self._varying[record, field.key]:
+                data[field.key] = self._draw(record, data, field, factory())
+        has_varying_hook = varies(partial(_build, record, data))
+        return _with_unchanged_values(record, data, is_close if has_varying_hook else is_same)
 
-
-def _values_to_log(record: Record, data: dict[Any, Any], omitted: list[Field]) -> dict[str, Any]:
-    """Return the values of the omitted fields that members must not compute themselves."""
-    made, values = _build(record, data), {}
-    for field in omitted:
-        with suppress(AttributeError, *CODEC_ERRORS):  # unset, or not encodable
-            if _may_differ(record, field, value := getattr(made, field.name)):
-                values[field.key] = _decode(encode_field(value))
-
-    def reproduces(added: dict[str, Any], *fields: Field) -> bool:
-        with suppress(Exception):  # validators may raise anything
-            again = _build(record, data | added)
-            found = encode_field([getattr(again, each.name) for each in fields])
-            wanted = encode_field([getattr(made, each.name) for each in fields])
-            return found == wanted or _decode(found) == _decode(wanted)  # 1 may arrive as 1.0
+    def _has_only_constants(self, record: Record, data: Data, made: Any) -> bool:
+        """Return whether the omitted fields hold their declared values, whatever is given."""
+        has_hook = any(hasattr(record.kind, name) for name in _HOOKS)
+        if is_model(record.kind) or (has_hook and not self._is_as_sent):
+            return False
+        with suppress(*CODEC_ERRORS):  # not encodable
+            return all(
+                field.full_default and field.full_default == encode_value(getattr(made, field.name))
+                for key, field in record.fields.items()
+                if key not in data
+            )
         return False
 
-    logged = [each for each in omitted if each.key in values]
-    if not logged or reproduces(values, *logged):
-        return values
-    # The record changes or refuses its own result, as with ``self.total += ...`` in
-    # ``__post_init__``. So log what its factories give it, and omit what it derives.
-    for field in [each for each in logged if callable(each.factory) and not each.full_default]:
-        own = {field.key: values[field.key]}
-        with suppress(Exception):  # the record refuses that too, or the factory needs arguments
-            if given := own if reproduces(own, field) else _from_factory(field):
-                others = [each for each in omitted if each is not field]
-                return given | _values_to_log(record, data | given, others)
-    for field in [each for each in logged if _may_omit(each, getattr(made, each.name))]:
-        if reproduces({}, field) and not reproduces({field.key: values[field.key]}, field):
-            del values[field.key]
+    def _draw(self, record: Record, data: Data, field: Field, value: Any) -> Any:
+        """Return the result of a factory as plain data, which its record may then change once.
+
+        Raises:
+            TypeError: the record refuses that result, or the records inside it would change.
+        """
+        plain = _to_log(field, value)
+        try:
+            arrived = attributes(_build(record, data | {field.key: plain}))[field.name]
+            for each in differences(value, arrived):
+                if each.is_in_record or each.is_other_class:
+                    raise TypeError(each.describe(field.name))
+        except CODEC_ERRORS as error:
+            if field.factory is field.annotation:
+                return self.adapt({}, field.annotation)  # the same record, with fewer fields
+            raise TypeError(
+                f"the default of {record.name}.{field.name} would differ on each member, and "
+                f"cannot be logged: {error}"
+            ) from None
+        return plain
+
+
+def _with_unchanged_values(record: Record, data: Data, is_equal: Comparison) -> Data:
+    """Add the values that a record accepts unchanged, and leave it to derive the others."""
+    made = _build(record, data)
+
+    def changed(added: Data) -> list[str]:
+        return _changed_keys(record, data | added, made, is_equal)
+
+    values = {}
+    for key, final in _omitted_values(record, data, made).items():
+        for value in _candidates(record.fields[key], final):
+            if key not in changed({key: value}):
+                values[key] = value
+                break
+    # A hook may skip a step once a field is given, as in ``if self.fee is None: self.price -= 1``.
+    for field in map(record.fields.__getitem__, changed(values)):
+        with suppress(*CODEC_ERRORS):
+            values[field.key] = _to_log(field, attributes(made)[field.name])
+    return data if changed(values) else data | values
+
+
+def _factory_of(record: Record, data: Data, field: Field) -> Callable[[], Any]:
+    """Return a field's factory, with the other fields if it is a model's that takes them."""
+    described = record.kind.model_fields[field.name] if is_model(record.kind) else None
+    takes_data = described and described.default_factory_takes_validated_data
+    factory: Callable[..., Any] = field.factory
+    return partial(factory, vars(_build(record, data))) if takes_data else factory
+
+
+def _candidates(field: Field, final: Any) -> Iterator[Any]:
+    """Yield the final value of an omitted field, and then its value before the record's hooks."""
+    yield final
+    if field.factory and not field.full_default:
+        with suppress(Exception):  # it may need arguments
+            yield _to_log(field, field.factory())
+    if field.factory is field.annotation:
+        yield _Filler().adapt({}, field.annotation)
+
+
+def _omitted_values(record: Record, data: Data, made: Any) -> Data:
+    """Return the values of the omitted fields that another member might compute differently."""
+    values, held = {}, attributes(made)
+    for key, field in record.fields.items():
+        if key not in data:
+            with suppress(*CODEC_ERRORS):  # not encodable
+                if _may_differ(record, field, held[field.name]):
+                    values[key] = _to_log(field, held[field.name])
     return values
 
 
-def _may_omit(field: Field, value: Any) -> bool:
-    """Return False for a function's plain result: equal results do not rule out ``date.today``."""
-    return bool(field.full_default or isinstance(field.factory, type) or record_fields(type(value)))
+def _changed_keys(record: Record, data: Data, made: Any, is_equal: Comparison) -> list[str]:
+    """Return the keys in which the record of ``data`` differs from ``made``; all if invalid."""
+    with suppress(Exception):  # validators may raise anything
+        before, after = attributes(made), attributes(_build(record, data))
+        names = {name for name in before | after if not is_equal(before.get(name), after.get(name))}
+        keys = [key for key, field in record.fields.items() if field.name in names]
+        if len(keys) == len(names) or is_equal is is_close:  # other attributes cannot be logged
+            return keys
+    return list(record.fields)
 
 
-def _from_factory(field: Field) -> dict[str, Any]:
-    """Return a field with a new default, or nothing if each decoding would change that again."""
-    plain = _decode(encode_field(field.factory()))
-    once = encode_field(convert(plain, field.annotation))
-    twice = encode_field(convert(_decode(once), field.annotation))
-    return {field.key: plain} if once == twice else {}
+def _to_log(field: Field, value: Any) -> Any:
+    if type(value) is datetime and value.utcoffset() and datetime in types_in(field.annotation):
+        return value.isoformat()  # a timestamp would arrive in UTC, perhaps on another day
+    return _decode(encode_value(value))
 
 
-def _build(record: Record, data: dict[Any, Any]) -> Any:
+def _build(record: Record, data: Data) -> Any:
     return convert(
-        _decode(encode(as_array(record, data) if record.is_array else data)), record.kind
+        _decode(encode(as_array(record, data) if record.is_array else data)), record.full_type
     )
 
 
 def _has_option(value: Any) -> bool:
     """Return whether logging a value would lose a ``maxlen`` or a factory."""
-    return option_of(value) is not None or any(_has_option(part) for _, part in children(value))
+    return option_of(value) is not None or any(map(_has_option, parts(value)))
 
 
 def _may_differ(record: Record, field: Field, value: Any) -> bool:
     """Return whether another member could give an omitted field another value."""
     if _has_option(value) or (type(value) in COLLECTIONS and not value):
         return False  # 0.7.0 accepts a collection only as an omitted field
-    if encode_field(value) != field.full_default:
+    if encode_value(value) != field.full_default:
         return True
     if is_model(record.kind) and type(value) in SIMPLE:
         return False  # a partial update relies on ``model_fields_set``

@@ -12,7 +12,7 @@ import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
 from types import GenericAlias
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -144,7 +144,8 @@ class Method:
         self._has_collections = has_collections
         taken = types_in(*self.annotations.values())
         self.takes_collections = any_collection(taken)
-        self.takes_defaults = any(
+        # The arguments of a generic base class are not among these types.
+        self.takes_defaults = TypeVar in map(type, taken) or any(
             not field.is_required for kind in taken for field in record_fields(kind) or ()
         )
         """Whether a call can omit a field of a record."""

@@ -43,6 +43,12 @@ class Record:
         """A model's handling of unknown keys: "ignore", "allow" or "forbid". Otherwise None."""
         self._scope = scope
 
+    @cached_property
+    def full_type(self) -> Any:
+        """The type with the arguments of its type variables, such as ``Page[Item]``."""
+        arguments = tuple(_resolved(*each) for each in self._scope.values())
+        return self.kind[arguments] if arguments else self.kind
+
     def annotation(self, key: str) -> Scoped:
         """Return the annotation of a field."""
         return self.fields[key].annotation, self._scope
@@ -127,6 +133,15 @@ class Slot:
         if name not in self._slots:
             self._slots[name] = Slot(annotations)
         return self._slots[name]
+
+
+def _resolved(annotation: Any, scope: Mapping[Any, Scoped]) -> Any:
+    """Return an annotation with its type variables replaced."""
+    if isinstance(annotation, TypeVar):
+        return _resolved(*scope.get(annotation, (annotation.__bound__ or Any, {})))
+    variables = getattr(annotation, "__parameters__", ()) if get_origin(annotation) else ()
+    arguments = tuple(_resolved(each, scope) for each in variables)
+    return annotation[arguments] if arguments else annotation
 
 
 def _alternatives(annotation: Any, scope: Mapping[Any, Scoped]) -> Iterator[Scoped]:

@@ -1,0 +1,128 @@
+"""Compares the values that a method receives, and finds functions whose results vary."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.codec.models import encode_field
+from clusterconsensus.codec.nesting import SETS, SIMPLE
+from clusterconsensus.codec.records import is_model, is_record
+from clusterconsensus.machine.corrections import Path, children
+from clusterconsensus.machine.forbidden_calls import CallDetector, Forbidden
+
+MAX_SAMPLES = 16
+"""A difference that is due to chance survives each sample with a probability of at most 1/4."""
+
+
+def attributes(record: Any) -> dict[str, Any]:
+    """Return the fields of a record by name, and its other attributes that hold simple values."""
+    kind, own = type(record), getattr(record, "__dict__", {})
+    if is_model(kind):  # reading a deprecated field would warn
+        fields, own = own | (record.model_extra or {}), record.__pydantic_private__ or {}
+    else:
+        fields = dict(children(record))
+    return fields | {name: value for name, value in own.items() if type(value) in SIMPLE}
+
+
+def parts(value: Any) -> list[Any]:
+    """Return the attributes of a record, the keys and values of a dict, or a sequence's items."""
+    kind: type = type(value)
+    if is_record(kind):
+        return list(attributes(value).values())
+    return [part for _, part in children(value)]
+
+
+def is_same(one: Any, other: Any) -> bool:
+    """Return whether a method could not tell two values apart."""
+    return one is other or _form(one) == _form(other)
+
+
+def is_close(one: Any, other: Any) -> bool:
+    """Return whether two values are equal as plain data, as 1 and 1.0 are."""
+    with suppress(RecursionError):
+        if is_same(one, other):
+            return True
+    first, second = encode_value(one), encode_value(other)
+    return first == second or msgspec.msgpack.decode(first) == msgspec.msgpack.decode(second)
+
+
+def encode_value(value: Any) -> bytes:
+    """Encode any value that a record holds, or raise ``TypeError`` or ``ValueError``."""
+    if not isinstance(value, Iterator):  # which may never end
+        with suppress(ImportError):  # only pydantic could encode it
+            return encode_field(value)
+    raise TypeError(f"a {type(value).__name__} cannot be encoded")
+
+
+def _form(value: Any) -> tuple[Any, ...]:
+    kind: Any = type(value)
+    if kind in SIMPLE:
+        return kind, value if value == value else None  # NaN
+    if isinstance(value, SETS):
+        return kind, sorted(repr(_form(part)) for part in value)
+    if inner := parts(value):
+        # A partial update relies on the plain defaults of a model staying unset.
+        fields = kind.model_fields if is_model(kind) else {}
+        plain = [name for name, each in fields.items() if each.default_factory is None]
+        return kind, [*map(_form, inner)], [name in value.model_fields_set for name in plain]
+    if hasattr(value, "get_secret_value"):
+        return kind, value.get_secret_value()
+    return kind, None if kind.__repr__ is object.__repr__ else repr(value)
+
+
+def varies(compute: Callable[[], Any]) -> bool:
+    """Return whether a function can have another result on another member, or at a replay."""
+    with suppress(Exception):  # a factory may need arguments
+        if sys.getprofile() is None:
+            return _uses_clock(compute) or not is_same(compute(), compute())
+        with ThreadPoolExecutor(1) as pool:  # this thread's profiler must keep running
+            return pool.submit(_uses_clock, compute).result() or not is_same(compute(), compute())
+    return False
+
+
+def deviates(candidates: Iterator[Any], sample: Any, compute: Callable[[], Any]) -> bool:
+    """Return whether candidates fail, or all change a part that the results of ``compute`` share.
+
+    Arguments:
+        candidates: Endless results of another way to compute the value.
+        sample: A result of ``compute`` that precedes the candidates, so that the tick of a clock
+            also shows in later results.
+    """
+    try:
+        paths = set(_differing_paths(sample, next(candidates)))
+        for count in range(MAX_SAMPLES):
+            if paths:
+                paths.difference_update(_differing_paths(sample, compute()))
+            if not paths or (count == 0 and not varies(compute)):
+                break
+            paths.intersection_update(_differing_paths(sample, next(candidates)))
+    except Exception as error:  # validators may raise anything
+        return not isinstance(error, RecursionError)  # records in a cycle cannot be compared
+    return bool(paths)
+
+
+def _differing_paths(one: Any, other: Any, path: Path = ()) -> Iterator[Path]:
+    if type(one) in SIMPLE and type(other) in SIMPLE and one == other:
+        return
+    first, second = parts(one), parts(other)
+    if first and len(first) == len(second):
+        for index, part in enumerate(first):
+            yield from _differing_paths(part, second[index], (*path, index))
+        return
+    with suppress(TypeError, ValueError):  # not encodable
+        if is_close(one, other):
+            return
+    yield path
+
+
+def _uses_clock(compute: Callable[[], Any]) -> bool:
+    """Return whether a function uses a clock or chance. Equal results do not rule out a date."""
+    detector = CallDetector()
+    detector.run(lambda: compute())  # it sees a C function only if Python code calls that
+    return any(each.kind in (Forbidden.CLOCK, Forbidden.CHANCE) for each in detector.calls)
