@@ -17,6 +17,7 @@ from fastapi import Depends, FastAPI
 from fastapi.responses import StreamingResponse
 
 from clusterconsensus.store import LeaseLostError
+from clusterconsensus.sync import owner
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.patience import PATIENCE
 from tests.sync.helpers import until
@@ -70,8 +71,21 @@ def nested(lock):
         yield held
 
 
+def acquired_by_source(lock):
+    def source():
+        if not lock.acquire():
+            raise TimeoutError
+        yield lock
+
+    for each in source():
+        try:
+            yield each
+        finally:
+            each.release()
+
+
 each_form = pytest.mark.parametrize(
-    "form", [with_block, acquire_and_release, holding, exit_stack, nested]
+    "form", [with_block, acquire_and_release, holding, exit_stack, nested, acquired_by_source]
 )
 
 
@@ -283,7 +297,7 @@ def test_stream_releases_its_endpoints_lock_early_in_its_own_block(store, thread
             yield lock.contenders()
 
     lock, chunks = store.lock("l"), stream()
-    assert lock.acquire()
+    assert threads[1](lock.acquire)
     threads[0](next, chunks)
     assert threads[1](list, chunks) == [[]]
 
@@ -317,6 +331,143 @@ def test_stream_that_an_event_loop_drops_releases_its_lock(store, threads, form)
     threads[0](lambda: next(streams[0]) and None)
     asyncio.run(drop())
     until(lambda: not lock.contenders())
+
+
+def relay(source):
+    for row in source:  # noqa: UP028 - "yield from" would close the source
+        yield row
+
+
+def leave_by_break(rows):
+    for _ in relay(rows()):
+        break
+
+
+def leave_by_error(rows):
+    with contextlib.suppress(KeyError):
+        for _ in relay(relay(rows())):
+            raise KeyError
+
+
+def leave_by_return(rows):
+    def first(source):
+        yield next(source)
+
+    list(first(rows()))
+
+
+def leave_in_cycle(rows):
+    def keep(cycle):
+        yield from relay(rows())
+
+    cycle = []
+    cycle.append(keep(cycle))
+    next(cycle[0])
+    del cycle
+    gc.collect()
+
+
+each_early_exit = pytest.mark.parametrize(
+    "leave", [leave_by_break, leave_by_error, leave_by_return, leave_in_cycle]
+)
+
+
+@each_form
+@each_early_exit
+def test_leaving_a_pipeline_of_generators_releases_the_lock(store, form, leave):
+    lock = store.lock("l", ttl=600)
+    leave(lambda: form(lock))
+    until(lambda: not lock.contenders())  # the loop's thread may have collected the cycle
+
+
+@each_early_exit
+def test_leaving_a_pipeline_of_generators_ends_the_lease(store, leave):
+    def rows():
+        with store.lease(ttl=600) as lease:
+            yield store.put("k", "v", lease=lease)
+
+    leave(rows)
+    until(lambda: store.get("k") is None)
+
+
+def test_stream_releases_the_lock_that_it_has_waited_for_in_a_helper(store, threads):
+    def wait():
+        while not lock.acquire(timeout=0):
+            yield "waiting"
+
+    def stream():
+        yield from wait()
+        yield "row"
+        lock.release()
+
+    lock, chunks = store.lock("l"), stream()
+    with store.lock("l"):
+        assert threads[0](next, chunks) == "waiting"
+    assert threads[1](next, chunks) == "row"
+    assert threads[0](list, chunks) == []
+    assert lock.contenders() == []
+
+
+def test_contender_is_not_taken_for_a_finished_generator_at_the_same_address(
+    store, threads, monkeypatch
+):
+    def claim():
+        if lock.acquire():
+            yield
+
+    def jobs():
+        yield from claim()
+        yield lock.held
+
+    def reusing(frames):
+        return {(0 if each.f_code is jobs.__code__ else id(each), each.f_code) for each in frames}
+
+    monkeypatch.setattr(owner, "_identities", reusing)
+    lock = store.lock("l", timeout=0)
+    assert threads[0](list, jobs()) == [None, True]
+    assert threads[1](list, jobs()) == [False]
+
+
+def test_generator_reads_the_token_of_its_context_manager_on_another_thread(store, threads):
+    def stream():
+        with contextlib.contextmanager(acquire_and_release)(lock):
+            yield lock.token
+            yield lock.token
+
+    lock, chunks = store.lock("l", timeout=0), stream()
+    token = threads[0](next, chunks)
+    assert not threads[1](lock.acquire)
+    assert threads[1](list, chunks) == [token]
+
+
+@pytest.mark.parametrize("is_held_by_generator", [False, True])
+def test_generator_that_fails_before_its_attempt_cannot_release_the_holder(
+    store, threads, is_held_by_generator
+):
+    def careless():
+        yield lock.release()
+
+    lock = store.lock("l")
+    holder = acquire_and_release(lock)
+    assert threads[0](next, holder) if is_held_by_generator else lock.acquire()
+    with pytest.raises(RuntimeError, match="not held by this thread"):
+        threads[1](next, careless())
+    assert len(lock.contenders()) == 1
+    holder.close()
+
+
+def test_threads_take_their_slots_through_a_shared_iterator(store):
+    def tasks():
+        while True:
+            yield semaphore.acquire()
+
+    semaphore, shared = store.semaphore("s", 2), tasks()
+    assert next(shared)
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(next, shared).result(PATIENCE)
+        pool.submit(semaphore.release).result(PATIENCE)
+    assert [each.key for each in semaphore.describe()] == [semaphore.key]
+    semaphore.release()
 
 
 @each_form

@@ -12,7 +12,7 @@ import inspect
 import sys
 import threading
 from contextvars import ContextVar
-from types import FrameType
+from types import CodeType, FrameType
 
 from clusterconsensus.util.affinity import is_in_event_loop
 
@@ -22,12 +22,14 @@ _rivals: ContextVar[tuple[Owner, ...]] = ContextVar("clusterconsensus.rivals")
 
 
 class Owner:
-    """The thread that has begun a hold, and the generators that it was running."""
+    """The thread that has begun a hold, and the generators that it has begun it for."""
 
     def __init__(self) -> None:
         self.thread = threading.current_thread()
-        # An expression such as ``all(each.acquire() for ...)`` acquires for its caller.
-        self.generators = running_generators(skipped_name="<genexpr>")
+        running = running_generators()
+        self.generators = _acquiring(running)
+        self._callers = _identities(running)
+        """Also the generators that iterate over those, which may release what these yield."""
         self._is_bound = False
         if self.generators:
             self.bind_to_context()
@@ -44,6 +46,9 @@ class Owner:
 
     def note_contender(self) -> None:
         """Note that the caller makes its own attempt, perhaps on the owner's thread."""
+        # Its frames may have the addresses of callers that have finished.
+        others = [each for each in running_generators() if each not in self.generators]
+        self._callers = self._callers - _identities(others)
         if self.is_other_context() and self not in (known := _rivals.get(())):
             _rivals.set((*[each for each in known if each._is_bound], self))
 
@@ -53,20 +58,41 @@ class Owner:
             return self.thread is threading.current_thread() and self not in _rivals.get(())
         if self.thread is threading.current_thread() and self in _in_context.get(()):
             return True
-        return not self.generators.isdisjoint(running_generators())
+        return not self._callers.isdisjoint(_identities(running_generators()))
 
     def end(self) -> None:
         """Drop the generators' frames, which keep their variables alive."""
         self.generators, self._is_bound = frozenset(), False
 
 
-def running_generators(skipped_name: str = "") -> frozenset[FrameType]:
-    """Return the frames of the generators on the calling thread's stack."""
+def running_generators() -> list[FrameType]:
+    """Return the frames of the generator functions on the calling thread's stack, innermost first.
+
+    An expression such as ``all(each.acquire() for ...)`` acts for its caller.
+    """
     frame, found = inspect.currentframe(), []
     while frame := frame and frame.f_back:
-        if frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_code.co_name != skipped_name:
+        if frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_code.co_name != "<genexpr>":
             found.append(frame)
+    return found
+
+
+def _acquiring(running: list[FrameType]) -> frozenset[FrameType]:
+    """Return the innermost generator, and those that use it as a context manager.
+
+    Only their frames may be kept. Python closes an unfinished generator when it is dropped, and a
+    reference to the frame of a generator that iterates over it would prevent that.
+    """
+    found = []
+    for frame in running:
+        found.append(frame)
+        if frame.f_back is None or frame.f_back.f_globals.get("__name__") != "contextlib":
+            break
     return frozenset(found)
+
+
+def _identities(frames: list[FrameType]) -> set[tuple[int, CodeType]]:
+    return {(id(frame), frame.f_code) for frame in frames}
 
 
 def is_finalizing_in_loop() -> bool:
