@@ -43,13 +43,14 @@ from clusterconsensus.transport.certificate_files import (
     CERTIFICATE,
     KEY,
     FileReloader,
-    RenewedContext,
     Validity,
     authority_period,
     certificates,
+    context_class,
     fault_in,
     logger,
     periods,
+    renewed_context,
 )
 from clusterconsensus.util.paths import settled
 from clusterconsensus.util.printable import printable
@@ -225,7 +226,7 @@ class Tls:
             TransportError: a file is unreadable or invalid.
         """
         chosen = tuple(protocols)
-        context = RenewedContext(ssl.PROTOCOL_TLS_SERVER, lambda _: self._accepting(chosen))
+        context = renewed_context(ssl.PROTOCOL_TLS_SERVER, lambda _: self._accepting(chosen))
         self._fill(context, chosen)
         self._accepting(chosen)
         return context
@@ -240,7 +241,7 @@ class Tls:
         Raises:
             TransportError: as for ``server_context``.
         """
-        context = RenewedContext(
+        context = renewed_context(
             ssl.PROTOCOL_TLS_CLIENT, lambda checks: self._newest.get().dialing[checks]
         )
         self._fill(context)
@@ -337,7 +338,7 @@ class Tls:
         return _Loaded(pem, accepting, dialing, _period_of(pem))
 
     def _make(self, protocol: int, protocols: tuple[str, ...] = ()) -> ssl.SSLContext:
-        context = ssl.SSLContext(protocol)
+        context = context_class()(protocol)
         self._fill(context, protocols)
         return context
 
