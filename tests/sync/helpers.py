@@ -47,14 +47,14 @@ def founded(base: Path, **options: Any) -> Iterator[Participant[Book]]:
 
 
 @contextmanager
-def served(base: Path) -> Iterator[tuple[Store, str]]:
+def served(base: Path, **admin_options: object) -> Iterator[tuple[Store, str]]:
     """Yield a store of one member, and the address at which it serves clients."""
     from clusterconsensus.admin import Admin
 
     with closing(Ports()) as ports:
         address = ports.take()
         store = Store("a", members={"a": ports.take()}, directory=base / "a")
-        with store, beside(store, lambda member: Admin(member, address=address)):
+        with store, beside(store, lambda member: Admin(member, address=address, **admin_options)):
             yield store, address
 
 

@@ -1,6 +1,7 @@
 """The lifecycle of blocking clients: first use, fork, gevent, close and exit."""
 
 import gc
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -8,8 +9,10 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus import ParticipantClosedError, sync
+from tests.harness.ports import Ports
 from tests.patience import PATIENCE
 from tests.sync.helpers import Background, served, until
+from tests.transport.certificates import names_of, write
 
 PROGRAMS = Path(__file__).with_name("client_programs.py")
 
@@ -57,3 +60,46 @@ def test_dropped_client_is_closed(tmp_path):
         gc.collect()
         until(bridge.loop_thread._loop.is_closed)
         assert bridge.is_closed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["lookup", "shared_store"])
+def test_exit_does_not_crash_while_a_thread_starts(tmp_path, name):
+    program = PROGRAMS.with_name("early_exits.py")
+    with Ports() as ports:
+        done = subprocess.run(
+            [sys.executable, program, name, ports.take(), tmp_path],
+            env={**os.environ, "MALLOC_PERTURB_": "165"},  # glibc then overwrites freed memory
+            capture_output=True,
+            timeout=3 * PATIENCE,
+            check=False,
+        )
+    assert done.returncode == 0, done.stderr
+
+
+PRELOADED = """
+import os, sys
+from clusterconsensus.sync import StoreClient
+from clusterconsensus.transport.tls import Tls
+
+address, certificate, key, authority, early_calls = sys.argv[1:]
+store = StoreClient([address], tls=Tls(certificate=certificate, key=key, authority=authority))
+for _ in range(int(early_calls)):
+    store.counter("hits").add()
+if os.fork():
+    sys.exit(os.wait()[1] != 0)
+from gevent import monkey
+monkey.patch_all()
+store.counter("hits").add()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("early_calls", [0, 1])
+def test_tls_client_works_in_a_worker_that_gevent_patches_after_the_fork(tmp_path, early_calls):
+    permissions = [f"{each}.client.clusterconsensus.internal" for each in ("submit", "read")]
+    tls = write(tmp_path / "tls", [*names_of("a"), *permissions])
+    with served(tmp_path, tls=tls) as (store, address):
+        arguments = address, tls.certificate, tls.key, tls.authority, str(early_calls)
+        subprocess.run([sys.executable, "-c", PRELOADED, *arguments], timeout=PATIENCE, check=True)
+        assert store.counter("hits").value() == early_calls + 1

@@ -279,3 +279,56 @@ def test_hanging_lookup_delays_neither_a_forked_child_nor_the_exit(threads):
         command = [sys.executable, "-c", PROGRAM, threads, f"a.test:{unused}"]
         ended = subprocess.run(command, capture_output=True, timeout=PATIENCE, check=False)
     assert (ended.returncode, ended.stderr) == (0, b"")
+
+
+WITHOUT_DESCRIPTORS = """
+from gevent import monkey
+monkey.patch_all({options})
+import asyncio, resource
+from clusterconsensus.transport.resolver import RESOLVER
+
+async def main():
+    loop, limits = asyncio.get_running_loop(), resource.getrlimit(resource.RLIMIT_NOFILE)
+    first = await RESOLVER.resolve(loop, "localhost", 1)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+    await asyncio.gather(RESOLVER.resolve(loop, "localhost", 2), return_exceptions=True)
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert not RESOLVER.is_pending("localhost", 2)
+    assert len((await RESOLVER.resolve(loop, "localhost", 2)).addresses) == len(first.addresses)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="poll fails with such a low limit")
+@pytest.mark.parametrize("options", ["", "dns=False", "socket=False"])
+def test_lookup_under_gevent_survives_a_lack_of_descriptors(options):
+    command = [sys.executable, "-c", WITHOUT_DESCRIPTORS.format(options=options)]
+    ended = subprocess.run(command, capture_output=True, timeout=PATIENCE, check=False)
+    assert (ended.returncode, ended.stderr) == (0, b"")
+
+
+CUSTOM_RESOLVER = """
+from gevent import config, monkey
+monkey.patch_all()
+import asyncio
+from gevent.resolver.blocking import Resolver
+from clusterconsensus.transport.resolver import RESOLVER
+
+class Custom(Resolver):
+    def getaddrinfo(self, host, *arguments):
+        return super().getaddrinfo("127.0.0.9", *arguments)
+
+async def main():
+    print(await RESOLVER.resolve(asyncio.get_running_loop(), "localhost", 1))
+
+config.resolver = Custom
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+def test_lookup_uses_the_resolver_that_gevent_is_configured_with():
+    command = [sys.executable, "-c", CUSTOM_RESOLVER]
+    assert b"127.0.0.9" in subprocess.check_output(command, timeout=PATIENCE)

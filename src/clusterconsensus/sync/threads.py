@@ -16,6 +16,7 @@ from typing import Any, TypeVar, cast
 
 from clusterconsensus.runtime.worker import check_threads
 from clusterconsensus.util.clock import steady_seconds
+from clusterconsensus.util.os_threads import start_os_thread
 from clusterconsensus.util.platforms import IS_WINDOWS, SIGNAL_POLL_SECONDS
 
 MethodT = TypeVar("MethodT", bound=Callable[..., Any])
@@ -131,5 +132,5 @@ def start_thread(target: Callable[[], None], name: str) -> Callable[[], object]:
             ended.set()
 
     sys.modules["gevent"].get_hub()  # the caller's hub must exist first, to get the default loop
-    sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(run, ())
+    start_os_thread(run)
     return ended.wait

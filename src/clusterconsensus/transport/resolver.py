@@ -15,11 +15,13 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
+
+from clusterconsensus.util.os_threads import start_os_thread
 
 SocketAddress = tuple[str, int] | tuple[str, int, int, int]
 Addresses = tuple[tuple[socket.AddressFamily, SocketAddress], ...]
@@ -143,7 +145,8 @@ class Resolver:
 
     def _look_up(self, host: str, port: int, name: _Name, began: float) -> None:
         try:
-            found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            with _lookup_function() as getaddrinfo:
+                found = getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except Exception as error:
             self._finish(name, began, (), getattr(error, "strerror", None) or repr(error))
         else:
@@ -177,16 +180,36 @@ def _start_thread(target: Callable[[], None], name: str) -> None:
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not monkey.is_anything_patched():
         threading.Thread(target=target, name=name, daemon=True).start()
-        return
+    else:
+        sys.modules["gevent"].get_hub()  # the caller's must exist first, to get the default loop
+        start_os_thread(target)
 
-    def run() -> None:
+
+@contextmanager
+def _lookup_function() -> Iterator[Callable[..., Any]]:
+    """Provide ``getaddrinfo`` to a lookup's thread.
+
+    The thread avoids gevent's default resolver, and imports, whose locks gevent patches. Both need
+    a hub, which can crash an exit, and aborts the process if no descriptor is free.
+    """
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is None or not monkey.is_object_patched("socket", "getaddrinfo"):
+        yield socket.getaddrinfo
+    elif _uses_default_resolver(sys.modules["gevent"]):
+        yield monkey.get_original("socket", "getaddrinfo")
+    else:
         try:
-            target()
+            yield socket.getaddrinfo
         finally:
             sys.modules["gevent"].get_hub().destroy(destroy_loop=True)  # this thread's own hub
 
-    sys.modules["gevent"].get_hub()  # the caller's hub must exist first, to get the default loop
-    monkey.get_original("_thread", "start_new_thread")(run, ())
+
+def _uses_default_resolver(gevent: Any) -> bool:
+    """Return whether ``getaddrinfo`` would only run the original in gevent's thread pool."""
+    chosen = gevent.config.settings["resolver"].value  # ``config.resolver`` would import it
+    name = chosen.__module__ if chosen else os.environ.get("GEVENT_RESOLVER", "thread")
+    is_wrapped = socket.getaddrinfo is not gevent.socket.getaddrinfo
+    return not is_wrapped and name in ("thread", "gevent.resolver.thread")
 
 
 RESOLVER = Resolver()
