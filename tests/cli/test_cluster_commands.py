@@ -23,6 +23,7 @@ from clusterconsensus.client import Client
 from clusterconsensus.monitoring import health
 from clusterconsensus.storage import system
 from clusterconsensus.transport.tls import CLIENT_NAME
+from tests.http.helpers import Scripted, served
 from tests.participant.helpers import Cluster, Ports, cluster, error_of, run
 from tests.patience import until
 from tests.transport.certificates import names_of, write
@@ -73,6 +74,16 @@ def test_status_lists_all_members(
             assert (reported["cluster"], reported["findings"]) == ("shop", [])
             roles = {name: member["role"] for name, member in reported["members"].items()}
             assert roles == {"a": "master", "b": "follower", "c": "follower"}
+
+    run(run_all())
+
+
+@pytest.mark.parametrize("options", [(), ("--cluster", "shop")])
+def test_status_says_that_a_member_has_no_admin_listener(command: Command, options) -> None:
+    async def run_all() -> None:
+        async with served(Scripted()) as address:
+            status, _, err = await command("status", "--address", address, *options)
+            assert (status, "a Participant needs an Admin" in " ".join(err.split())) == (3, True)
 
     run(run_all())
 

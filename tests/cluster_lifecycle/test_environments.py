@@ -103,6 +103,7 @@ except UnsupportedError as error:
     [said] = run(program, tmp_path / "a", kind, beginning=patched + BEGINNING)
     assert said.startswith("gevent has replaced the threads of this program")
     assert "gunicorn -k gthread" in said
+    assert 'shared="process"' in said
 
 
 def test_directory_in_use_by_same_process_suggests_notebook_rerun(tmp_path: Path) -> None:

@@ -133,7 +133,9 @@ def test_unknown_cluster_returns_404_with_retry_after() -> None:
         async with served(Scripted()) as address:
             status, headers, said = await ask(address, "status", cluster="bank")
             assert (status, headers["Retry-After"]) == (404, "1")
-            assert said["detail"] == "the cluster 'bank' is not served here"
+            assert said["detail"] == (
+                "the cluster 'bank' is not served here; check its name, or start its member"
+            )
 
     run(main())
 

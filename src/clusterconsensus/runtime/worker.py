@@ -36,7 +36,7 @@ def check_threads() -> None:
             raise UnsupportedError(
                 f"{name} has replaced the threads of this program (monkey patching), and a member "
                 "needs real ones. Run the web server with threads (gunicorn -k gthread), or run "
-                "the member in a separate process and connect to it over HTTP"
+                'the member in a separate process: under gevent, Store(shared="process") does that'
             )
 
 
