@@ -9,7 +9,7 @@ import os
 import signal
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -118,6 +118,20 @@ def reserved_ports(bind_watch: BindWatch) -> Iterator[None]:
         yield
     released, bind_watch.released = bind_watch.released, []
     assert not released, f"ports {released} were bound without a reservation: use Ports"
+
+
+@pytest.fixture
+def restart_timeout() -> Callable[[object], None]:
+    """Provide a callback for each result of a search, so that only a search that hangs times out.
+
+    Its total time depends on the machine, and on the tests that run beside it.
+    """
+    seconds, _ = signal.getitimer(signal.ITIMER_REAL)  # set by pytest-timeout
+
+    def restart(_result: object) -> None:
+        signal.setitimer(signal.ITIMER_REAL, seconds)
+
+    return restart
 
 
 @pytest.fixture

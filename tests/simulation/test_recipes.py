@@ -14,9 +14,10 @@ from clusterconsensus.simulation.recipes.workload import RECIPES
 from clusterconsensus.simulation.runner.options import Options
 from clusterconsensus.simulation.runner.runner import run_seeds
 from clusterconsensus.simulation.runner.subprocesses import answer
+from clusterconsensus.simulation.runner.worker_pool import MAX_SEED_SECONDS
 from clusterconsensus.store.caller.remote.line_client import LineClient
 from clusterconsensus.store.member.line_server import LineServer
-from tests.patience import BUSY, PATIENCE
+from tests.patience import PATIENCE
 from tests.searches import combined, how_many
 
 FAULTS = ("isolate", *(fault.name for fault in STORE_FAULTS))
@@ -69,9 +70,11 @@ def test_store_seed_gives_the_same_run_in_another_process_and_when_recorded(seed
 
 @pytest.mark.search
 @pytest.mark.skipif(not SEEDS, reason="`make search` runs the seeds")
-@pytest.mark.timeout((300 + 3 * SEEDS) * BUSY)
-def test_store_seeds_pass_and_reach_every_store_fault():
-    summary = run_seeds(range(SEEDS), Options(workload="store"), jobs=os.cpu_count() or 1)
+@pytest.mark.timeout(2 * MAX_SEED_SECONDS)
+def test_store_seeds_pass_and_reach_every_store_fault(restart_timeout):
+    summary = run_seeds(
+        range(SEEDS), Options(workload="store"), jobs=os.cpu_count() or 1, on_result=restart_timeout
+    )
     assert [(result.seed, str(result.violation)) for result in summary.failures] == []
     for fault in STORE_FAULTS:
         assert summary.sometimes[f"fault {fault.name}"]

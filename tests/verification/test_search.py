@@ -16,9 +16,9 @@ import pytest
 from clusterconsensus.simulation.faults.plan import FAULTS, STORE_FAULTS, draw
 from clusterconsensus.simulation.runner.options import Options
 from clusterconsensus.simulation.runner.runner import run_seeds
+from clusterconsensus.simulation.runner.worker_pool import MAX_SEED_SECONDS
 from clusterconsensus.simulation.workloads import BUILT_IN
 from clusterconsensus.verification.explorer import Bounds, explore
-from tests.patience import BUSY
 from tests.searches import IS_FULL, how_many
 
 pytestmark = pytest.mark.search
@@ -58,11 +58,11 @@ SPACES = (
 
 
 @pytest.mark.slow
-@pytest.mark.timeout((300 + SEEDS) * BUSY)
-def test_seeds_pass_and_reach_every_rare_path() -> None:
+@pytest.mark.timeout(2 * MAX_SEED_SECONDS)
+def test_seeds_pass_and_reach_every_rare_path(restart_timeout) -> None:
     numbers = [*range(SEEDS), *REGRESSIONS] if SEEDS else FEW
     jobs = (os.cpu_count() or 1) if SEEDS else 1
-    summary = run_seeds(numbers, Options(), jobs=jobs, keep_going=True)
+    summary = run_seeds(numbers, Options(), jobs=jobs, keep_going=True, on_result=restart_timeout)
     failed = [
         f"seed {result.seed}: {result.violation}; clusterconsensus simulate --seed {result.seed}"
         for result in summary.failures
