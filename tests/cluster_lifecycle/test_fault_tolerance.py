@@ -14,6 +14,7 @@ from tests.admin.browser import browser, needs_browser, until_shown
 from tests.cluster_lifecycle.disks import Disks
 from tests.cluster_lifecycle.served import Served
 from tests.monitoring.alerts import Alerts
+from tests.patience import eventually
 
 pytestmark = pytest.mark.skipif(
     not hasattr(signal, "SIGKILL"), reason="there is no kill -9 on this system"
@@ -204,19 +205,27 @@ def test_full_disk_is_listed_before_its_effects(tmp_path):
 def test_page_lists_the_same_problems_as_status(tmp_path):
     items = "[...document.querySelectorAll('#findings li')].map((item) => item.textContent)"
 
+    async def until_same(page, served, count):
+        async def is_same():  # the page may still show a step of the last change
+            texts = (await asyncio.to_thread(served.verdict))[1]
+            return len(texts) == count and await page.evaluate(items) == texts
+
+        await eventually(is_same)
+
     async def main(served):
         async with browser(tmp_path / "browser") as page:
             await page.open(f"http://{served.clients['a']}/")
             await until_shown(page, "header", "Action required", "only 1 voter")
-            assert await page.evaluate(items) == (await asyncio.to_thread(served.verdict))[1]
+            await until_same(page, served, 3)
             for name in "bc":
                 assert (await asyncio.to_thread(served.add, name)).returncode == 0
+            await until_same(page, served, 1)
             await until_shown(page, "header", "Needs attention", "c did not answer (")
             [text] = await page.evaluate(items)
             assert text in await asyncio.to_thread(served.must, "status")
             await asyncio.to_thread(served.must, "member", "demote", "c")
             await until_shown(page, "header", "only 2 voters", "c did not answer (")
-            assert await page.evaluate(items) == (await asyncio.to_thread(served.verdict))[1]
+            await until_same(page, served, 2)
 
     with Started(tmp_path, "abc") as served:
         served.start_alone()

@@ -219,3 +219,6 @@ class Life:
         steps.step("the other hosts", self.b, self.c)
         steps.step("the chosen host", self.a)
         steps.done("the chosen host", self.a)
+        # Each client reports the new cluster with one error, which belongs to this incident.
+        for name in self.load.addresses:
+            self.load.wait_for_workers(name)

@@ -6,6 +6,7 @@ import json
 import socketserver
 import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 
 from tests.deployments.commands import SECONDS, wait
 from tests.deployments.ledger import Ledger
@@ -13,6 +14,9 @@ from tests.deployments.machine import OWN_ADDRESS
 
 PAUSE_SECONDS = 0.25
 """Between two orders to one server."""
+
+WORKERS = 2
+"""The gunicorn workers of each web server in the shipped files."""
 
 
 def post(address, path):
@@ -74,6 +78,18 @@ class Load:
         """Wait until each of the servers has received and served a further order."""
         goals = {name: self._served[name] + 2 for name in names or self.addresses}
         wait(lambda: all(self._served[n] >= goal for n, goal in goals.items()), "orders succeed")
+
+    def wait_for_workers(self, name):
+        """Wait until each worker process of a server has used the store successfully."""
+        pids = set()
+
+        def have_all_responded():
+            with ThreadPoolExecutor() as pool:  # one worker might accept all sequential requests
+                responses = pool.map(lambda _: post(self.addresses[name], "/worker"), range(8))
+                pids.update(each["pid"] for each in responses)
+            return len(pids) >= WORKERS
+
+        wait(have_all_responded, f"all workers of {name} use the store")
 
     def _send(self, name, stopping):
         while not stopping.wait(PAUSE_SECONDS):

@@ -70,6 +70,13 @@ def counts(first, end):
         return list(pool.map(lambda n: store.counter(f"order-{n}").value(), range(first, end)))
 
 
+@app.post("/worker")
+def worker():
+    """Return this worker's pid, if it can use the store."""
+    store.get("probe")
+    return {"pid": os.getpid()}
+
+
 @app.post("/unfinished")
 def unfinished():
     return [job.queue.size() for job in (ship, convert)]

@@ -92,6 +92,13 @@ def test_old_and_new_clients_share_dead_letters_and_leave_no_record(
         async def new(command):
             return await sharing.queue_command(queue, command)
 
+        async def wait_until_unclaimed():
+            claims = await store.range(queue.claims)
+            if claims.kvs:
+                changes = store.watch(queue.claims, prefix=True, revision=claims.revision + 1)
+                async with contextlib.aclosing(changes):
+                    await anext(changes)
+
         async with contextlib.AsyncExitStack() as stack:
             members = []
             for name, address in addresses.items():
@@ -107,6 +114,8 @@ def test_old_and_new_clients_share_dead_letters_and_leave_no_record(
             for first, last, other in itertools.product((old, new), repeat=3):
                 await first("put")
                 assert [await first("fail"), await last("fail")] == [1, 2]
+                if last is old and level == 3:  # it returns a failed entry in the background
+                    await wait_until_unclaimed()
                 await other("put")
                 assert await other("take") == 1
                 [letter] = await queue.dead_letters()
