@@ -14,6 +14,7 @@ if sys.argv[1] == "greenlets":
 
 import signal
 import threading
+import warnings
 
 from clusterconsensus import Settings, sync
 
@@ -73,19 +74,22 @@ def signals():
         if len(sums) % 5 == 0:
             sums.extend(add(1))
         else:
+            # Python warns if this lands between a coroutine's creation and its ``await``.
+            warnings.filterwarnings("ignore", "coroutine .* was never awaited")
             raised.append(TimeLimitError())
             raise raised[-1]
 
     signal.signal(signal.SIGALRM, on_alarm)
     for number in range(300):
-        try:
+        with warnings.catch_warnings():  # only an interrupted call may warn
             try:
-                signal.setitimer(signal.ITIMER_REAL, 0.00002 * (1 + number % 100))
-                sums.append(counter.add())
-            finally:
-                signal.setitimer(signal.ITIMER_REAL, 0)
-        except TimeLimitError as error:
-            caught.append(error)
+                try:
+                    signal.setitimer(signal.ITIMER_REAL, 0.00002 * (1 + number % 100))
+                    sums.append(counter.add())
+                finally:
+                    signal.setitimer(signal.ITIMER_REAL, 0)
+            except TimeLimitError as error:
+                caught.append(error)
     assert caught
     assert len(caught) >= len(raised) - len(ignored)
     report(sums, len(caught))
