@@ -310,25 +310,54 @@ def test_lookup_under_gevent_survives_a_lack_of_descriptors(options):
 
 
 CUSTOM_RESOLVER = """
-from gevent import config, monkey
-monkey.patch_all()
+import functools, resource, socket, time
+import gevent.socket
+from gevent.monkey import patch_all
+from gevent.resolver import blocking, thread
+
+def redirect(function):
+    @functools.wraps(function)
+    def wrapper(*arguments, **options):
+        time.sleep(0.001)  # under gevent, this needs a hub
+        arguments = ["127.0.0.9" if each == "localhost" else each for each in arguments]
+        return function(*arguments, **options)
+    return wrapper
+
+def wrap(owner):
+    owner.getaddrinfo = redirect(owner.getaddrinfo)
+
+class Custom(blocking.Resolver):
+    getaddrinfo = staticmethod(redirect(blocking.Resolver.getaddrinfo))
+
+{setup}
 import asyncio
-from gevent.resolver.blocking import Resolver
 from clusterconsensus.transport.resolver import RESOLVER
 
-class Custom(Resolver):
-    def getaddrinfo(self, host, *arguments):
-        return super().getaddrinfo("127.0.0.9", *arguments)
-
 async def main():
-    print(await RESOLVER.resolve(asyncio.get_running_loop(), "localhost", 1))
+    for port in range(1, 101):
+        found = await RESOLVER.resolve(asyncio.get_running_loop(), "localhost", port)
+        expected = socket.getaddrinfo("localhost", port)
+        assert set(found.addresses) == set((each[0], each[4]) for each in expected)
 
-config.resolver = Custom
+resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
 asyncio.run(main())
 """
 
 
 @pytest.mark.slow
-def test_lookup_uses_the_resolver_that_gevent_is_configured_with():
-    command = [sys.executable, "-c", CUSTOM_RESOLVER]
-    assert b"127.0.0.9" in subprocess.check_output(command, timeout=PATIENCE)
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "patch_all(); gevent.config.resolver = Custom",
+        "patch_all(); gevent.hub.Hub.resolver_class = Custom",
+        "patch_all(); wrap(thread.Resolver)",
+        "patch_all(); wrap(socket)",
+        "wrap(socket); patch_all()",
+        "wrap(gevent.socket); patch_all()",
+        "patch_all(dns=False); wrap(socket)",
+        "patch_all(dns=False); socket.getaddrinfo = gevent.socket.getaddrinfo",
+    ],
+)
+def test_lookup_under_gevent_gets_the_applications_answer_and_leaks_no_descriptor(setup):
+    command = [sys.executable, "-c", CUSTOM_RESOLVER.format(setup=setup)]
+    subprocess.run(command, timeout=PATIENCE, check=True)

@@ -8,6 +8,7 @@ for it any more, and is used whenever a later lookup of that address fails or is
 
 from __future__ import annotations
 
+import _socket
 import _thread
 import asyncio
 import os
@@ -15,16 +16,18 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from types import FunctionType
 from typing import Any, NamedTuple, cast
 
 from clusterconsensus.util.os_threads import start_os_thread
 
 SocketAddress = tuple[str, int] | tuple[str, int, int, int]
 Addresses = tuple[tuple[socket.AddressFamily, SocketAddress], ...]
+_GetAddrInfo = Callable[..., Any]
 
 LOOKUP_SECONDS = 60.0
 """The default limit of the wait for a name's first answer."""
@@ -129,7 +132,7 @@ class Resolver:
             running.append(now)
         try:
             _start_thread(partial(self._look_up, host, port, name, now), f"lookup of {host}")
-        except RuntimeError as error:  # out of threads, or in ``atexit`` from Python 3.12 on
+        except Exception as error:  # out of threads, in ``atexit``, or gevent is misconfigured
             self._finish(name, now, (), str(error))
         return name, now
 
@@ -143,10 +146,9 @@ class Resolver:
             del self._names[idle]
         return _Name()
 
-    def _look_up(self, host: str, port: int, name: _Name, began: float) -> None:
+    def _look_up(self, host: str, port: int, name: _Name, began: float, ask: _GetAddrInfo) -> None:
         try:
-            with _lookup_function() as getaddrinfo:
-                found = getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            found = ask(host, port, type=socket.SOCK_STREAM)
         except Exception as error:
             self._finish(name, began, (), getattr(error, "strerror", None) or repr(error))
         else:
@@ -175,41 +177,36 @@ def _parse_literal(host: str, port: int) -> Addresses:
     return ((family, (host, port, 0, 0) if family == socket.AF_INET6 else (host, port)),)
 
 
-def _start_thread(target: Callable[[], None], name: str) -> None:
+def _start_thread(look_up: Callable[[_GetAddrInfo], None], name: str) -> None:
     """Start a daemon thread of the operating system, even if gevent has patched ``threading``."""
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not monkey.is_anything_patched():
-        threading.Thread(target=target, name=name, daemon=True).start()
-    else:
-        sys.modules["gevent"].get_hub()  # the caller's must exist first, to get the default loop
-        start_os_thread(target)
+        threading.Thread(target=look_up, args=[socket.getaddrinfo], name=name, daemon=True).start()
+        return
+    get_hub = sys.modules["gevent"].get_hub
 
-
-@contextmanager
-def _lookup_function() -> Iterator[Callable[..., Any]]:
-    """Provide ``getaddrinfo`` to a lookup's thread.
-
-    The thread avoids gevent's default resolver, and imports, whose locks gevent patches. Both need
-    a hub, which can crash an exit, and aborts the process if no descriptor is free.
-    """
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is None or not monkey.is_object_patched("socket", "getaddrinfo"):
-        yield socket.getaddrinfo
-    elif _uses_default_resolver(sys.modules["gevent"]):
-        yield monkey.get_original("socket", "getaddrinfo")
-    else:
+    def ask_with_hub(host: str, port: int, type: int) -> Any:
         try:
-            yield socket.getaddrinfo
-        finally:
-            sys.modules["gevent"].get_hub().destroy(destroy_loop=True)  # this thread's own hub
+            return socket.getaddrinfo(host, port, type=type)
+        finally:  # before the caller gets the result, and perhaps exits
+            get_hub().destroy(destroy_loop=True)  # this thread's own hub
+
+    # A thread's hub can crash an exit, and aborts the process if no descriptor is free.
+    is_plain = _is_system_lookup(get_hub())  # the caller's must be first, to get the default loop
+    start_os_thread(partial(look_up, _socket.getaddrinfo if is_plain else ask_with_hub))
 
 
-def _uses_default_resolver(gevent: Any) -> bool:
-    """Return whether ``getaddrinfo`` would only run the original in gevent's thread pool."""
-    chosen = gevent.config.settings["resolver"].value  # ``config.resolver`` would import it
-    name = chosen.__module__ if chosen else os.environ.get("GEVENT_RESOLVER", "thread")
-    is_wrapped = socket.getaddrinfo is not gevent.socket.getaddrinfo
-    return not is_wrapped and name in ("thread", "gevent.resolver.thread")
+def _is_system_lookup(hub: Any) -> bool:
+    """Return whether ``socket.getaddrinfo`` only calls the system, perhaps in gevent's pool."""
+    module = _module_of(socket.getaddrinfo)
+    if module.startswith("gevent."):
+        module = _module_of(getattr(hub.resolver_class, "getaddrinfo", None))
+    return module in ("socket", "gevent.resolver.thread")
+
+
+def _module_of(function: object) -> str:
+    """Return where a function is defined. A wrapper's ``__module__`` may be a copy."""
+    return function.__globals__.get("__name__", "") if type(function) is FunctionType else ""
 
 
 RESOLVER = Resolver()
