@@ -46,11 +46,11 @@ from clusterconsensus.transport.certificate_files import (
     Validity,
     authority_period,
     certificates,
-    context_class,
+    check_context_class,
     fault_in,
     logger,
     periods,
-    renewed_context,
+    renewing_class,
 )
 from clusterconsensus.util.paths import settled
 from clusterconsensus.util.printable import printable
@@ -119,6 +119,7 @@ class Tls:
     _members: Callable[[], Iterable[str]] = field(init=False, repr=False, compare=False)
     """Returns the ids of the local members; see ``for_members``."""
     _allows_tls12: bool = field(default=False, init=False, repr=False, compare=False)
+    _has_contexts: bool = field(default=False, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         paths = tuple(
@@ -153,7 +154,7 @@ class Tls:
             allow_tls12: Accept TLS 1.2 as well, for a port that serves third-party clients.
         """
         found = copy(self)
-        for cached in ("_newest", "_protocols"):
+        for cached in ("_newest", "_protocols", "_has_contexts"):
             vars(found).pop(cached, None)
         vars(found)["_members"] = ids
         vars(found)["_allows_tls12"] = allow_tls12
@@ -226,7 +227,7 @@ class Tls:
             TransportError: a file is unreadable or invalid.
         """
         chosen = tuple(protocols)
-        context = renewed_context(ssl.PROTOCOL_TLS_SERVER, lambda _: self._accepting(chosen))
+        context = self._renewed(ssl.PROTOCOL_TLS_SERVER, lambda _: self._accepting(chosen))
         self._fill(context, chosen)
         self._accepting(chosen)
         return context
@@ -241,11 +242,10 @@ class Tls:
         Raises:
             TransportError: as for ``server_context``.
         """
-        context = renewed_context(
+        context = self._renewed(
             ssl.PROTOCOL_TLS_CLIENT, lambda checks: self._newest.get().dialing[checks]
         )
         self._fill(context)
-        self._newest.get()
         return context
 
     def pem(self) -> Pem:
@@ -275,6 +275,14 @@ class Tls:
         if period is None or period.ends > time.time():
             return ""
         return f"; the certificate {self.certificate} has expired"
+
+    def _renewed(self, protocol: int, newest: Callable[[bool], ssl.SSLContext]) -> ssl.SSLContext:
+        """Return a context for connections. Callers of ``pem`` alone need none of these checks."""
+        base: type = ssl.SSLContext
+        check_context_class(base)
+        check_context_class(type(self._newest.get().dialing[False]))
+        vars(self)["_has_contexts"] = True
+        return renewing_class(base)(protocol, newest)
 
     def _accepting(self, protocols: tuple[str, ...]) -> ssl.SSLContext:
         """Return the latest server context for these ALPN protocols."""
@@ -338,7 +346,9 @@ class Tls:
         return _Loaded(pem, accepting, dialing, _period_of(pem))
 
     def _make(self, protocol: int, protocols: tuple[str, ...] = ()) -> ssl.SSLContext:
-        context = context_class()(protocol)
+        if self._has_contexts:
+            check_context_class(ssl.SSLContext)
+        context = ssl.SSLContext(protocol)
         self._fill(context, protocols)
         return context
 
