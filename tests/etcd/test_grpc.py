@@ -181,7 +181,7 @@ def test_read_certificate_allows_range_but_not_put(tmp_path):
                 await caller(channel, PUT)(messages.PutRequest(key=b"a"))
             assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
             # A client that offers both protocols, as browsers and curl do, gets the gateway.
-            context = client.client_context()._current()
+            context = client.client_context()._newest(True)
             context.check_hostname = False
             context.set_alpn_protocols(["h2", "http/1.1"])
             write(tmp_path / "a", ["localhost"])  # a mistake, which changes nothing
