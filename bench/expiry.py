@@ -3,6 +3,9 @@
 Each cluster is filled with keys of one kind: plain, with a TTL, or each on a lease of its own, as
 etcd's clients write them. The members' lease clocks then skip the TTL, so that all keys are due at
 the same moment, however long the filling took.
+
+Writes are timed without a snapshot and during one. A snapshot delays them more than a change of
+master does, and it is chance whether the filling leaves one running or nearly due.
 """
 
 from __future__ import annotations
@@ -47,20 +50,36 @@ def measure_kind(figures: Figures, directory: Path, kind: str, count: int, secon
                 Child(f"member {id}", "expiry_child", arguments, directory / f"{id}.log")
             )
             stack.callback(members[-1].end)
-        first, second, _ = members
+        first, second, third = members
         first.do(Command("lead"))
         first.do(Command("fill", count=count), PATIENCE_SECONDS)
+        _do_on_all(members, Command("snapshot"))
         second.do(Command("lead"), PATIENCE_SECONDS)
         longest = second.call(Command("longest_write", seconds=seconds), float, PATIENCE_SECONDS)
         figures.add(f"{name}.longest_write", 1000 * longest, "ms")
+        longest = _longest_write_during_snapshots(second, [first, third])
+        figures.add(f"{name}.longest_write_during_snapshots", 1000 * longest, "ms")
         if kind == "ttl":
             left = second.call(Command("quota_of_deleted_keys", count=1_000), int)
             figures.add(f"{name}.quota_of_1000_deleted_keys", left, "bytes")
         if kind != "plain":
-            for member in members:
-                member.send(Command("skip_ttl"))
-            for member in members:
-                member.receive(object)
+            _do_on_all(members, Command("skip_ttl"))
             times = second.call(Command("mass_expiry"), dict[str, float], PATIENCE_SECONDS)
             for what, value in times.items():
                 figures.add(f"{name}.mass_expiry.{what}", value, "s")
+
+
+def _do_on_all(members: list[Child], command: Command) -> None:
+    for member in members:
+        member.send(command)
+    for member in members:
+        member.receive(object, PATIENCE_SECONDS)
+
+
+def _longest_write_during_snapshots(master: Child, followers: list[Child]) -> float:
+    for follower in followers:
+        follower.send(Command("snapshot"))
+    longest = master.call(Command("longest_write_during_snapshot"), float, PATIENCE_SECONDS)
+    for follower in followers:
+        follower.receive(object, PATIENCE_SECONDS)
+    return longest

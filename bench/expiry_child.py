@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Awaitable
 from time import monotonic
 
 from bench.expiry import PATIENCE_SECONDS, TTL_SECONDS
@@ -18,6 +19,7 @@ from clusterconsensus.store.model.operations import GrantLease
 
 OUTSTANDING = 512
 POLL_SECONDS = 0.01
+CLEANUP_SECONDS = 2.0
 DEAD_LEASE = 2**62
 
 
@@ -64,12 +66,27 @@ class Member:
             raise BenchError(f"{load.failures} puts failed, the first with {load.first_error}")
 
     async def longest_write(self, command: Command) -> float:
+        """Time writes for ``seconds``."""
+        return await self._longest_write_during(asyncio.sleep(command.seconds))
+
+    async def snapshot(self, command: Command) -> None:
+        """Take a snapshot, and allow time for the deletion of the files that it replaces."""
+        await self.participant.snapshot()
+        await asyncio.sleep(CLEANUP_SECONDS)
+
+    async def longest_write_during_snapshot(self, command: Command) -> float:
+        """Time writes while this member takes a snapshot."""
+        return await self._longest_write_during(self.snapshot(command))
+
+    async def _longest_write_during(self, work: Awaitable[None]) -> float:
         """Return the longest time from when a put was due until it was acknowledged."""
-        longest, end = 0.0, monotonic() + command.seconds
-        while (due := monotonic() + POLL_SECONDS) < end:
+        longest, task = 0.0, asyncio.ensure_future(work)
+        while not task.done():
+            due = monotonic() + POLL_SECONDS
             await asyncio.sleep(POLL_SECONDS)
             await self.store.put("probe", "", timeout=60)
             longest = max(longest, monotonic() - due)
+        await task
         return longest
 
     async def quota_of_deleted_keys(self, command: Command) -> int:
