@@ -25,7 +25,7 @@ from clusterconsensus.store.model.layout import QueueKeys, entry_name
 from tests.harness.ports import free_ports
 from tests.harness.processes import ROOT
 
-BASELINE, BASELINE_COMMIT = "0.7.0", "762a2140"
+BASELINE, BASELINE_COMMIT = "0.8.0", "a0852116"
 
 SESSIONS = 400_000
 QUICK_SESSIONS = 40_000

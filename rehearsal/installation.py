@@ -10,8 +10,8 @@ from pathlib import Path
 from rehearsal.commands import StepError, run
 from tests.harness.processes import ROOT
 
-FIRST_RELEASE = "762a2140"  # 0.7.0
-FIRST_LEVEL = 7
+FIRST_RELEASE = "a0852116"  # 0.8.0
+FIRST_LEVEL = 8
 
 
 class Installation:

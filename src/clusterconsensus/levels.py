@@ -5,7 +5,7 @@ was written. An old entry therefore replays with its old results, and a member u
 when all others understand it.
 """
 
-FEATURE_LEVEL = 8
+FEATURE_LEVEL = 9
 """The feature level of this version."""
 
 OLDEST_LEVEL = 2

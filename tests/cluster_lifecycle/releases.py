@@ -20,7 +20,15 @@ from tests.patience import PATIENCE
 from tests.programs import unavailable
 from tests.searches import how_many
 
-RELEASES = {2: "c17f518", 3: "911e203", 4: "6d15076", 5: "1c0359d", 6: "1d1296a3", 7: "762a2140"}
+RELEASES = {
+    2: "c17f518",
+    3: "911e203",
+    4: "6d15076",
+    5: "1c0359d",
+    6: "1d1296a3",
+    7: "762a2140",
+    8: "a0852116",
+}
 """The released commits by feature level, oldest first. The store and ``Machine`` begin at 3."""
 
 

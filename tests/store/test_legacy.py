@@ -16,6 +16,7 @@ from tests.store.random_changes import (
     level_5_digest,
     level_6_digest,
     level_7_digest,
+    level_8_digest,
 )
 from tests.store.states import reloaded
 
@@ -50,9 +51,15 @@ def test_random_changes_of_level_6_have_the_results_and_snapshots_of_the_release
     assert level_6_digest(20, reloaded) == printed_by_1d1296a3
 
 
+@pytest.mark.slow
 def test_random_changes_of_level_7_have_the_results_and_snapshots_of_the_release():
     printed_by_762a2140 = "79da7e234c1ae068e9fc9cab9b26dbb3c74102db915b91d88685b0eb09bc311d"
     assert level_7_digest(20, reloaded) == printed_by_762a2140
+
+
+def test_random_changes_of_level_8_have_the_results_and_snapshots_of_the_release():
+    printed_by_a0852116 = "42dc72ceceabb839f83d309282cbf7099c41b1928b3e92b48f99eb921e02192e"
+    assert level_8_digest(20, reloaded) == printed_by_a0852116
 
 
 def test_entry_with_a_gigabyte_result_replays_without_building_it():
