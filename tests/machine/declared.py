@@ -5,7 +5,7 @@ from contextlib import nullcontext
 from itertools import pairwise
 
 from clusterconsensus import ReplayError
-from clusterconsensus.machine import sample
+from clusterconsensus.machine.digests import sample
 from clusterconsensus.verification.deploys.deployment import expect
 from clusterconsensus.verification.deploys.scenarios import traffic
 from clusterconsensus.verification.deploys.versions import FIRST, Ledger, deployed

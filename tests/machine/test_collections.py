@@ -18,10 +18,11 @@ import pytest
 from clusterconsensus import InvalidChangeError, Machine, SettingsError
 from clusterconsensus.codec import MsgpackCodec, outline
 from clusterconsensus.levels import COLLECTIONS_LEVEL
-from clusterconsensus.machine import check_machine, encoder, screen
+from clusterconsensus.machine import check_machine, screen
 from clusterconsensus.machine.base import snapshot_steps
-from clusterconsensus.machine.digest import digest_steps
-from clusterconsensus.machine.time_budget import TimeBudget
+from clusterconsensus.machine.digests.digest import digest_steps
+from clusterconsensus.machine.protection.time_budget import TimeBudget
+from clusterconsensus.machine.snapshots import encoder
 from clusterconsensus.participant.client_handler import plain
 from tests.machine.helpers import NOW, holding, restarted, through
 from tests.participant.helpers import cluster, make, run

@@ -21,7 +21,8 @@ import pytest
 
 from clusterconsensus import InvalidChangeError, Machine
 from clusterconsensus.codec.models import encode_field
-from clusterconsensus.machine import defaults, screen
+from clusterconsensus.machine import screen
+from clusterconsensus.machine.calls import defaults
 from tests.machine.defaults import CODEC, logged, taking
 from tests.machine.helpers import NOW
 from tests.participant.helpers import STEADY, cluster, run

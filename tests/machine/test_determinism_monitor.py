@@ -19,9 +19,9 @@ import sentry_sdk
 from sentry_sdk.integrations.logging import LoggingIntegration
 
 from clusterconsensus import Context, Machine
-from clusterconsensus.machine import forbidden_calls
 from clusterconsensus.machine.base import methods_of
-from clusterconsensus.machine.time_budget import SHARE, TimeBudget
+from clusterconsensus.machine.protection import forbidden_calls
+from clusterconsensus.machine.protection.time_budget import SHARE, TimeBudget
 from clusterconsensus.runtime.monitors import determinism_monitor
 from clusterconsensus.runtime.monitors.determinism_monitor import (
     FIRST_CALLS,

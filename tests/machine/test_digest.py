@@ -23,8 +23,8 @@ import pytest
 from pydantic import BaseModel, HttpUrl, SecretStr, create_model
 
 from clusterconsensus import Machine
-from clusterconsensus.machine import digest
-from clusterconsensus.machine.digest import digest_steps
+from clusterconsensus.machine.digests import digest
+from clusterconsensus.machine.digests.digest import digest_steps
 from tests.codec.values import Colour, Crate, Maker, Size
 from tests.machine.helpers import Account, Bank, holding, restarted, untyped
 

@@ -13,7 +13,7 @@ import pytest
 
 from clusterconsensus import Machine
 from clusterconsensus.codec import outline
-from clusterconsensus.machine import attributes
+from clusterconsensus.machine.snapshots import attributes
 from tests.machine.helpers import Account, Bank, exact, holding, restarted, untyped
 
 T = TypeVar("T")

@@ -27,8 +27,9 @@ import pytest
 from pydantic import BaseModel
 
 from clusterconsensus import InvalidChangeError, Machine, SettingsError
-from clusterconsensus.machine import call, ownership, shallow_copy, time_budget, write_access
-from clusterconsensus.machine.ownership import Ownership
+from clusterconsensus.machine import call
+from clusterconsensus.machine.protection import ownership, shallow_copy, time_budget, write_access
+from clusterconsensus.machine.protection.ownership import Ownership
 from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
 from tests.machine.helpers import NOW, exact, holding, untyped
 from tests.patience import PATIENCE
@@ -467,7 +468,7 @@ def test_greenlet_may_write_while_a_checked_one_waits(patch):
 import gevent, gevent.monkey
 {patch}
 from clusterconsensus import Machine
-from clusterconsensus.machine.ownership import Ownership
+from clusterconsensus.machine.protection.ownership import Ownership
 class Till(Machine):
     sold: list[int] = []
 till = Till()
@@ -587,7 +588,7 @@ def test_fingerprint_equals_that_of_the_release_without_guards(level, tmp_path_f
     program = FINGERPRINTED.replace("runtime.versions.replay", package)
     released = output(program, PYTHONPATH=str(unpacked(RELEASES[level], tmp_path_factory)))
     owned = (
-        "from clusterconsensus.machine.ownership import Ownership\n"
+        "from clusterconsensus.machine.protection.ownership import Ownership\n"
         "Ownership(till)\n"
         "print(fingerprint(till).hex())"
     )

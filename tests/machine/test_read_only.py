@@ -12,7 +12,7 @@ from pydantic import BaseModel
 
 from clusterconsensus import InvalidChangeError, Machine
 from clusterconsensus.codec.models import encode_canonical
-from clusterconsensus.machine import read_only, shallow_copy
+from clusterconsensus.machine.protection import read_only, shallow_copy
 
 LARGE = 2_500
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 import pytest
 
 from clusterconsensus import Machine
-from clusterconsensus.machine import sample
-from clusterconsensus.machine.digest import TEXT_SLICE
-from clusterconsensus.machine.sample import START, Sample
+from clusterconsensus.machine.digests import sample
+from clusterconsensus.machine.digests.digest import TEXT_SLICE
+from clusterconsensus.machine.digests.sample import START, Sample
 from clusterconsensus.runtime.sliced_steps import SlicedSteps
 
 

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from clusterconsensus import Context, Machine, SnapshotError
-from clusterconsensus.machine import encoder
 from clusterconsensus.machine.base import snapshot_steps
+from clusterconsensus.machine.snapshots import encoder
 from tests.machine.helpers import Account, Bank, Colour, exact, holding, restarted, untyped
 from tests.participant.helpers import STEADY, Book, cluster, run
 from tests.patience import until

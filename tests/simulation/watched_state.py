@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from clusterconsensus.machine.forbidden_calls import (
+from clusterconsensus.machine.protection.forbidden_calls import (
     ADVICE,
     Arguments,
     CallDetector,

@@ -21,8 +21,8 @@ from clusterconsensus.errors import (
     SettingsError,
 )
 from clusterconsensus.machine import Machine
-from clusterconsensus.machine.queries import run_query
-from clusterconsensus.machine.read_only import Budgets
+from clusterconsensus.machine.calls.queries import run_query
+from clusterconsensus.machine.protection.read_only import Budgets
 from clusterconsensus.participant.client_access import ClientAccess
 from clusterconsensus.runtime.tracebacks import TracebackLog
 from clusterconsensus.settings import Settings

@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 from clusterconsensus.errors import ApplyError
 from clusterconsensus.machine import Machine
-from clusterconsensus.machine.commits import as_method_call
+from clusterconsensus.machine.calls.commits import as_method_call
 from clusterconsensus.runtime import outcomes
 from clusterconsensus.runtime.callbacks import Callbacks
 from clusterconsensus.runtime.status import (

@@ -22,7 +22,7 @@ from clusterconsensus.consensus.types import SnapshotId
 from clusterconsensus.errors import BrokenInvariantError, ReplayError, SnapshotError, StorageError
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.base import methods_of, snapshot_steps
-from clusterconsensus.machine.ownership import Ownership
+from clusterconsensus.machine.protection.ownership import Ownership
 from clusterconsensus.runtime.sliced_steps import SlicedSteps
 from clusterconsensus.state import Readable, State, versions_of
 from clusterconsensus.storage.snapshot_store import SnapshotStore

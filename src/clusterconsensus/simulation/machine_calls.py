@@ -7,7 +7,7 @@ from typing import Any
 
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine import Machine, call, screen
-from clusterconsensus.machine.guard import is_call
+from clusterconsensus.machine.calls.guard import is_call
 from clusterconsensus.state import Codec
 
 

@@ -15,8 +15,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from clusterconsensus.machine.forbidden_calls import CallDetector, Forbidden
-from clusterconsensus.machine.time_budget import SHARE, TimeBudget
+from clusterconsensus.machine.protection.forbidden_calls import CallDetector, Forbidden
+from clusterconsensus.machine.protection.time_budget import SHARE, TimeBudget
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.state import Context
 

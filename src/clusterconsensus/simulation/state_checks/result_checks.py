@@ -11,7 +11,7 @@ import msgspec
 
 from clusterconsensus.codec import result_encoder
 from clusterconsensus.machine import Machine
-from clusterconsensus.machine.forbidden_calls import ADVICE, CallDetector, place
+from clusterconsensus.machine.protection.forbidden_calls import ADVICE, CallDetector, place
 from clusterconsensus.simulation.state_checks.apply import (
     Answer,
     FoundError,

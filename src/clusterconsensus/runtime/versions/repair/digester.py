@@ -17,8 +17,8 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.machine import Machine
-from clusterconsensus.machine.digest import digest_steps
-from clusterconsensus.machine.sample import START, Path, Sample
+from clusterconsensus.machine.digests.digest import digest_steps
+from clusterconsensus.machine.digests.sample import START, Path, Sample
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.replicated_data import started
 from clusterconsensus.runtime.sliced_steps import SlicedSteps

@@ -29,7 +29,7 @@ from clusterconsensus.consensus.sessions import (
 )
 from clusterconsensus.consensus.types import ITSELF, Incarnation, Role, member_id_of
 from clusterconsensus.machine.base import REJECTED, Machine, methods_of
-from clusterconsensus.machine.guard import MAX_REASON_CHARACTERS, objection
+from clusterconsensus.machine.calls.guard import MAX_REASON_CHARACTERS, objection
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.util.printable import printable
 

@@ -34,7 +34,7 @@ from zoneinfo import ZoneInfo
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.fields import record_fields
-from clusterconsensus.machine.interception import InheritedMethod, unwrapped
+from clusterconsensus.machine.protection.interception import InheritedMethod, unwrapped
 
 MAX_OBJECTS = 20_000
 MAX_ITEMS = 1_000

@@ -13,7 +13,7 @@ from typing import TypeVar
 import msgspec
 
 from clusterconsensus.consensus.messages import NO_BUILD, Build
-from clusterconsensus.machine.guard import Description
+from clusterconsensus.machine.calls.guard import Description
 from clusterconsensus.storage.files import Files
 from clusterconsensus.util.checksum import crc32
 

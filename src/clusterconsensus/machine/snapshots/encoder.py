@@ -26,14 +26,14 @@ from clusterconsensus.codec.models import decode_as, encode, encode_canonical
 from clusterconsensus.codec.nesting import EXACT, SETS, SIMPLE
 from clusterconsensus.codec.outline import header
 from clusterconsensus.codec.records import column_of, is_model
-from clusterconsensus.machine.corrections import (
+from clusterconsensus.machine.fields import Field, record_fields
+from clusterconsensus.machine.snapshots.corrections import (
     Correction,
     Path,
     children,
     find_corrections,
     undeclared,
 )
-from clusterconsensus.machine.fields import Field, record_fields
 
 STEP_OBJECTS = 4_000
 """The number of objects in one step."""

@@ -26,10 +26,8 @@ from clusterconsensus.codec.models import convert, encode
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import is_model
 from clusterconsensus.codec.round_trip import differences
-from clusterconsensus.machine.evolution import Adapter, as_array
-from clusterconsensus.machine.fields import Field, record_fields, types_in
-from clusterconsensus.machine.methods import CODEC_ERRORS, Arguments, Method
-from clusterconsensus.machine.sameness import (
+from clusterconsensus.machine.calls.methods import CODEC_ERRORS, Arguments, Method
+from clusterconsensus.machine.calls.sameness import (
     attributes,
     deviates,
     encode_value,
@@ -38,8 +36,10 @@ from clusterconsensus.machine.sameness import (
     parts,
     varies,
 )
-from clusterconsensus.machine.slots import Record, Slot
-from clusterconsensus.machine.writer import Writer
+from clusterconsensus.machine.fields import Field, record_fields, types_in
+from clusterconsensus.machine.snapshots.evolution import Adapter, as_array
+from clusterconsensus.machine.snapshots.slots import Record, Slot
+from clusterconsensus.machine.snapshots.writer import Writer
 from clusterconsensus.state import Codec
 
 _TIMES_AND_IDS = (float, UUID, date, datetime, time)

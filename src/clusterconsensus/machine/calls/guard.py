@@ -19,12 +19,12 @@ from clusterconsensus.codec.models import decode_as, encode_canonical
 from clusterconsensus.errors import ReplayError
 from clusterconsensus.levels import CHECKED_LEVEL
 from clusterconsensus.machine import base
-from clusterconsensus.machine.attributes import DECODE_ERRORS
 from clusterconsensus.machine.base import REJECTED, Machine, RejectedCallError
-from clusterconsensus.machine.defaults import with_defaults
-from clusterconsensus.machine.encoder import Columns
+from clusterconsensus.machine.calls.defaults import with_defaults
+from clusterconsensus.machine.calls.methods import Method, Signature
 from clusterconsensus.machine.fields import encode_default, layout_of
-from clusterconsensus.machine.methods import Method, Signature
+from clusterconsensus.machine.snapshots.attributes import DECODE_ERRORS
+from clusterconsensus.machine.snapshots.encoder import Columns
 from clusterconsensus.state import Codec, Context
 from clusterconsensus.util.checksum import crc32
 from clusterconsensus.util.printable import printable

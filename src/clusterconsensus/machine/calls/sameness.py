@@ -13,8 +13,8 @@ import msgspec
 from clusterconsensus.codec.models import encode_field
 from clusterconsensus.codec.nesting import SETS, SIMPLE
 from clusterconsensus.codec.records import is_model, is_record
-from clusterconsensus.machine.corrections import Path, children
-from clusterconsensus.machine.forbidden_calls import CallDetector, Forbidden
+from clusterconsensus.machine.protection.forbidden_calls import CallDetector, Forbidden
+from clusterconsensus.machine.snapshots.corrections import Path, children
 
 MAX_SAMPLES = 16
 """A difference that is due to chance survives each sample with a probability of at most 1/4."""

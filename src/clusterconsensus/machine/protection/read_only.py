@@ -24,9 +24,9 @@ from clusterconsensus.codec.canonical import canonical
 from clusterconsensus.codec.models import encode_canonical
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.machine.base import Machine
-from clusterconsensus.machine.interception import refusal
-from clusterconsensus.machine.shallow_copy import CONTAINERS, MAX_COST, ShallowCopy
-from clusterconsensus.machine.time_budget import TimeBudget
+from clusterconsensus.machine.protection.interception import refusal
+from clusterconsensus.machine.protection.shallow_copy import CONTAINERS, MAX_COST, ShallowCopy
+from clusterconsensus.machine.protection.time_budget import TimeBudget
 
 SMALL_COST = 2_000
 """The largest copy that is made in advance; see ``shallow_copy.MAX_COST``."""

@@ -18,8 +18,8 @@ from typing import Any, TypeAlias
 from clusterconsensus.codec.nesting import EXACT, SETS, SIMPLE
 from clusterconsensus.codec.records import column_of
 from clusterconsensus.machine.base import Machine
-from clusterconsensus.machine.digest_columns import Column, attribute_sources, field_sources
-from clusterconsensus.machine.digest_encoding import (
+from clusterconsensus.machine.digests.columns import Column, attribute_sources, field_sources
+from clusterconsensus.machine.digests.encoding import (
     PACK_ERRORS,
     encode_key,
     encode_scalar,

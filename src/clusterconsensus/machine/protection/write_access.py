@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterable
 from threading import get_ident
 
-from clusterconsensus.machine.time_budget import TimeBudget
+from clusterconsensus.machine.protection.time_budget import TimeBudget
 
 CHECK_WAIT_SECONDS = 0.02
 """How long a check waits for writers and other checks."""

@@ -16,7 +16,7 @@ from typing import Any, get_args, get_origin
 
 from clusterconsensus.codec.records import is_model
 from clusterconsensus.machine.base import attributes_of
-from clusterconsensus.machine.digest_encoding import class_name, record_layout
+from clusterconsensus.machine.digests.encoding import class_name, record_layout
 from clusterconsensus.machine.fields import record_fields, types_in
 from clusterconsensus.util.checksum import small_crc32
 

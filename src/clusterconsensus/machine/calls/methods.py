@@ -30,9 +30,7 @@ from clusterconsensus.codec.records import is_model
 from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.errors import ApplyError
 from clusterconsensus.levels import COLLECTIONS_LEVEL, EXACT_RESULTS_LEVEL
-from clusterconsensus.machine.attributes import DECODE_ERRORS
-from clusterconsensus.machine.corrections import children
-from clusterconsensus.machine.evolution import Adapter
+from clusterconsensus.machine.calls.results import loose_defaults, with_fields, with_level_4_fields
 from clusterconsensus.machine.fields import (
     Fields,
     Records,
@@ -43,8 +41,10 @@ from clusterconsensus.machine.fields import (
     records_in,
     types_in,
 )
-from clusterconsensus.machine.results import loose_defaults, with_fields, with_level_4_fields
-from clusterconsensus.machine.writer import Writer
+from clusterconsensus.machine.snapshots.attributes import DECODE_ERRORS
+from clusterconsensus.machine.snapshots.corrections import children
+from clusterconsensus.machine.snapshots.evolution import Adapter
+from clusterconsensus.machine.snapshots.writer import Writer
 
 CODEC_ERRORS = (*DECODE_ERRORS, OverflowError, RecursionError)
 

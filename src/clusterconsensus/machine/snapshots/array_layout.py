@@ -12,8 +12,8 @@ from itertools import takewhile
 from typing import Any
 
 from clusterconsensus.codec.records import omits_defaults
-from clusterconsensus.machine.slots import Record
-from clusterconsensus.machine.writer import Writer
+from clusterconsensus.machine.snapshots.slots import Record
+from clusterconsensus.machine.snapshots.writer import Writer
 
 
 def name_items(

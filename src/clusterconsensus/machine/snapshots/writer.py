@@ -10,7 +10,7 @@ import msgspec
 
 from clusterconsensus.codec.records import origin_of
 from clusterconsensus.machine.fields import Field, Fields, Records, encode_default
-from clusterconsensus.machine.slots import Record
+from clusterconsensus.machine.snapshots.slots import Record
 
 
 class Writer:

@@ -19,10 +19,6 @@ from clusterconsensus.codec.containers import any_collection
 from clusterconsensus.codec.deep_decode import KeyMap, decode_nested
 from clusterconsensus.codec.models import decode_as, decoder, encode
 from clusterconsensus.codec.outline import Outline, Run, header, outline
-from clusterconsensus.machine.corrections import Correction, apply_corrections
-from clusterconsensus.machine.decoder import decode_in_pieces
-from clusterconsensus.machine.encoder import Encoder
-from clusterconsensus.machine.evolution import Adapter
 from clusterconsensus.machine.fields import (
     Fields,
     Records,
@@ -31,7 +27,11 @@ from clusterconsensus.machine.fields import (
     records_in,
     types_in,
 )
-from clusterconsensus.machine.writer import Writer
+from clusterconsensus.machine.snapshots.corrections import Correction, apply_corrections
+from clusterconsensus.machine.snapshots.decoder import decode_in_pieces
+from clusterconsensus.machine.snapshots.encoder import Encoder
+from clusterconsensus.machine.snapshots.evolution import Adapter
+from clusterconsensus.machine.snapshots.writer import Writer
 from clusterconsensus.util.memory import release
 
 METADATA_KEY = "(metadata)"

@@ -12,8 +12,8 @@ from clusterconsensus.codec.containers import COLLECTIONS
 from clusterconsensus.codec.models import encode_field, is_text_type
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import is_model
-from clusterconsensus.machine.attributes import Attributes
 from clusterconsensus.machine.fields import record_fields
+from clusterconsensus.machine.snapshots.attributes import Attributes
 
 _PLAIN = (*SIMPLE, *COLLECTIONS, list)
 """An abstract class such as ``Iterable`` is supported if one of these implements it."""

@@ -13,8 +13,8 @@ from typing import Any
 
 from clusterconsensus.codec.nesting import SETS
 from clusterconsensus.machine.base import Machine, attributes_of
-from clusterconsensus.machine.digest import BYTES_PER_COST, TEXT_SLICE, is_scalar, parts_of
-from clusterconsensus.machine.digest_encoding import (
+from clusterconsensus.machine.digests.digest import BYTES_PER_COST, TEXT_SLICE, is_scalar, parts_of
+from clusterconsensus.machine.digests.encoding import (
     encode_key,
     encode_scalar,
     record_layout,

@@ -14,10 +14,10 @@ import msgspec
 
 from clusterconsensus.codec.nesting import is_flat
 from clusterconsensus.codec.records import omits_defaults
-from clusterconsensus.machine.array_layout import name_items
 from clusterconsensus.machine.fields import record_fields, types_in
-from clusterconsensus.machine.slots import Record, Slot
-from clusterconsensus.machine.writer import Writer
+from clusterconsensus.machine.snapshots.array_layout import name_items
+from clusterconsensus.machine.snapshots.slots import Record, Slot
+from clusterconsensus.machine.snapshots.writer import Writer
 
 _CONTAINERS = (dict, list, tuple)
 

@@ -19,9 +19,9 @@ from typing import Any, TypeVar
 
 from clusterconsensus.errors import InvalidChangeError, SettingsError
 from clusterconsensus.machine.base import Machine
-from clusterconsensus.machine.interception import owners, refusal, wrap_remaining_methods
-from clusterconsensus.machine.shallow_copy import ShallowCopy
-from clusterconsensus.machine.write_access import Check, WriteAccess
+from clusterconsensus.machine.protection.interception import owners, refusal, wrap_remaining_methods
+from clusterconsensus.machine.protection.shallow_copy import ShallowCopy
+from clusterconsensus.machine.protection.write_access import Check, WriteAccess
 
 T = TypeVar("T")
 

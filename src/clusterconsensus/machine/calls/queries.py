@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from clusterconsensus.calls import READ_OPTIONS
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine.base import BIND_ERRORS, Machine, resolve
-from clusterconsensus.machine.read_only import Budgets, run_read_only
+from clusterconsensus.machine.protection.read_only import Budgets, run_read_only
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
