@@ -220,10 +220,9 @@ async def test_reader_cannot_change_the_state(member, client):
     for method in (Till.sell, Marked.sell, lambda till: till.sold, ["sell", [], {}]):
         with pytest.raises(InvalidChangeError, match="is not a query"):
             await client.read(method)
-    (await client.read(Till.listed)).clear()
-    member._driver.parts.applier.ownership.budget.spend(1)  # the sampled check is now off
-    with pytest.raises(InvalidChangeError, match="the query listed tried to change Till"):
+    with pytest.raises(InvalidChangeError, match=r"Till\.listed tried to change Till"):
         await client.read(Till.listed, True)
+    (await client.read(Till.listed)).clear()
     assert (member.state.sold, member.state.orders) == (0, [order])
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable
-from functools import partial
 from inspect import isawaitable
 from typing import Any, Protocol
 
@@ -21,8 +20,7 @@ from clusterconsensus.errors import (
     SettingsError,
 )
 from clusterconsensus.machine import Machine
-from clusterconsensus.machine.calls.queries import run_query
-from clusterconsensus.machine.protection.read_only import Budgets
+from clusterconsensus.machine.calls.queries import bind_query
 from clusterconsensus.participant.client_access import ClientAccess
 from clusterconsensus.runtime.tracebacks import TracebackLog
 from clusterconsensus.settings import Settings
@@ -80,7 +78,6 @@ class ParticipantClientHandler(Responder):
         self._participant = participant
         self._access = participant.client_access
         self._tracebacks = TracebackLog()
-        self._budgets: Budgets = {}
         self._answers: dict[type[Any], Callable[[Any], Awaitable[object]]] = {
             calls.Read: self._read,
             calls.Status: self._status,
@@ -187,42 +184,39 @@ class ParticipantClientHandler(Responder):
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise InvalidChangeError(f"invalid call of {type(state).__name__}: {error}") from None
 
-    def _query_of(self, call: calls.Read) -> Callable[[Any], object]:
+    def _query_of(self, call: calls.Read) -> tuple[Callable[[Any], Any], Callable[[Any], object]]:
+        """Return the function to read, and the conversion of its result."""
         if call.packed:
-            return partial(
-                run_query, question=self._unpack([call.question])[0], budgets=self._budgets
-            )
+            question = self._unpack([call.question])[0]
+            return bind_query(self._participant.state, question), encode_canonical
         state = self._participant.state
         if callable(getattr(state, "query", None)):
-            return lambda state: state.query(call.question)
+            return lambda state: state.query(call.question), lambda found: found
         if isinstance(state, Machine):
-            return lambda state: msgspec.msgpack.decode(
-                run_query(state, call.question, self._budgets)
-            )
+            query = bind_query(state, call.question)
+            return query, lambda found: msgspec.msgpack.decode(encode_canonical(found))
         raise SettingsError(
             f"the state {type(state).__name__} has no method 'query', so only members can read it"
         )
 
     async def _read(self, call: calls.Read) -> object:
-        query = self._query_of(call)
-
-        def ask(state: Any) -> object:
-            try:
-                found = query(state)
-                return found if isawaitable(found) else plain(found)
-            except ConsensusError:
-                raise
-            except Exception as error:
-                raise QueryError(f"query raised {type(error).__name__}: {error}") from error
-
-        self._access.check_copy()
-        answer = await self._participant.read(
-            ask,
-            consistency=call.consistency,
-            max_staleness_seconds=call.max_staleness_seconds,
-            timeout=call.timeout_seconds,
-        )
-        return plain(await answer) if isawaitable(answer) else answer
+        try:
+            query, convert = self._query_of(call)
+            self._access.check_copy()
+            found = await self._participant.read(
+                query,
+                consistency=call.consistency,
+                max_staleness_seconds=call.max_staleness_seconds,
+                timeout=call.timeout_seconds,
+            )
+            answer = convert(found)  # at once, because it may be a part of the state
+            if not isawaitable(answer):
+                return plain(answer)
+        except ConsensusError:
+            raise
+        except Exception as error:
+            raise QueryError(f"query raised {type(error).__name__}: {error}") from error
+        return plain(await answer)
 
     async def _status(self, call: calls.Status) -> object:
         return plain(self._participant.status())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -9,7 +10,6 @@ from typing import Any, TypeVar
 from clusterconsensus.calls import READ_OPTIONS
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine.base import BIND_ERRORS, Machine, resolve
-from clusterconsensus.machine.protection.read_only import Budgets, run_read_only
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
@@ -20,7 +20,8 @@ def query(method: FunctionT) -> FunctionT:
     """Mark a method of a ``Machine`` that only reads, so that ``Client.read`` can call it.
 
     A query runs on one member and is not logged, so it has no ``context`` and need not be
-    deterministic. If it changes the state for a client, the change is undone and the read fails.
+    deterministic. It must not change the state. As for a member's read, an assignment is always
+    refused, but a change of a nested object only when a check finds it.
 
     Raises:
         TypeError: this is not a plain method, or a parameter is named like an option of ``read``.
@@ -45,17 +46,17 @@ def check_query(function: Callable[..., Any]) -> None:
         )
 
 
-def run_query(machine: Machine, question: Any, budgets: Budgets) -> bytes:
-    """Call a query, given as ``[method, arguments, named arguments]``, and encode its result.
+def bind_query(machine: Machine, question: Any) -> Callable[[Machine], Any]:
+    """Return the function to read for ``[method, arguments, named arguments]``.
+
+    The function wraps the method, so ``Ownership`` keeps the checks of each query apart.
 
     Raises:
-        InvalidChangeError: the call is invalid, or has tried to change the machine.
+        InvalidChangeError: the call is invalid, or the method is not a query.
     """
     try:
         method, (args, named) = resolve(machine, question)
     except BIND_ERRORS as error:
         raise InvalidChangeError(f"invalid query of {type(machine).__name__}: {error}") from None
     check_query(getattr(machine, question[0]))
-    return run_read_only(
-        machine, question[0], lambda own: method.function(own, *args[1:], **named), budgets
-    )
+    return functools.wraps(method.function)(lambda _: method.function(*args, **named))

@@ -8,18 +8,23 @@ is checked again only within a time budget.
 
 from __future__ import annotations
 
+import inspect
 import weakref
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from threading import get_ident
 from time import monotonic, thread_time
-from types import FunctionType
 from typing import Any, TypeVar
 
 from clusterconsensus.errors import InvalidChangeError, SettingsError
 from clusterconsensus.machine.base import Machine
-from clusterconsensus.machine.protection.interception import owners, refusal, wrap_remaining_methods
+from clusterconsensus.machine.protection.interception import (
+    owners,
+    refusal,
+    unwrapped,
+    wrap_remaining_methods,
+)
 from clusterconsensus.machine.protection.shallow_copy import ShallowCopy
 from clusterconsensus.machine.protection.write_access import Check, WriteAccess
 
@@ -66,7 +71,7 @@ class Ownership(WriteAccess):
         Raises:
             InvalidChangeError: the function changed the machine.
         """
-        key = query.__code__ if type(query) is FunctionType else _key_of(query)
+        key, query = _key_of(query), unwrapped(query)
         if self._has_defaultdict:
             query = partial(_without_new_keys, query)
         result: T = self.run(key, query, (self._machine(),), {})
@@ -170,6 +175,8 @@ def _key_of(query: Any) -> object:
     """Return an object that stands for the code of a callable, and outlives the callable."""
     while isinstance(query, partial):
         query = query.func
+    if hasattr(query, "__wrapped__"):  # the wrappers of all methods share their code
+        query = inspect.unwrap(query)
     return getattr(query, "__code__", type(query))
 
 

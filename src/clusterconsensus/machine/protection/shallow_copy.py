@@ -12,7 +12,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache, partial
 from inspect import getattr_static
-from itertools import chain, compress, count, filterfalse, repeat
+from itertools import chain, compress, count, repeat
 from operator import is_, is_not
 from types import MemberDescriptorType
 from typing import Any
@@ -30,7 +30,7 @@ GROUP_COST = 50
 Undo = Callable[[], None]
 
 _DICTS = frozenset((dict, OrderedDict, defaultdict, Counter))
-CONTAINERS = _DICTS | {list, deque, bytearray, set, frozenset}
+_CONTAINERS = _DICTS | {list, deque, bytearray, set, frozenset}
 """Other subclasses are left out, because reading them may run code of the application."""
 _ITEM_COSTS: dict[Any, int] = {**dict.fromkeys(_DICTS, 2), set: 3, frozenset: 3}
 """Iterating over a set misses the CPU cache often."""
@@ -41,40 +41,29 @@ _flatten = chain.from_iterable
 
 
 class ShallowCopy:
-    """The references within a machine or a part of it, up to ``max_cost``. Small groups come first.
+    """The references within a machine, up to ``MAX_COST``. Small groups come first.
 
     Raises:
         RuntimeError: another thread changed a container during the copy or the comparison.
     """
 
-    def __init__(
-        self, root: object, max_cost: int | None = None, *, finds_new_attributes: bool = False
-    ) -> None:
-        self._finds_new_attributes = finds_new_attributes
-        self._seen: set[int] = set()
+    def __init__(self, machine: Machine) -> None:
         self._parts: list[_Field | _Items] = []
-        self._remaining = max_cost or MAX_COST
+        self._remaining = MAX_COST
         self._pending: list[tuple[int, int, list[Any]]] = []
         """A heap of groups of objects of one type, each with its cost and a serial number."""
         self._serial = count()
-        self._schedule([root])
-        is_truncated = False
+        self._schedule([machine])
         while self._pending and self._remaining > 0:
             cost, _, group = heapq.heappop(self._pending)
-            is_truncated |= cost > self._remaining
             self._add_group(group if cost <= self._remaining else self._affordable(group))
             self._remaining -= GROUP_COST
-        self.is_complete = not (is_truncated or self._pending)
 
     def changes(self) -> list[Undo]:
         """Return, for each object that has changed, a function that restores it."""
         return [undo for part in self._parts for undo in part.changes()]
 
     def _add_group(self, group: list[Any]) -> None:
-        if self._remaining > MAX_COST:  # without a limit, a reference cycle would never end
-            by_id = dict(zip(map(id, group), group, strict=True))
-            group = list(map(by_id.get, filterfalse(self._seen.__contains__, by_id)))
-            self._seen.update(by_id)
         if not group:
             return
         kind: Any = type(group[0])
@@ -83,8 +72,6 @@ class ShallowCopy:
             [_Items(group)] if names is None else [_Field(group, name) for name in names]
         )
         self._parts += parts
-        if names and self._finds_new_attributes and hasattr(group[0], "__dict__"):
-            self._parts.append(_Items(list(map(vars, group))))
         self._remaining -= _cost(group)
         for part in parts:
             for column in part.columns:
@@ -125,7 +112,7 @@ def _cost(group: list[Any]) -> int:
 @lru_cache(maxsize=1024)
 def _field_names(kind: Any) -> tuple[str, ...] | None:
     """Return the stored fields of a type, which are none for a scalar; None for a container."""
-    if kind in CONTAINERS or issubclass(kind, tuple):
+    if kind in _CONTAINERS or issubclass(kind, tuple):
         return None
     if issubclass(kind, Machine):
         declared = list(attributes_of(kind).initial)
