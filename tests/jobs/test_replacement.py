@@ -14,8 +14,6 @@ from tests.jobs.processes import Site
 from tests.patience import BUSY, PATIENCE
 from tests.sync.helpers import served, until
 
-pytestmark = pytest.mark.slow
-
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc or prctl")
 
 PROGRAM = r"""
@@ -39,6 +37,8 @@ def misbehave(how):
         command.wait()
     elif how == "sleep":
         time.sleep(1000)
+    elif how == "late":
+        subprocess.run(["sh", "-c", "until [ -e respond ]; do sleep 0.05; done"])
     elif "regex" in how:
         re.fullmatch(r"(\w+\s?)+", "a" * 60 + "!")
     elif how == "crash":
@@ -59,8 +59,14 @@ def held(_, entry):
         time.sleep(0.01)
     note("done", entry.tries)
 
-@jobs.schedule("tick", every=1, **STOP)
-def tick():
+@jobs.schedule("tick", every=1, time_limit={tick_limit}, stop_at_limit={stops})
+def tick(tick):
+    if os.path.exists("long-once"):
+        note("began", tick.token, int(tick.time.timestamp()))
+        while not os.path.exists("release"):
+            time.sleep(0.01)
+        os.remove("long-once")
+        note("finished", tick.token, int(tick.time.timestamp()))
     if os.path.exists("hang-once"):
         os.remove("hang-once")
         misbehave("sleep")
@@ -93,11 +99,13 @@ def site(tmp_path):
         yield site
 
 
-def start(site, *arguments, is_async=False, limit=1.0, ttl=600, stops=True, store=None):
+def start(
+    site, *arguments, is_async=False, limit=1.0, ttl=600, stops=True, store=None, tick_limit=None
+):
     store = store or f"{'store' if is_async else 'sync'}.StoreClient([{site.address!r}])"
     kind, stubborn = ("async ", STUBBORN) if is_async else ("", "")
     values = {"limit": limit, "ttl": ttl, "stops": stops, "kind": kind, "stubborn": stubborn}
-    site.write("shop.py", PROGRAM.format(store=store, **values))
+    site.write("shop.py", PROGRAM.format(store=store, tick_limit=tick_limit or limit, **values))
     command = [sys.executable, "-m", "clusterconsensus", "worker", "shop", *arguments]
     options = {"cwd": site.directory, "env": site.environment, "is_group": True}
     return site.enter_context(Process(command, site.directory / "log", **options))
@@ -131,13 +139,13 @@ def check_two_failed_tries(site):
     assert "exceeded its time limit" in site.bad.dead_letters()[0].error
 
 
+@pytest.mark.slow
 def test_thread_that_stays_is_logged_and_replaced_after_the_other_jobs(site):
     worker = start(site, "--grace", "1h")
     child = holding(site)
     site.bad.put("sleep")
-    until(lambda: site.logged("waiting up to 3600 s"))
+    until(lambda: site.logged("time.sleep(1000)"))
     assert site.logged("hangs after its time limit; replacing the worker")
-    assert site.logged("time.sleep(1000)")
     assert site.store.range("queue/bad/claims/").kvs[0].lease
     site.write("release", "")
     check_two_failed_tries(site)
@@ -146,6 +154,38 @@ def test_thread_that_stays_is_logged_and_replaced_after_the_other_jobs(site):
     assert worker.wait(PATIENCE) == 0  # also if the successor is still starting
 
 
+def test_replacement_is_called_off_when_the_hang_ends(site):
+    start(site, "--grace", "1h", limit=0.2)
+    child = holding(site)
+    site.bad.put("late")
+    until(lambda: site.logged("hangs after") and not site.store.range(".consumers/").kvs)
+    site.write("respond", "")
+    site.bad.put("")
+    until(lambda: len(noted(site, "bad")) >= 3)  # the retry and the new entry
+    site.write("release", "")
+    site.held.put("")
+    until(lambda: len(noted(site, "done")) == 2)
+    assert {pid for _, pid in noted(site, "bad") + noted(site, "held")} == {child}
+    assert noted(site, "done") == [(1, child)] * 2
+
+
+@pytest.mark.parametrize(
+    "how", ["sleep", pytest.param("regex", marks=[needs_linux, pytest.mark.slow])]
+)
+def test_healthy_tick_is_repeated_by_the_successor(site, how):
+    site.write("long-once", "")
+    start(site, "--grace", "0s", limit=0.2, tick_limit=3600)
+    until(lambda: noted(site, "began"))
+    site.bad.put(how)
+    until(lambda: len(noted(site, "began")) == 2)
+    site.write("release", "")
+    until(lambda: noted(site, "finished") and noted(site, "ticks"))
+    first, second = noted(site, "began")[:2]
+    assert first[:2] == second[:2] == noted(site, "finished")[0][:2]
+    assert is_gone(first[2])
+
+
+@pytest.mark.slow
 def test_job_that_outlasts_the_grace_period_of_a_replacement_keeps_its_only_try(site):
     start(site, "--grace", "0s", ttl=4 * BUSY)
     holding(site)
@@ -156,6 +196,7 @@ def test_job_that_outlasts_the_grace_period_of_a_replacement_keeps_its_only_try(
     assert (noted(site, "done")[0][0], site.held.dead()) == (1, [])
 
 
+@pytest.mark.slow
 @needs_linux
 def test_regular_expression_uses_its_own_tries_and_none_of_its_neighbour(site):
     worker = start(site)
@@ -170,6 +211,7 @@ def test_regular_expression_uses_its_own_tries_and_none_of_its_neighbour(site):
     assert worker.wait(PATIENCE) == 0
 
 
+@pytest.mark.slow
 @needs_linux
 @pytest.mark.parametrize("how", ["command", "command and regex"])
 def test_commands_of_a_replaced_worker_end_before_the_retry(site, how):
@@ -179,6 +221,7 @@ def test_commands_of_a_replaced_worker_end_before_the_retry(site, how):
     assert is_gone(noted(site, "commands")[0][0])
 
 
+@pytest.mark.slow
 @needs_linux
 def test_worker_that_is_paused_within_the_limit_is_not_killed(site):
     worker = start(site, limit=3600, ttl=2)
@@ -190,6 +233,7 @@ def test_worker_that_is_paused_within_the_limit_is_not_killed(site):
     assert (is_gone(child), site.logged("has blocked the worker")) == (False, 0)
 
 
+@pytest.mark.slow
 @needs_linux
 def test_log_shows_the_regular_expression_among_many_newer_threads(site):
     start(site)
@@ -197,6 +241,7 @@ def test_log_shows_the_regular_expression_among_many_newer_threads(site):
     until(lambda: site.logged(" in misbehave"))
 
 
+@pytest.mark.slow
 def test_blocked_worker_is_replaced_before_its_claim_expires_despite_a_long_limit(site):
     start(site, limit=3600, ttl=10)
     site.bad.put("regex")
@@ -205,6 +250,7 @@ def test_blocked_worker_is_replaced_before_its_claim_expires_despite_a_long_limi
     assert site.logged("has blocked the worker for 5 s")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["stubborn", "sleep"])
 def test_async_job_that_ignores_its_cancellation_or_blocks_its_loop_is_replaced(site, how):
     start(site, is_async=True)
@@ -212,6 +258,7 @@ def test_async_job_that_ignores_its_cancellation_or_blocks_its_loop_is_replaced(
     check_two_failed_tries(site)
 
 
+@pytest.mark.slow
 def test_tick_that_hangs_fails_and_the_successor_runs_the_next(site):
     start(site)
     until(lambda: noted(site, "ticks"))
@@ -221,6 +268,7 @@ def test_tick_that_hangs_fails_and_the_successor_runs_the_next(site):
     assert not site.logged("a stop interrupted")
 
 
+@pytest.mark.slow
 def test_tick_may_block_for_more_than_half_its_short_ttl(site):
     site.write("block-once", "")
     start(site, limit=3600)
@@ -228,6 +276,7 @@ def test_tick_may_block_for_more_than_half_its_short_ttl(site):
     assert noted(site, "unblocked") == noted(site, "ticks")[:1]
 
 
+@pytest.mark.slow
 def test_shared_member_outlives_a_replacement(site):
     site.environment["CLUSTERCONSENSUS_DIRECTORY"] = str(data := site.directory / "shared")
     site.callback(stop_member, data)
@@ -240,11 +289,13 @@ def test_shared_member_outlives_a_replacement(site):
     assert member_pid(data) == member
 
 
+@pytest.mark.slow
 def test_worker_without_the_option_has_no_parent(site):
     worker = start(site, stops=False)
     assert holding(site) == worker.pid
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("send", [os.kill, os.killpg])
 def test_one_signal_lets_the_job_finish_also_if_both_processes_get_it(site, send):
     worker = start(site, "--grace", "1h")
@@ -256,6 +307,7 @@ def test_one_signal_lets_the_job_finish_also_if_both_processes_get_it(site, send
     assert not site.logged("a stop interrupted")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("send", [os.kill, os.killpg])
 def test_second_signal_ends_the_grace_period(site, send):
     worker = start(site, "--grace", "1h")
@@ -266,6 +318,7 @@ def test_second_signal_ends_the_grace_period(site, send):
     assert (worker.wait(PATIENCE), noted(site, "done")) == (0, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("how", "status"), [("sleep", 0), ("regex", 1)])
 def test_stopped_worker_whose_job_hangs_exits_without_a_successor(site, how, status):
     worker = start(site, "--grace", "1h")
@@ -275,6 +328,7 @@ def test_stopped_worker_whose_job_hangs_exits_without_a_successor(site, how, sta
     assert (worker.wait(PATIENCE), site.logged("running queue 'bad'")) == (status, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [pytest.param(signal.SIGKILL, marks=needs_linux), signal.SIGHUP])
 def test_fatal_signal_to_the_command_ends_even_a_blocked_worker(site, number):
     worker = start(site, limit=3600)
@@ -285,6 +339,7 @@ def test_fatal_signal_to_the_command_ends_even_a_blocked_worker(site, number):
     until(lambda: is_gone(noted(site, "bad")[0][1]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("how", "status"), [("crash", -9), ("exit", 7)])
 def test_command_ends_as_its_worker_does(site, how, status):
     site.bad.put(how)

@@ -26,7 +26,7 @@ BLOCKED_SHARE = 0.5
 lasts long enough for the successor to settle it."""
 
 TICK_TTL = 30.0
-"""The least TTL assumed for a tick, which needs no settling. It is the default of entries."""
+"""The least TTL assumed for a tick, whose claim may expire. It is the default of entries."""
 
 _DIRECTORY = os.getcwd()  # before the program is imported
 
@@ -40,10 +40,11 @@ class Parent:
         self._socket.setblocking(True)
         self._lock = threading.Lock()
         self._attempts: set[Attempt] = set()
-        self.has_hang = False
         with self._socket.makefile("rb") as file:  # nothing follows before the first report
             self.claims = msgspec.json.decode(file.readline(), type=list[Claim])
             """The claims that the previous process has left."""
+        self._ticks = list(self.claims)
+        """The claims of the ticks that a successor would have to repeat."""
         supervisor.prctl(supervisor.PR_SET_PDEATHSIG, signal.SIGKILL)  # needs no interpreter lock
         with contextlib.suppress(AttributeError, OSError, RuntimeError):  # stderr may not be a file
             faulthandler.register(worker_parent.THREAD_SIGNAL, all_threads=False, chain=True)
@@ -68,14 +69,17 @@ class Parent:
             (self._attempts.add if attempt.is_running else self._attempts.discard)(attempt)
             self._send([attempt])
 
-    def on_hang(self) -> None:
-        """Note that the process must be replaced."""
-        self.has_hang = True
-
     def report(self, **fields: float) -> None:
         """Show that the process is not blocked. ``replace_in`` asks for a successor."""
         with self._lock:
             self._send(self._attempts, **fields)
+
+    def request_successor(self, seconds: float) -> None:
+        """Ask to be replaced within some seconds. The successor repeats the healthy ticks."""
+        with self._lock:
+            healthy = [each for each in self._attempts if not each.loop.overdue]
+            self._ticks += [claim_of(each) for each in healthy if not each.may_be_retried]
+            self._send(self._attempts, replace_in=seconds)
 
     def end_reports(self) -> None:
         """Withdraw all attempts, because their loops have ended, and silence is now no hang."""
@@ -85,15 +89,18 @@ class Parent:
                 each.is_running = False
             self._send(self._attempts)
 
-    def hanging_loops(self) -> set[object]:
-        """Return the loops whose jobs hang."""
+    def hangs(self) -> dict[object, float]:
+        """Return the loops whose jobs hang, and since when, in ``steady_seconds``."""
         with self._lock:
-            return {each.loop for each in self._attempts if each.hangs}
+            limits = {each.loop: each.deadline for each in self._attempts if each.hangs}
+        return {loop: end + STAY_SECONDS for loop, end in limits.items() if end is not None}
 
     def _send(self, attempts: Iterable[Attempt], **fields: float) -> None:
         runs = {str(id(each)): _describe(each) if each.is_running else None for each in attempts}
+        self._ticks = [each for each in self._ticks if each.tick and each.tick.is_pending]
+        message = {"runs": runs, "ticks": self._ticks, **fields}
         with contextlib.suppress(OSError):  # the parent has died
-            self._socket.sendall(msgspec.json.encode({"runs": runs, **fields}) + b"\n")
+            self._socket.sendall(msgspec.json.encode(message) + b"\n")
 
 
 def _describe(attempt: Attempt) -> dict[str, Any]:

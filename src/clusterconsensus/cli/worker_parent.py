@@ -5,8 +5,9 @@ process. The worker command becomes this script, which keeps its process id and 
 standard library, and runs again as its child. ``worker_child`` is the other end of their socket.
 
 The child sends lines of JSON, at least every ``BEAT_SECONDS``: ``runs`` has changes of its running
-jobs, and ``replace_in`` asks for a successor. The parent sends one line with the claims of the
-previous child, and then one byte for each SIGTERM or SIGINT.
+jobs, ``ticks`` has the claims of further ticks that a successor must repeat, and ``replace_in``
+asks for one. The parent sends a line with the claims of the previous child, and then one byte for
+each SIGTERM or SIGINT.
 """
 
 from __future__ import annotations
@@ -60,6 +61,7 @@ class _Child:
         self.descendants: set[int] = set()
         """Its descendants, if it is being replaced. They must not outlive it."""
         self._runs: dict[str, Any] = {}
+        self._ticks: list[Any] = []
         self._unread = b""
         self._silence = 0.0
         self._spinning: set[int] | None = None
@@ -83,6 +85,7 @@ class _Child:
                 self._runs[key] = run
                 if run is None:
                     del self._runs[key]
+            self._ticks = message["ticks"]
             self.kill_at = min(self.kill_at, _now() + message.get("replace_in", math.inf))
         return bool(data)
 
@@ -131,13 +134,15 @@ class _Child:
         return bool(_now() >= run["hangs_at"] + run["grace"])
 
     def claims(self) -> list[Any]:
-        """Return the claims to settle. Suspects that are not proven guilty count as crashed."""
-        found = []
+        """Return the claims to settle, with the verdict on each."""
+        found = {claim["title"]: claim for claim in self._ticks}
         for run in self._runs.values():
             is_guilty = self._suspects == [run] and run["hangs_at"] is not None
-            if is_guilty or run["is_overdue"] or run not in self._suspects:
-                found.append(run["claim"] | {"has_failed": is_guilty or run["is_overdue"]})
-        return found
+            has_failed = is_guilty or run["is_overdue"]
+            is_suspect = run in self._suspects and not has_failed
+            verdict = {"has_failed": has_failed, "is_suspect": is_suspect}
+            found[run["claim"]["title"]] = run["claim"] | verdict
+        return list(found.values())
 
 
 def _thread_states(pid: int) -> dict[int, bytes]:

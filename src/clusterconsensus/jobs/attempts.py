@@ -26,8 +26,6 @@ class Observer(Protocol):
 
     def on_change(self, attempt: Attempt) -> None: ...
 
-    def on_hang(self) -> None: ...
-
 
 @dataclass(eq=False)
 class Attempt:
@@ -50,6 +48,7 @@ class Attempt:
     reason: str = ""
     is_running: bool = True
     hangs: bool = False
+    """Whether it is still within its limited call, ``STAY_SECONDS`` after the limit."""
 
     @property
     def may_be_retried(self) -> bool:
@@ -69,7 +68,7 @@ class Attempt:
 
     def limit(self, deadline: float | None, reason: str) -> None:
         """Note the start of the time limit with the text of its error, or its end with None."""
-        self.deadline, self.reason = deadline, reason
+        self.deadline, self.reason, self.hangs = deadline, reason, False
         self._announce()
 
     def add_thread(self) -> None:
@@ -78,14 +77,14 @@ class Attempt:
         self._announce()
 
     def report_hang(self, error: TimeoutError) -> None:
-        """Log where the job hangs, and replace the process or else the job's loop."""
+        """Log where the job hangs, and replace its loop unless an observer replaces the process."""
         self.hangs, self.loop.overdue = True, self.reason
         observer = Attempt.observer
-        remedy = "replacing the worker" if observer else "it is not retried until it ends"
-        logger.error("%s hangs after its time limit; %s", self.title, remedy, exc_info=error)
-        if observer is not None:
-            observer.on_hang()
-        else:
+        remedy = "replacing the worker unless" if observer else "it is not retried until"
+        logger.error(
+            "%s hangs after its time limit; %s it ends", self.title, remedy, exc_info=error
+        )
+        if observer is None:
             with contextlib.suppress(RuntimeError):  # the event loop is closed
                 self.replace_loop()
 

@@ -1,7 +1,8 @@
 """Settles the entries of a worker process that was killed because a job had blocked it.
 
 Their claims outlive the process by most of their TTL. Its successor uses that time to count a
-failed try for the job to blame, and to return the other entries without counting theirs.
+failed try for the job to blame, and to return the other entries without counting theirs. It runs
+the jobs of the other ticks again.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from clusterconsensus.jobs.attempts import Attempt, logger
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.model.atomic_operations import Applied, Reject, Settle, Verdict
 from clusterconsensus.store.recipes.queue import Entry, failure_of
+from clusterconsensus.store.recipes.tick_claimer import UnfinishedTick, UnfinishedTicks, unfinished
 
 SETTLE_SECONDS = 5.0
 
@@ -32,20 +34,28 @@ class Claim(msgspec.Struct):
     """The change that fails its try; None for a tick, or for an entry that is no longer held."""
     id: str = ""
     token: int = 0
+    tick: UnfinishedTick | None = None
     has_failed: bool = False
+    is_suspect: bool = False
+    """Whether it is one of several jobs that may have blocked the process."""
 
 
 def claim_of(attempt: Attempt) -> Claim:
     """Describe a running job."""
     claim, work = Claim(attempt.title, attempt.reason), attempt.work
     if not isinstance(work, Entry):
-        return claim
+        return replace(claim, tick=unfinished(work))
     return replace(claim, failure=failure_of(work), id=attempt.id, token=work.token)
 
 
 async def settle(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) -> None:
     """End a claim of the previous process. If that fails, the claim expires as after a crash."""
     change, error = claim.failure, TimeoutError(f"{claim.reason}, or blocked its worker too long")
+    if (tick := claim.tick) is not None:
+        # A suspect is repeated only once, because it may be the culprit.
+        tick.is_pending = not (claim.has_failed or (claim.is_suspect and tick.is_repeat))
+        if tick.is_pending:
+            store.internals.singleton(UnfinishedTicks)[tick.key] = tick
     try:
         if claim.has_failed:
             logger.error("%s failed in the previous process: %s", claim.title, error)
@@ -53,6 +63,8 @@ async def settle(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) ->
                 await asyncio.to_thread(on_timeout, claim.id, claim.token, error)
             if isinstance(change, Reject):
                 change = replace(change, error=f"TimeoutError: {error}")
+        elif claim.is_suspect:
+            return  # it counts as a death
         elif change is not None:
             change = Settle(change.queue, change.name, change.lease, Verdict.UNSEEN)
         if change is not None:

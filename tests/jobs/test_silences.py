@@ -1,0 +1,38 @@
+"""How the parent of a worker counts the silence of its child, which these tests imitate."""
+
+import contextlib
+import json
+import socket
+from unittest.mock import Mock
+
+from clusterconsensus.cli import worker_parent
+from clusterconsensus.cli.worker_parent import BEAT_SECONDS, BLOCKED_SECONDS
+
+BEATS = round(BLOCKED_SECONDS / BEAT_SECONDS)
+
+RUN = {
+    "threads": [],
+    "hangs_at": 1e18,
+    "max_silence": BLOCKED_SECONDS,
+    "grace": 0,
+    "is_overdue": False,
+    "claim": {"title": "the job"},
+}
+
+
+def test_only_an_unbroken_silence_gets_a_child_killed(monkeypatch, capsys):
+    with contextlib.ExitStack() as stack:
+        ours, theirs = map(stack.enter_context, socket.socketpair())
+        monkeypatch.setattr(socket, "socketpair", lambda: (ours, theirs.dup()))
+        monkeypatch.setattr(worker_parent.subprocess, "Popen", Mock())
+        monkeypatch.setattr(worker_parent, "_thread_states", lambda pid: {})
+        child = worker_parent._Child([], [])
+        for _ in range(3):
+            theirs.sendall(json.dumps({"runs": {"1": RUN}, "ticks": []}).encode() + b"\n")
+            child.receive()
+            for _ in range(BEATS - 1):
+                child.check()
+            assert not child.was_killed
+        child.check()
+    assert child.was_killed
+    assert "the job has blocked the worker for 3 s" in capsys.readouterr().err
