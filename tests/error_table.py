@@ -66,6 +66,7 @@ LeaseExistsError           store_lease_exists         NOT_APPLIED  final  422  F
 CompactedError             store_compacted            NOT_APPLIED  final  422  OUT_OF_RANGE
 FutureRevisionError        store_future_revision      NOT_APPLIED  final  422  OUT_OF_RANGE
 LeaseLostError             store_lease_lost           NOT_APPLIED  final  422  UNKNOWN
+PartlyAddedError           store_partly_added         UNKNOWN      final  422  UNKNOWN
 StaleWatchError            store_stale_watch          NOT_APPLIED  retry  422  UNKNOWN
 WaitTimeoutError           store_wait_timeout         NOT_APPLIED  retry  422  UNKNOWN
 """

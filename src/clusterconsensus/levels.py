@@ -102,3 +102,8 @@ COLLECTIONS_LEVEL = 8
 
 TRACEBACK_LEVEL = 8
 """A member accepts a traceback with a failure in the master's response (``runtime.tracebacks``)."""
+
+# -- level 9
+
+APPEND_MANY_LEVEL = 9
+"""A store also executes ``AppendMany``."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from clusterconsensus.errors import ApplyError, ConsensusError
+from collections.abc import Sequence
+
+from clusterconsensus.errors import ApplyError, ConsensusError, Outcome
 
 
 class StoreError(ConsensusError):
@@ -108,6 +110,25 @@ class WaitTimeoutError(StoreError, TimeoutError):
 
     code = "store_wait_timeout"
     retryable = True
+
+
+class PartlyAddedError(StoreError):
+    """A call that adds many entries failed after it had added some, or may have.
+
+    Repeating the whole call would add them twice. ``__cause__`` is the error that ended it.
+    """
+
+    code = "store_partly_added"
+    outcome = Outcome.UNKNOWN
+
+    def __init__(self, message: str, ids: Sequence[str] = (), uncertain: int = 0) -> None:
+        super().__init__(message)
+        self.added = len(ids)
+        """The number of values that were added, counted from the first."""
+        self.ids = list(ids)
+        """Their ids."""
+        self.uncertain = uncertain
+        """The number of values after those whose outcome is unknown: all were added, or none."""
 
 
 _BY_NAME = {kind.__name__: kind for kind in vars().copy().values() if isinstance(kind, type)}

@@ -33,6 +33,7 @@ _NEEDED: dict[type, frozenset[Permission]] = {
     atomic.QueuePut: _SUBMIT,
     atomic.Append: _SUBMIT,
     atomic.AppendWith: _SUBMIT,
+    atomic.AppendMany: _SUBMIT,
     atomic.Claim: _SUBMIT | _READ,
     atomic.Take: _SUBMIT | _READ,
     atomic.Finish: _SUBMIT | _READ,

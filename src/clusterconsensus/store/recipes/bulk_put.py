@@ -1,0 +1,160 @@
+"""Adds many entries to a work queue, in steps that are too short to delay other callers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import AsyncIterator, Iterable, Mapping
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from clusterconsensus.errors import (
+    ConsensusError,
+    InvalidChangeError,
+    Outcome,
+    ParticipantClosedError,
+)
+from clusterconsensus.store.caller.arguments import Duration, time_until
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.waiting import Deadline, is_transient
+from clusterconsensus.store.model.atomic_operations import Appended, AppendMany, NewEntry
+from clusterconsensus.store.model.atomic_validation import check_new_entry
+from clusterconsensus.store.model.errors import (
+    PartlyAddedError,
+    UnsupportedOperationError,
+    WaitTimeoutError,
+)
+from clusterconsensus.store.model.layout import names_from
+from clusterconsensus.store.recipes.consumer import Consumer
+from clusterconsensus.store.recipes.dead_letters import entry_id
+
+T = TypeVar("T")
+
+STEP_WRITES = 512
+STEP_BYTES = 256 * 1024
+"""The limits of a step with several entries. A member does nothing else while it applies one."""
+
+SMALL_STEP_ENTRIES = 8
+"""Steps up to this length are as cheap as other changes, so they do not take turns."""
+
+SLICE_SECONDS = 0.001
+"""How long checking entries keeps the event loop."""
+
+
+def checked_iterable(what: str, values: Iterable[T]) -> Iterable[T]:
+    """Return an argument, unless it is not iterable, or is probably meant as a single value."""
+    given: object = values
+    is_single = isinstance(given, (str, bytes, bytearray, memoryview, Mapping))
+    if is_single or not isinstance(given, Iterable):
+        raise TypeError(f"{what} must be a list or another iterable, got {given!r:.80}")
+    return values
+
+
+def checked_priority(priority: int) -> int:
+    """Return the priority of an entry, if it is valid."""
+    if type(priority) is not int or not 0 <= priority <= 999:
+        raise ValueError(f"priority must be an integer from 0 to 999, got {priority!r:.80}")
+    return priority
+
+
+async def put_entries(
+    store: KeyStore,
+    queue: bytes,
+    entries: Iterable[NewEntry],
+    *,
+    priority: int = 100,
+    delay: Duration = 0.0,
+    timeout: float | None = None,
+) -> list[str]:
+    """Do ``Queue.put_many``, and set the keys of each entry in the change that adds it."""
+    deadline = Deadline(timeout)
+    empty = AppendMany(queue, (), checked_priority(priority), time_until("delay", delay))
+    steps = await _plan(store, empty, entries)
+    total, ids = sum(len(step.entries) for step in steps), list[str]()
+    while steps:
+        step = steps.popleft()
+        try:
+            if ids and deadline.has_passed:
+                raise WaitTimeoutError(f"timed out after {timeout:g} s")
+            names = await _add(store, step, deadline)
+        except ConsensusError as error:
+            is_refused = isinstance(error, (UnsupportedOperationError, InvalidChangeError))
+            if is_refused and len(step.entries) > 1:  # by an old member, or ``max_change_bytes``
+                steps.extendleft(replace(step, entries=(each,)) for each in reversed(step.entries))
+                continue
+            uncertain = len(step.entries) if error.outcome is Outcome.UNKNOWN else 0
+            if not ids and not uncertain:
+                raise
+            doubt = f", and perhaps the next {uncertain}" if uncertain else ""
+            message = f"added {len(ids)} of {total} entries{doubt}: {error}"
+            raise PartlyAddedError(message, ids, uncertain) from error
+        ids += map(entry_id, names)
+        with contextlib.suppress(ParticipantClosedError):  # closing has given everything back
+            await Consumer.make_way(store, queue, names[0])
+    return ids
+
+
+async def _plan(
+    store: KeyStore, empty: AppendMany, entries: Iterable[NewEntry]
+) -> deque[AppendMany]:
+    """Check all entries, and divide them into steps."""
+    parts: list[list[NewEntry]] = [[]]
+    count = step_writes = step_bytes = 0
+    own_writes = 3 if empty.delay else 1  # a delay has a claim and a timer
+    pause_at = store.now() + SLICE_SECONDS
+    try:
+        for entry in entries:
+            check_new_entry(empty.queue, entry)
+            keys = entry.writes(b"")
+            writes, size = own_writes + len(keys), own_writes * len(empty.queue) + len(entry.value)
+            for key, value in keys:
+                size += len(key) + len(value)
+            step_writes, step_bytes = step_writes + writes, step_bytes + size
+            if step_writes > STEP_WRITES or step_bytes > STEP_BYTES:
+                parts.append([])
+                step_writes, step_bytes = writes, size
+            parts[-1].append(entry)
+            count += 1
+            if store.now() >= pause_at:
+                await asyncio.sleep(0)
+                pause_at = store.now() + SLICE_SECONDS
+    except Exception as error:
+        error.add_note(f"This concerns the item at index {count}. Nothing was added.")
+        raise
+    return deque(replace(empty, entries=tuple(part)) for part in parts if part)
+
+
+async def _add(store: KeyStore, step: AppendMany, deadline: Deadline) -> list[bytes]:
+    """Apply one step, and return the names of its entries."""
+    async with store.internals.singleton(_Turns).take(step, deadline):
+        change = step if len(step.entries) > 1 else step.alone(step.entries[0])
+        first = (await store.internals.atomic(change, Appended, deadline.request_timeout)).name
+    return names_from(first, len(step.entries))
+
+
+class _Turns:
+    """Makes the calls of one store object take turns, so that their steps do not pile up."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._outages = 0
+
+    @contextlib.asynccontextmanager
+    async def take(self, step: AppendMany, deadline: Deadline) -> AsyncIterator[None]:
+        outages = self._outages
+        async with contextlib.AsyncExitStack() as turn:
+            if len(step.entries) > SMALL_STEP_ENTRIES:
+                try:
+                    async with asyncio.timeout(deadline.request_timeout):
+                        await turn.enter_async_context(self._lock)
+                except TimeoutError:
+                    raise WaitTimeoutError("timed out waiting for other calls' entries") from None
+                if outages != self._outages:  # or the callers would time out one after another
+                    await turn.aclose()
+            try:
+                yield
+            except ConsensusError as error:
+                self._outages += is_transient(error)
+                raise
