@@ -44,6 +44,7 @@ TESTS = [
     "tests/http/test_transport.py",
     "tests/machine",
     "tests/monitoring",
+    "tests/rate_limits/test_storages.py",
     "tests/storage/test_snapshot_format.py",
     "tests/sync/test_participant.py",
     "tests/transport/test_event_loops.py",

@@ -38,6 +38,7 @@ MODULES = (
     "clusterconsensus.jobs",
     "clusterconsensus.monitoring.prometheus",
     "clusterconsensus.monitoring.tracing",
+    "clusterconsensus.rate_limits",
     "clusterconsensus.settings",
     "clusterconsensus.simulation",
     "clusterconsensus.state",

@@ -46,7 +46,7 @@ def from_variables(shared: bool) -> None:
     assert_type(sync.Store.from_env(), sync.Store | sync.StoreClient)
     with sync.Store.from_env() as store:
         assert_type(store.map("m", int).get("k"), int | None)
-    sync.Store.from_env(shared="thread")  # type: ignore[arg-type]
+    sync.Store.from_env(shared="thread")  # type: ignore[call-overload]
 
 
 def misspelled() -> None:

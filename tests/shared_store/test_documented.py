@@ -3,16 +3,13 @@
 import asyncio
 import contextlib
 import os
-import queue
 import re
-import threading
 from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 
 from clusterconsensus.cli import main
-from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import LeaseLostError
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.http.helpers import listening
@@ -41,13 +38,6 @@ def run(source, **names):
 def store():
     with BlockingTemporaryStore() as store:
         yield store
-
-
-@contextlib.contextmanager
-def threads_end_with(store):
-    yield
-    store.close()
-    until(lambda: not any("job of" in each.name for each in threading.enumerate()))
 
 
 @pytest.fixture
@@ -87,20 +77,6 @@ def test_blocking_and_async_workers_return_the_stated_responses():
     assert [first, second] == stated
 
 
-def test_periodic_job(store, caplog):
-    def send_report(time):
-        ticks.put(time)
-        raise OSError("the printer is jammed")
-
-    ticks = queue.Queue()
-    store.put(".schedules/report", '{"rule": "0 3 * * * Europe/Berlin"}')  # last night is overdue
-    with threads_end_with(store):
-        run(example("A periodic job", 8), store=store, send_report=send_report)["jobs"].start()
-        assert f"{ticks.get(timeout=PATIENCE):%H:%M %Z}" in ("03:00 CET", "03:00 CEST")
-        until(lambda: b'"failed"' in store.get(".schedules/report"))
-    assert "jammed" in caplog.text
-
-
 def test_settings(store):
     names = run(example("Settings in memory", 3), store=store)
     assert names["page_size"] == 50
@@ -108,25 +84,11 @@ def test_settings(store):
     until(lambda: names["settings"]["page-size"] == 70)
 
 
-def test_queue(store):
-    def send_mail(user):
-        tries.append(user)
-        raise OSError("the mail server is down")
-
-    tries, source = [], example("A queue with delay and backoff", 6)
-    source = source.replace("backoff=2", "backoff=0.002").replace("delay=60", "delay=0.06")
-    with threads_end_with(store):
-        names = run(source, jobs=Jobs(store), send_mail=send_mail)
-        names["jobs"].start()
-        until(lambda: names["remind"].queue.dead() == [b'"ada"'])
-    assert tries == ["ada"] * 5
-
-
 def test_expiring_key_and_rate_limit(store):
     def is_allowed():
         return run(example("A rate limit", 1), store=store, user="ada")["allowed"]
 
-    run(example("A key that expires", 1), store=store)
+    assert run(example("Sessions and caches", 4), store=store)["quotes"].get(["EUR"]) == {}
     assert [is_allowed() for _ in range(101)] == [True] * 100 + [False]
     assert store.get("session/42") == b"ada"
     store.expire_leases()

@@ -51,9 +51,14 @@ async def test_cache_works_on_every_kind_of_store(setup):
     assert not await cache.add("n", "7")
     assert await cache.increment("n", -(2**70)) == 1 - 2**70
     assert await cache.increment("missing") is None
-    await cache.set({"": b"\xff", "gone": "x"})
+    await cache.set({"": b"\xff", "gone": "x", "deleted": "x"})
     assert await cache.touch("gone", ttl=0)
-    assert await other.get(["", "gone", "missing"]) == await cache.get([""]) == {b"": b"\xff"}
+    assert (await cache.delete("deleted"), await other.delete("deleted")) == (True, False)
+    assert (
+        await other.get(["", "gone", "deleted", "missing"])
+        == await cache.get([""])
+        == {b"": b"\xff"}
+    )
     with pytest.raises(TypeError, match="not an integer"):
         await cache.increment("")
     with pytest.raises(QuotaExceededError, match="limit of 1000 bytes"):

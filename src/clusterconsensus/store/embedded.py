@@ -15,6 +15,7 @@ from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.status import EventHandler
 from clusterconsensus.settings import Settings
 from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.lazy import LazyStore
 from clusterconsensus.store.local import LocalStore
 from clusterconsensus.store.local import StoreOnParticipant as StoreOnParticipant
 from clusterconsensus.store.member.housekeeping import HistoryRetention
@@ -125,14 +126,24 @@ class Store(LocalStore):
 
     @overload
     @classmethod
-    def from_env(cls, *, shared: Literal[True, "process"] = ...) -> SharedStore | StoreClient: ...
+    def from_env(
+        cls, *, shared: Literal[True, "process"] = ..., lazy: Literal[False] = False
+    ) -> SharedStore | StoreClient: ...
 
     @overload
     @classmethod
-    def from_env(cls, *, shared: bool | Literal["process"]) -> Self | StoreClient: ...
+    def from_env(
+        cls, *, shared: bool | Literal["process"], lazy: Literal[False] = False
+    ) -> Self | StoreClient: ...
+
+    @overload
+    @classmethod
+    def from_env(cls, *, shared: bool | Literal["process"] = ..., lazy: bool) -> BaseStore: ...
 
     @classmethod
-    def from_env(cls, *, shared: bool | Literal["process"] = "process") -> BaseStore:
+    def from_env(
+        cls, *, shared: bool | Literal["process"] = "process", lazy: bool = False
+    ) -> BaseStore:
         """Create a store from the ``CLUSTERCONSENSUS_*`` variables of ``clusterconsensus serve``.
 
         With ``DIRECTORY``, the result is the member ``NAME`` of ``MEMBERS``, or a cluster of one if
@@ -140,6 +151,10 @@ class Store(LocalStore):
 
         Arguments:
             shared: As for ``Store``. It does not affect a client.
+            lazy: Read the variables and start at the first request, or at ``start``, so that an
+                import needs no store. Creating recipes, mirrors and jobs is no request. A failed
+                start raises in the call, and the next call tries again. The result has only the
+                methods that members and clients have in common.
 
         Raises:
             SettingsError: a variable is invalid, mistyped, missing or cannot apply.
@@ -147,8 +162,8 @@ class Store(LocalStore):
         from clusterconsensus.store.config.from_env import create
 
         member: Callable[..., Any] = cls  # which returns a SharedStore if it is shared
-        store: BaseStore = create(member, _client, shared)
-        return store
+        make: Callable[[], BaseStore] = functools.partial(create, member, _client, shared)
+        return LazyStore(make) if lazy else make()
 
     @classmethod
     def __subclasshook__(cls, other: type) -> bool:

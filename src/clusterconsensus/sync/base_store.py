@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Self
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Self
 
 from clusterconsensus.store.model.keys import Text
 from clusterconsensus.store.model.operations import (
@@ -12,7 +14,8 @@ from clusterconsensus.sync.generated.store import BaseStoreMethods
 from clusterconsensus.sync.job_loops import defer_close
 from clusterconsensus.sync.loop_thread import LoopThread
 from clusterconsensus.sync.stream import Stream, opened
-from clusterconsensus.sync.wrapper import AnyBridge, StoreT
+from clusterconsensus.sync.wrapper import AnyBridge, StoreT, ValueT
+from clusterconsensus.util.affinity import is_in_event_loop
 
 
 class BaseStore(BaseStoreMethods[StoreT]):
@@ -67,3 +70,12 @@ class BaseStore(BaseStoreMethods[StoreT]):
         bridge = self._bridge.redirection or self._bridge
         if not defer_close(bridge.current(), bridge.close):
             bridge.close()
+
+
+def call_blocking(store: BaseStore[Any], call: Callable[[], ValueT]) -> ValueT:
+    """Make a blocking call on a store, for a framework that does so even in its event loop."""
+    # In the store's own loop the call must raise, or it would never end.
+    if is_in_event_loop() and not store.loop_thread.is_current:
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(call).result()
+    return call()

@@ -1,0 +1,259 @@
+"""Storages for the package ``limits``, and so for Flask-Limiter and slowapi.
+
+::
+
+    Limiter(key_func, storage_uri=STORAGE_URI, storage_options={"store": store})
+
+Importing this module registers them. It needs the extra ``limits``.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+import limits.aio.storage
+import limits.storage
+
+from clusterconsensus import sync
+from clusterconsensus.errors import ConsensusError, SettingsError
+from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.caller.arguments import request_timeout
+from clusterconsensus.store.caller.calling_thread import enter_loop
+from clusterconsensus.store.model.layout import end_of_directory
+from clusterconsensus.store.model.operations import Delete, DeleteResult, Range
+from clusterconsensus.store.recipes.counter import Counter
+from clusterconsensus.sync.base_store import call_blocking
+from clusterconsensus.sync.wrapper import bridge_of, wrapped
+
+__all__ = ["ASYNC_STORAGE_URI", "STORAGE_URI", "AsyncStorage", "Storage"]
+
+ResultT = TypeVar("ResultT")
+
+STORAGE_URI = "clusterconsensus://"
+"""Selects ``Storage``."""
+
+ASYNC_STORAGE_URI = "async+clusterconsensus://"
+"""Selects ``AsyncStorage``."""
+
+MAX_KEY_BYTES = 256
+"""A longer key is stored as its hash, because a request may determine its length."""
+
+MAX_WINDOWS = 3
+"""A hit is refused if this many windows have ended while the store was counting it."""
+
+CHECK_SECONDS = 1.0
+RESET_STEP = 250
+"""The counters that one change of ``reset`` deletes."""
+
+_PREFIX = b"counter/limits/"
+
+
+class _Counters:
+    """The methods of both storages, with one counter for each window.
+
+    They may start in a calling thread; see ``calling_thread``.
+    """
+
+    def __init__(self, store: BaseStore, timeout: float | None) -> None:
+        self._store = store
+        self._timeout = timeout
+
+    def _counter(self, key: str, ttl: int | None = None) -> Counter:
+        return self._store.counter(_key_of(key).removeprefix(b"counter/"), ttl=ttl)
+
+    async def check(self) -> bool:
+        """Return whether the cluster responds to a read within a second."""
+        try:
+            await self._store.get(_PREFIX, timeout=CHECK_SECONDS)
+        except ConsensusError:
+            return False
+        return True
+
+    async def reset(self) -> int:
+        """Delete the counters of all limits, in several changes, and return their number."""
+        keys, deleted = Range(_PREFIX, end_of_directory(_PREFIX), RESET_STEP, keys_only=True), 0
+        while page := (await self._store.ask(keys, timeout=self._timeout)).kvs:
+            end = page[-1].key + b"\0"
+            result = await self._store.change(Delete(keys.key, end), timeout=self._timeout)
+            assert isinstance(result, DeleteResult)
+            deleted += result.deleted
+            keys = Range(end, keys.range_end, RESET_STEP, keys_only=True)
+        return deleted
+
+    # -- fixed windows
+
+    async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
+        """Add to a count that ends ``expiry`` seconds after its first hit, and return the sum."""
+        return await self._counter(key, expiry).add(amount, timeout=self._timeout)
+
+    async def get(self, key: str) -> int:
+        """Return the count of a fixed window."""
+        return await self._counter(key).value(timeout=self._timeout)
+
+    async def get_expiry(self, key: str) -> float:
+        """Return the Unix time at which a fixed window ends."""
+        await enter_loop()
+        return await self._counter(key).seconds_left(timeout=self._timeout) + time.time()
+
+    async def clear(self, key: str) -> None:
+        """Delete the count of a fixed window."""
+        await self._counter(key).reset(timeout=self._timeout)
+
+    # -- sliding windows
+
+    def _position(self, expiry: int) -> float:
+        """Return the time in windows. Its integer part is the number of the current window."""
+        return self._store.internals.wall_clock() / expiry
+
+    async def _counts(self, key: str, window: int) -> list[int]:
+        ranges = [Range(_key_of(f"{key}/{number}")) for number in (window - 1, window)]
+        results = await self._store.ask_all(ranges, timeout=self._timeout)
+        return [int(result.kvs[0].value) if result.kvs else 0 for result in results]
+
+    async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
+        """Return the count and the seconds left of the previous window, and of the current one."""
+        position = self._position(expiry)
+        previous, current = await self._counts(key, int(position))
+        left = (1 - position % 1) * expiry
+        return previous, left if previous else 0.0, current, left + expiry
+
+    async def acquire_sliding_window_entry(
+        self, key: str, limit: int, expiry: int, amount: int = 1
+    ) -> bool:
+        """Count a hit unless it exceeds the limit, and return whether it was counted."""
+        for _ in range(MAX_WINDOWS):
+            window = int(self._position(expiry))
+            previous, current = await self._counts(key, window)
+            weight = window + 1 - self._position(expiry)
+            if weight <= 0:
+                continue
+            if int(previous * weight) + current + amount > limit:
+                return False  # so a flood of refused hits writes nothing
+            # Add first and decide by the sum, so that concurrent hits count each other.
+            total = await self.incr(f"{key}/{window}", 2 * expiry, amount)
+            weight = window + 1 - self._position(expiry)
+            if weight > 0 and int(previous * weight) + total <= limit:
+                return True
+            await self.incr(f"{key}/{window}", 2 * expiry, -amount)
+            if weight > 0:
+                return False
+            # The window has ended, and hits of the next one may have missed this addition.
+        return False
+
+    async def clear_sliding_window(self, key: str, expiry: int) -> None:
+        """Delete the counts of a sliding window."""
+        window = int(self._position(expiry))
+        await self.clear(f"{key}/{window - 1}")
+        await self.clear(f"{key}/{window}")
+
+
+class AsyncStorage(
+    _Counters, limits.aio.storage.Storage, limits.aio.storage.SlidingWindowCounterSupport
+):
+    """The storage for ``limits.aio``. It takes the arguments of ``Storage``, with an async store.
+
+    A hit that is cancelled may still be counted.
+    """
+
+    STORAGE_SCHEME = [ASYNC_STORAGE_URI.removesuffix("://")]  # noqa: RUF012 - as in the base class
+    base_exceptions = ConsensusError
+
+    def __init__(
+        self,
+        uri: str | None = None,
+        wrap_exceptions: bool = False,
+        *,
+        store: BaseStore,
+        timeout: float | None = None,
+    ) -> None:
+        _check(uri, store, BaseStore, "clusterconsensus.store")
+        _Counters.__init__(self, store, request_timeout(timeout))
+        limits.aio.storage.Storage.__init__(self, uri, wrap_exceptions)
+
+
+class Storage(limits.storage.Storage, limits.storage.SlidingWindowCounterSupport):
+    """The storage for the strategies ``fixed-window`` and ``sliding-window-counter``.
+
+    Concurrent hits never exceed a limit. In a sliding window, a hit can be refused while a costlier
+    one is being refused. A hit whose outcome is unknown may be counted.
+
+    slowapi calls it in the event loop, which is then blocked until the store has responded.
+
+    Arguments:
+        uri: ``STORAGE_URI``.
+        wrap_exceptions: Raise ``limits.errors.StorageError`` instead of a ``ConsensusError``.
+        store: A blocking store.
+        timeout: Seconds to wait for each response; by default as long as the store does.
+    """
+
+    STORAGE_SCHEME = [STORAGE_URI.removesuffix("://")]  # noqa: RUF012 - as in the base class
+    base_exceptions = ConsensusError
+
+    def __init__(
+        self,
+        uri: str | None = None,
+        wrap_exceptions: bool = False,
+        *,
+        store: sync.BaseStore[Any],
+        timeout: float | None = None,
+    ) -> None:
+        _check(uri, store, sync.BaseStore, "clusterconsensus.sync")
+        super().__init__(uri, wrap_exceptions)
+        self._store = store
+        self._timeout = request_timeout(timeout)
+
+    def _call(self, method: Callable[..., Coroutine[Any, Any, ResultT]], *values: Any) -> ResultT:
+        store = self._store
+        counters = _Counters(wrapped(store), self._timeout)
+        return call_blocking(
+            store, lambda: bridge_of(store).request(lambda: method(counters, *values))
+        )
+
+    def check(self) -> bool:
+        try:
+            return self._call(_Counters.check)
+        except ConsensusError:  # the store is closed, or has failed to start
+            return False
+
+    def reset(self) -> int:
+        return self._call(_Counters.reset)
+
+    def incr(self, key: str, expiry: int, amount: int = 1) -> int:
+        return self._call(_Counters.incr, key, expiry, amount)
+
+    def get(self, key: str) -> int:
+        return self._call(_Counters.get, key)
+
+    def get_expiry(self, key: str) -> float:
+        return self._call(_Counters.get_expiry, key)
+
+    def clear(self, key: str) -> None:
+        self._call(_Counters.clear, key)
+
+    def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
+        return self._call(_Counters.get_sliding_window, key, expiry)
+
+    def acquire_sliding_window_entry(
+        self, key: str, limit: int, expiry: int, amount: int = 1
+    ) -> bool:
+        return self._call(_Counters.acquire_sliding_window_entry, key, limit, expiry, amount)
+
+    def clear_sliding_window(self, key: str, expiry: int) -> None:
+        self._call(_Counters.clear_sliding_window, key, expiry)
+
+
+def _key_of(key: str) -> bytes:
+    name = key.encode(errors="surrogatepass")
+    if len(name) > MAX_KEY_BYTES:
+        name = b"\xff" + hashlib.sha256(name).hexdigest().encode()  # no text begins with that byte
+    return _PREFIX + name
+
+
+def _check(uri: str | None, store: object, kind: type, module: str) -> None:
+    if uri and uri.partition("://")[2]:
+        raise SettingsError("the storage URI must end with '://'; pass the store as an option")
+    if not isinstance(store, kind):
+        raise TypeError(f"the option 'store' must be a store from {module}, got {store!r:.80}")

@@ -1,0 +1,192 @@
+"""The store of ``Store.from_env(lazy=True)``, which creates a member or a client at its first use.
+
+Recipes keep this object and its ``internals``. The real store adopts those once it has started, so
+a lock or a job loop whose first request caused the start belongs to it like any later one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Sequence
+from contextvars import Context
+from weakref import WeakSet
+
+from clusterconsensus.errors import OutcomeUnknownError, ParticipantClosedError
+from clusterconsensus.levels import TRY_LEVEL
+from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.caller.connection import Consistency, WatchStream
+from clusterconsensus.store.closing import AsyncClosing
+from clusterconsensus.store.model.keys import Text
+from clusterconsensus.store.model.operations import (
+    Change,
+    Event,
+    Range,
+    RangeResult,
+    Result,
+    TimeLeft,
+)
+from clusterconsensus.util.affinity import LoopAffinity
+from clusterconsensus.util.clock import boot_seconds
+
+
+class LazyStore(BaseStore):
+    """A store that calls ``create`` and starts the result at its first request, or at ``start``.
+
+    Concurrent first requests share one start and its error. The next request tries again.
+    """
+
+    def __init__(self, create: Callable[[], BaseStore]) -> None:
+        self._create = create
+        self._is_closed = False
+        self._reset()
+        _stores.add(self)
+
+    def _reset(self) -> None:
+        super().__init__()
+        self.started: BaseStore | None = None
+        """The real store, from the end of its start to the end of its close."""
+        self._starting: asyncio.Task[None] | None = None
+        self._affinity: LoopAffinity | None = None
+
+    def __repr__(self) -> str:
+        return repr(self.started) if self.started else "<lazy Store, not started>"
+
+    async def start(self) -> None:
+        """Start now instead of at the first use, also after a close. Idempotent."""
+        self._is_closed = False
+        self.internals.reopen()
+        await self._ready()
+
+    async def aclose(self) -> None:
+        """Close the real store, or cancel its start. Later calls fail until the next ``start``."""
+        self._check_loop()
+        self._is_closed = True
+        if self._starting is not None and self._starting.cancel():
+            await asyncio.wait([self._starting])
+        try:
+            await (self.started.aclose() if self.started else self.settle())
+        finally:
+            self.started, self.internals.store = None, self
+            self.internals.keeper.is_closing = True
+
+    def _check_loop(self) -> None:
+        is_starting = self._starting is not None and not self._starting.done()
+        if self._affinity is not None and (is_starting or self.started):
+            self._affinity.check()
+
+    def _begin_start(self) -> asyncio.Task[None]:
+        self._check_loop()
+        if self._is_closed:
+            raise ParticipantClosedError("the store is closed")
+        if self._starting is None or self._starting.done():
+            self._affinity = LoopAffinity("the store", "clusterconsensus.sync.Store")
+            # The store's own tasks must not inherit the context of the first request.
+            self._starting = asyncio.create_task(self._start(), context=Context())
+        return self._starting
+
+    async def _start(self) -> None:
+        store = self._create()
+        await store.start()
+        store.internals, self.internals.store = self.internals, store
+        self.started = store
+
+    async def _ready(self) -> BaseStore:
+        while self.started is None:
+            starting = self._begin_start()
+            await asyncio.wait([starting])  # a cancelled caller leaves the start to the others
+            if not starting.cancelled():
+                starting.result()
+        return self.started
+
+    def now(self) -> float:
+        return boot_seconds()
+
+    async def change(self, change: Change, *, timeout: float | None = None) -> Result:
+        return await (await self._ready()).change(change, timeout=timeout)
+
+    async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> Result:
+        return await (await self._ready()).retry(error, timeout=timeout)
+
+    async def ask_all(
+        self,
+        questions: Sequence[Range],
+        *,
+        consistency: Consistency = "linearizable",
+        timeout: float | None = None,
+    ) -> list[RangeResult]:
+        store = await self._ready()
+        return await store.ask_all(questions, consistency=consistency, timeout=timeout)
+
+    async def _feature_level(self, timeout: float | None = None, needed: int = TRY_LEVEL) -> int:
+        return await (await self._ready())._feature_level(timeout, needed)
+
+    async def _time_left(self, query: TimeLeft, timeout: float | None) -> float | None:
+        return await (await self._ready())._time_left(query, timeout)
+
+    def watch(
+        self,
+        key: Text = b"",
+        *,
+        prefix: bool = False,
+        revision: int = 0,
+        timeout: float | None = None,
+    ) -> WatchStream:
+        return self._watch(
+            lambda store: store.watch(key, prefix=prefix, revision=revision, timeout=timeout)
+        )
+
+    def watch_range(self, question: Range) -> WatchStream:
+        return self._watch(lambda store: store.watch_range(question))
+
+    def _watch(self, open_watch: Callable[[BaseStore], WatchStream]) -> WatchStream:
+        return open_watch(self.started) if self.started else _EarlyWatch(self, open_watch)
+
+
+class _EarlyWatch(AsyncClosing):
+    """A watch of a store that has not started. It opens when it is entered or first read."""
+
+    def __init__(self, store: LazyStore, open_watch: Callable[[BaseStore], WatchStream]) -> None:
+        self._store = store
+        self._open_watch = open_watch
+        self._watch: WatchStream | None = None
+        self._is_closed = False
+
+    async def _opened(self) -> WatchStream:
+        if self._watch is None and not self._is_closed:
+            await self._store._ready()
+        if self._watch is None:
+            if self._is_closed:
+                raise ParticipantClosedError("the watch is closed")
+            self._watch = self._store._watch(self._open_watch)
+        return self._watch
+
+    async def __aenter__(self) -> _EarlyWatch:
+        await (await self._opened()).__aenter__()
+        return self
+
+    def __aiter__(self) -> _EarlyWatch:
+        return self
+
+    async def __anext__(self) -> tuple[int, tuple[Event, ...]]:
+        return await anext(await self._opened())
+
+    async def aclose(self) -> None:
+        self._is_closed = True
+        if self._watch is not None:
+            await self._watch.aclose()
+
+
+_stores: WeakSet[LazyStore] = WeakSet()
+_inherited: list[object] = []
+"""The state of the parent's stores, whose finalizers must not run in a forked child."""
+
+
+def _after_fork() -> None:
+    for store in _stores:
+        _inherited.append(vars(store).copy())
+        store._reset()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)
