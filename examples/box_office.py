@@ -25,7 +25,7 @@ from uuid import UUID, uuid4
 
 from flask import Flask
 
-from clusterconsensus import ApplyError, ConsensusError, Machine, Participant, query, sync
+from clusterconsensus import ApplyError, ConsensusError, Machine, Participant, Refusal, query, sync
 from clusterconsensus.transport.http import HttpTransport
 
 ADDRESSES = os.environ.get("ADDRESSES", "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
@@ -33,6 +33,14 @@ MEMBERS = dict(zip("abc", ADDRESSES.split(","), strict=True))
 HOLD_SECONDS = float(os.environ.get("HOLD_SECONDS", "60"))
 
 # -- the class, which members and workers both import
+
+
+class SeatTaken(Refusal):
+    """Another customer holds the seat, or has bought it."""
+
+
+class NotHeld(Refusal):
+    """The hold has expired, or is another customer's."""
 
 
 @dataclass
@@ -47,14 +55,14 @@ class BoxOffice(Machine):
 
     def hold(self, seat: int, customer: str, id: UUID, seconds: float) -> Booking:
         if seat in self.seats:
-            raise ValueError(f"seat {seat} is taken")
+            raise SeatTaken(f"seat {seat} is taken")
         self.seats[seat] = Booking(id, customer, self.context.time + seconds)
         return self.seats[seat]
 
     def buy(self, seat: int, id: UUID) -> Booking:
         booking = self.seats.get(seat)
         if booking is None or booking.id != id:
-            raise ValueError(f"seat {seat} is not held under this id")
+            raise NotHeld(f"seat {seat} is not held under this id")
         booking.expires = None
         return booking
 
@@ -92,9 +100,14 @@ def list_seats():
     return client.read(BoxOffice.customers)
 
 
-@app.errorhandler(ApplyError)
+@app.errorhandler(Refusal)
 def refused(error):
-    return {"error": error.detail}, 409
+    return {"error": str(error)}, 409
+
+
+@app.errorhandler(ApplyError)
+def failed(error):  # a bug in a method, whose traceback is in a member's log
+    return {"error": "internal error"}, 500
 
 
 @app.errorhandler(ConsensusError)

@@ -28,6 +28,7 @@ DeniedError                denied                     NOT_APPLIED  final  403  P
 WrongClusterError          wrong_cluster              NOT_APPLIED  final  421  UNKNOWN
 InvalidChangeError         invalid_change             NOT_APPLIED  final  422  INVALID_ARGUMENT
 ApplyError                 apply                      APPLIED      final  422  UNKNOWN
+Refusal                    apply                      APPLIED      final  422  UNKNOWN
 ReadFailedError            read_failed                NOT_APPLIED  retry  503  UNAVAILABLE
 QueryError                 read_failed                NOT_APPLIED  final  422  UNAVAILABLE
 NotReadyError              not_ready                  NOT_APPLIED  retry  503  UNAVAILABLE

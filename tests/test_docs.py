@@ -92,7 +92,9 @@ def test_every_error_is_documented_with_its_attributes() -> None:
 
 
 def test_documented_error_hierarchy_matches_classes() -> None:
-    tree = re.findall(r"^    ([ │├└─]*)(\w+Error)\b", inspect.getdoc(errors) or "", re.MULTILINE)
+    tree = re.findall(
+        r"^    ([ │├└─]*)(\w+Error|Refusal)\b", inspect.getdoc(errors) or "", re.MULTILINE
+    )
     above: list[str] = []
     documented = {}
     for branch, name in tree:
@@ -105,7 +107,7 @@ def test_documented_error_hierarchy_matches_classes() -> None:
 
 def test_error_codes_are_unique() -> None:
     own = {name: found for name, found in error_classes().items() if "code" in vars(found)}
-    assert error_classes().keys() - own.keys() == {"QueryError"}
+    assert error_classes().keys() - own.keys() == {"QueryError", "Refusal"}
     assert len({found.code for found in own.values()}) == len(own)
 
 

@@ -14,6 +14,7 @@
     ├── WrongClusterError          a client reached another cluster than the one it was using
     ├── InvalidChangeError         cannot be encoded, or is larger than a limit; nothing was sent
     ├── ApplyError                 the state machine raised an exception
+    │   └── Refusal                the base class of an application's expected errors
     ├── ReadFailedError            a read timed out or failed
     │   ├── QueryError             the state's query method raised an exception
     │   └── NotReadyError          this member has had no contact with a master yet
@@ -47,7 +48,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import StrEnum
-from typing import Any, ClassVar
+from functools import cached_property
+from typing import Any, ClassVar, TypeVar
+
+_ErrorT = TypeVar("_ErrorT", bound=BaseException)
+
+RECEIVED = "_clusterconsensus_received"
+"""The attribute of an error that stands for a member's ``Refusal``; see ``calls.refusals``."""
 
 
 class Outcome(StrEnum):
@@ -183,6 +190,56 @@ class ApplyError(ConsensusError):
         super().__init__(f"apply raised {kind}: {detail}")
         self.kind = kind
         self.detail = detail
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return blank_error, (type(self), *self.args), vars(self)
+
+
+class Refusal(ApplyError):  # noqa: N818 (it is expected, and no fault)
+    """Base class of the expected errors of a state machine, which reach the caller as they are.
+
+    ::
+
+        class SoldOut(Refusal):
+            pass
+
+    A call or a query that raises ``SoldOut("no apples")`` raises that class in its caller, also on
+    a client, and nothing is logged. As for any ``ApplyError``, nothing is rolled back.
+
+    Only the class and the message are sent: the caller's copy lacks other attributes, and its
+    ``__init__`` does not run. A caller that has not imported the class gets the nearest base class
+    below ``Refusal`` that it has, or else ``ApplyError`` for a call and ``QueryError`` for a query.
+    """
+
+    def __init__(self, *args: object) -> None:
+        self.args = args
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if (own := cls.__str__) is not Exception.__str__:  # it may need what a copy lacks
+
+            def text(self: Refusal) -> str:
+                return str(vars(self)[RECEIVED].message) if RECEIVED in vars(self) else own(self)
+
+            cls.__str__ = text  # type: ignore[assignment, method-assign]
+
+    @cached_property
+    def kind(self) -> str:  # type: ignore[override]
+        """The name of the class that was raised."""
+        return type(self).__name__
+
+    @cached_property
+    def detail(self) -> str:  # type: ignore[override]
+        """The message."""
+        return str(self)
+
+
+def blank_error(kind: type[_ErrorT], *args: object) -> _ErrorT:
+    """Create an exception without its constructor, whose parameters need not be its ``args``."""
+    base = OSError if issubclass(kind, OSError) else Exception
+    error: _ErrorT = base.__new__(kind)
+    error.args = args
+    return error
 
 
 class ReadFailedError(ConsensusError):

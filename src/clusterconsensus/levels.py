@@ -107,3 +107,9 @@ TRACEBACK_LEVEL = 8
 
 APPEND_MANY_LEVEL = 9
 """A store also executes ``AppendMany``."""
+
+CLEAN_CONTEXT_LEVEL = 9
+"""An application's state inherits no context variables, and no settings of ``decimal``."""
+
+REFUSAL_LEVEL = 9
+"""The outcome of a ``Refusal`` names its classes (``calls.refusals``)."""

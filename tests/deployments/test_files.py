@@ -48,6 +48,7 @@ def test_documented_grace_periods_end_10_seconds_before_the_shipped_stop_timeout
 def test_every_incident_of_the_runbook_has_a_step():
     titles = re.findall(r"^## (.*)\n\n\*\*Symptom", read(DOCS / "runbook.md"), re.MULTILINE)
     source = inspect.getsource(life)
+    titles.remove("A call never returns")  # needs a class: see cluster_lifecycle/test_office.py
     assert len(titles) == 5
     assert [each for each in titles if f'"{each}"' not in source] == []
 

@@ -271,6 +271,15 @@ async def starts_reacts_and_closes(page):
     assert page["sold"] == 2
 
 
+async def refuses(page):
+    page.run("class SoldOut")
+    async with Participant(
+        cluster="stall", state=page["Stall"](), **one_member(page, "~/stall")
+    ) as shop:
+        assert await page["buy"](shop) == ({}, 201)
+        assert await page["buy"](shop) == ({"error": "no apples"}, 409)
+
+
 async def sweeps(page):
     page.execute(page.take("class Seats").replace("sleep(1)", "sleep(0.01)"), time=time)
     state = page["Seats"]()
@@ -304,7 +313,7 @@ def test_replicated_class_runs_in_each_way_of_the_guide(page, tls, capsys):
     assert capsys.readouterr().out == stated_output(blocking) + "4\n"
     asyncio.run(page.execute(asynchronous))
     assert capsys.readouterr().out == stated_output(asynchronous) == "2\n"
-    for part in (starts_reacts_and_closes, sweeps, serves_clients):
+    for part in (starts_reacts_and_closes, refuses, sweeps, serves_clients):
         asyncio.run(asyncio.wait_for(part(page), PATIENCE))
     assert capsys.readouterr().out == "2\n8\n" * 2
     page.run("any_call")

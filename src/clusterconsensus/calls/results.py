@@ -8,6 +8,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from clusterconsensus import errors
+from clusterconsensus.calls import refusals
 from clusterconsensus.errors import (
     ApplyError,
     BlockingCallError,
@@ -42,6 +43,8 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True):
     """Whether this attempt certainly had no effect, although the outcome of its number is unknown.
     If it was the first attempt, the change was not applied.
     """
+    refusal: str | UnsetType = UNSET
+    """For a ``Refusal``: the names by which a Python client finds its class."""
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -98,6 +101,16 @@ def failure(error: ConsensusError) -> Failure:
             retryable=reported.retryable,
             without_effect=True,
         )
+    if refused := refusals.received(error):  # its class may give the attributes another meaning
+        is_query = isinstance(error, QueryError)
+        plain = QueryError if is_query else ApplyError
+        return Failure(
+            code=plain.code,
+            detail=str(error) if is_query else refused.message,
+            outcome=plain.outcome,
+            kind=refused.kind,
+            refusal=refused.classes,
+        )
     detail, kind = str(error), ""
     if isinstance(error, ApplyError):
         detail, kind = error.detail, error.kind
@@ -115,6 +128,12 @@ def error(told: Failure) -> ConsensusError:
     unless the failure states that nothing was applied.
     """
     kind = _BY_CODE.get(told.code) or _kind_of(told.code, ConsensusError)
+    if told.refusal is not UNSET and kind is ApplyError:
+        refused = refusals.Refused(told.kind, told.detail, told.refusal)
+        return refusals.with_own_class(refusals.marked(ApplyError(told.kind, told.detail), refused))
+    if told.refusal is not UNSET:  # the client gives it its class once it has stopped retrying
+        refused = refusals.Refused(told.kind, told.detail.partition(": ")[2], told.refusal)
+        return refusals.marked(QueryError(told.detail), refused)
     if kind is ApplyError:
         return ApplyError(told.kind, told.detail)
     if kind is ReadFailedError and not told.retryable:

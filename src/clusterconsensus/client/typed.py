@@ -51,7 +51,8 @@ class TypedCall:
         [found] = results
         if not isinstance(found, ApplyError):
             return self._method.result(msgspec.msgpack.decode(msgspec.convert(found, bytes)))
-        if found.kind == InvalidChangeError.__name__ and found.detail.startswith("invalid call of"):
+        is_invalid = type(found) is ApplyError and found.kind == InvalidChangeError.__name__
+        if is_invalid and found.detail.startswith("invalid call of"):
             raise InvalidChangeError(found.detail)  # the member's class differs from this one
         raise found
 

@@ -11,7 +11,8 @@ from clusterconsensus.codec import MAX_NESTING, MsgpackCodec, NestingError, chec
 from clusterconsensus.consensus.sessions import Request
 from clusterconsensus.errors import ConsensusError, InvalidChangeError
 from clusterconsensus.runtime.driver import Driver
-from clusterconsensus.state import Codec, State, hooks_of
+from clusterconsensus.state import Codec, State, hooks_of, is_built_in
+from clusterconsensus.util.clean_context import warn_of_decimal_settings
 
 EncodedT = TypeVar("EncodedT")
 
@@ -22,6 +23,9 @@ _repr.maxstring = _repr.maxother = 150
 
 CHANGE_OVERHEAD_BYTES = 5
 """The framing overhead that is counted for each change in a batch."""
+
+DECIMAL_CHECKS = 3
+"""The number of changes at which the caller's settings are checked again."""
 
 
 class LevelTooLowError(Exception):
@@ -65,6 +69,10 @@ class ChangeEncoder:
     ) -> None:
         self._machine = state if isinstance(state, machine.Machine) else None
         self._codec = codec
+        self._state_class = type(state)
+        self._decimal_checks = 0 if is_built_in(state) else DECIMAL_CHECKS
+        if self._decimal_checks:
+            warn_of_decimal_settings(self._state_class)
         self._max_bytes = max_bytes
         self._feature_level = feature_level
         hooks = hooks_of(state)
@@ -74,6 +82,9 @@ class ChangeEncoder:
 
     def encode(self, change: Any, what: str) -> bytes:
         """Validate and encode one change; ``what`` names it in error messages."""
+        if self._decimal_checks:
+            self._decimal_checks -= 1
+            warn_of_decimal_settings(self._state_class)
         try:
             data = self._codec.encode_change(change)
         except Exception as error:

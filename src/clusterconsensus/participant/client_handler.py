@@ -10,6 +10,7 @@ from typing import Any, Protocol
 import msgspec
 
 from clusterconsensus import calls
+from clusterconsensus.calls import refusals
 from clusterconsensus.codec.models import encode_canonical
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import (
@@ -17,11 +18,13 @@ from clusterconsensus.errors import (
     ConsensusError,
     InvalidChangeError,
     QueryError,
+    Refusal,
     SettingsError,
 )
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.calls.queries import bind_query
 from clusterconsensus.participant.client_access import ClientAccess
+from clusterconsensus.runtime.outcomes import detail_of
 from clusterconsensus.runtime.tracebacks import TracebackLog
 from clusterconsensus.settings import Settings
 from clusterconsensus.state import hooks_of
@@ -212,11 +215,16 @@ class ParticipantClientHandler(Responder):
             answer = convert(found)  # at once, because it may be a part of the state
             if not isawaitable(answer):
                 return plain(answer)
+        except Refusal as error:
+            raise _refused_query(error) from None
         except ConsensusError:
             raise
         except Exception as error:
             raise QueryError(f"query raised {type(error).__name__}: {error}") from error
-        return plain(await answer)
+        try:
+            return plain(await answer)
+        except Refusal as error:
+            raise _refused_query(error) from None
 
     async def _status(self, call: calls.Status) -> object:
         return plain(self._participant.status())
@@ -229,6 +237,12 @@ def _check_timeout(call: calls.Call) -> None:
     seconds = call.timeout_seconds
     if seconds is not None and not 0 < seconds < float("inf"):
         raise SettingsError(f"timeout_seconds must be a number above 0, not {seconds}")
+
+
+def _refused_query(error: Refusal) -> QueryError:
+    """Return the error for clients that lack the class, from which others get the refusal."""
+    refused = refusals.Refused(type(error).__name__, detail_of(error), refusals.classes_of(error))
+    return refusals.marked(QueryError(f"query raised {refused.kind}: {refused.message}"), refused)
 
 
 def _result(found: object, convert: Callable[[object], Any]) -> calls.Result:

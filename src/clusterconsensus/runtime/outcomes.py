@@ -1,8 +1,8 @@
 """Encoded outcomes of changes, as stored in session tables and sent to submitters.
 
 The first byte is the kind: a result (the codec's bytes follow), a failure (the exception's class
-name and text), or a batch (the outcomes of its changes). On its way to the submitter, a failure may
-also have a traceback; see ``tracebacks``.
+name and text), or a batch (the outcomes of its changes). A ``Refusal`` also has the names of its
+classes. On its way to the submitter, any other failure may get a traceback; see ``tracebacks``.
 """
 
 from __future__ import annotations
@@ -12,8 +12,9 @@ from typing import Any
 
 import msgspec
 
-from clusterconsensus.errors import ApplyError
-from clusterconsensus.levels import CANONICAL_LEVEL, FEATURE_LEVEL
+from clusterconsensus.calls import refusals
+from clusterconsensus.errors import ApplyError, Refusal
+from clusterconsensus.levels import CANONICAL_LEVEL, FEATURE_LEVEL, REFUSAL_LEVEL
 
 RESULT = b"\0"
 FAILURE = b"\1"
@@ -25,6 +26,9 @@ STALE = b""
 
 MAX_DETAIL_CHARACTERS = 1_000
 
+REFUSED = "Refusal of the class "
+"""Begins the note with the classes of a refusal. It is readable, for a rollback."""
+
 FORMER_NAMES = {b"PatternError": b"error"}
 """Renamed Python exceptions and their earlier names: ``re.error`` is ``PatternError`` since
 3.13.
@@ -34,9 +38,12 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_failure = _decode_batch = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
-def failure(error: Exception) -> bytes:
-    """Encode the outcome of a change whose ``apply`` raised."""
-    return named_failure(type(error).__name__, detail_of(error))
+def failure(error: Exception, level: int = FEATURE_LEVEL) -> bytes:
+    """Encode the outcome of a change whose ``apply`` raised, at a feature level."""
+    outcome = named_failure(type(error).__name__, detail_of(error))
+    if isinstance(error, Refusal) and level >= REFUSAL_LEVEL:
+        return with_note(outcome, REFUSED + refusals.classes_of(error))
+    return outcome
 
 
 def detail_of(error: BaseException) -> str:
@@ -66,6 +73,9 @@ def _error_of(outcome: bytes) -> ApplyError:
     kind, detail, *notes = map(bytes.decode, _decode_failure(outcome[1:]))
     error = ApplyError(kind, detail)
     for note in notes:
+        if note.startswith(REFUSED):
+            refused = refusals.Refused(kind, detail, note.removeprefix(REFUSED))
+            return refusals.with_own_class(refusals.marked(error, refused))
         error.add_note(note)
     return error
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass, field
 from inspect import isgeneratorfunction
 from itertools import chain, islice
+from typing import Any, TypeVar
 
 from clusterconsensus.consensus.sessions import (
     SavedSession,
@@ -20,12 +21,16 @@ from clusterconsensus.consensus.sessions import (
 from clusterconsensus.consensus.tokens import NO_TOKENS, Tokens
 from clusterconsensus.consensus.types import SnapshotId
 from clusterconsensus.errors import BrokenInvariantError, ReplayError, SnapshotError, StorageError
+from clusterconsensus.levels import CLEAN_CONTEXT_LEVEL
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.base import methods_of, snapshot_steps
 from clusterconsensus.machine.protection.ownership import Ownership
 from clusterconsensus.runtime.sliced_steps import SlicedSteps
-from clusterconsensus.state import Readable, State, versions_of
+from clusterconsensus.state import Readable, State, is_built_in, versions_of
 from clusterconsensus.storage.snapshot_store import SnapshotStore
+from clusterconsensus.util.clean_context import clean_context
+
+T = TypeVar("T")
 
 CHECKSUMS_KEPT = 4_096
 """The number of entries for which ``checksum_at`` knows the checksum."""
@@ -88,6 +93,7 @@ class ReplicatedData:
 
     def __init__(self, state: State, clock: Callable[[], float], slice_seconds: float) -> None:
         self.state = state
+        self.is_built_in = is_built_in(state)
         self.sessions = SessionTable()
         self.applied = 0
         self.checksum = 0
@@ -141,6 +147,12 @@ class ReplicatedData:
         known, checksum = self._checksums[seq % CHECKSUMS_KEPT]
         return checksum if known == seq else None
 
+    def isolated(self, function: Callable[..., T], *args: Any, level: int = 0) -> T:
+        """Call code of the state in the context that ``apply`` has, by default at this level."""
+        if self.is_built_in or (level or self.level) < CLEAN_CONTEXT_LEVEL:
+            return function(*args)
+        return clean_context().run(function, *args)
+
     def own(self) -> None:
         """Refuse changes of a ``Machine`` that do not come from the log, until ``release``.
 
@@ -169,7 +181,7 @@ class ReplicatedData:
         if self._sliced is None:
             self._sliced = SlicedSteps(snapshot_steps(state))
         # Half a slice, because the apply loop and the snapshotter may both call in one iteration.
-        return self._sliced.advance(self.clock, self.slice_seconds / 2)
+        return self.isolated(self._sliced.advance, self.clock, self.slice_seconds / 2)
 
     def continue_capture(self) -> bool:
         """Advance an unfinished ``prepare_capture``; return False if the state may change."""
@@ -201,7 +213,7 @@ class ReplicatedData:
                 if sliced is not None and sliced.finished:
                     state: object = sliced.result()
                 else:
-                    state = started(self.state.snapshot)
+                    state = self.isolated(started, self.state.snapshot)
         except Exception as error:
             raise SnapshotError(
                 f"State.snapshot raised {type(error).__name__}: {error}, after sequence "
@@ -281,7 +293,7 @@ class ReplicatedData:
         except SnapshotError as error:
             raise BrokenInvariantError(f"{what} cannot be installed: {error}") from error
         self.check_version(version)
-        self.replace_state(state, what)
+        self.isolated(self.replace_state, state, what, level=level)
         return Installed(seq, checksum, time, table, level, tokens, version)
 
     def replace_state(self, content: Readable, what: str) -> None:

@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import Any
 
 from clusterconsensus.machine.base import Machine, resolve
+from clusterconsensus.util.clean_context import clean_context
 
 
 class MethodCall(list[Any]):
@@ -36,7 +37,7 @@ class MethodCall(list[Any]):
     def arguments(self) -> dict[str, Any]:
         """The typed arguments by parameter name, with defaults; empty if the call was invalid."""
         try:
-            method, (args, named) = resolve(self._machine, self)
+            method, (args, named) = clean_context().run(resolve, self._machine, self)
         except Exception:  # the result of the call is this error
             return {}
         bound = inspect.signature(method.function).bind(*args, **named)

@@ -24,9 +24,11 @@ from clusterconsensus.machine.calls.defaults import with_defaults
 from clusterconsensus.machine.calls.methods import Method, Signature
 from clusterconsensus.machine.fields import encode_default, layout_of
 from clusterconsensus.machine.snapshots.attributes import DECODE_ERRORS
+from clusterconsensus.machine.snapshots.clock_checks import hint_for
 from clusterconsensus.machine.snapshots.encoder import Columns
 from clusterconsensus.state import Codec, Context
 from clusterconsensus.util.checksum import crc32
+from clusterconsensus.util.clean_context import clean_context
 from clusterconsensus.util.printable import printable
 
 MAX_REASON_CHARACTERS = 500
@@ -38,10 +40,14 @@ def screen(state: Machine, codec: Codec, data: bytes) -> bytes:
         return data
     try:
         name, args, named = codec.decode_change(data)
-        method = base.method_of(type(state), name)
-        bound = method.bind(state, args, named)
-        if method.takes_defaults:
-            return with_defaults(method, codec, data, bound)
+        method, run = base.method_of(type(state), name), clean_context().run
+        if method.takes_factories:  # these see the caller's context, because their value is logged
+            data = with_defaults(method, codec, data, method.bind(state, args, named))
+            run(method.bind, state, *codec.decode_change(data)[1:])
+        else:
+            bound = run(method.bind, state, args, named)
+            if method.takes_defaults:
+                return run(with_defaults, method, codec, data, bound)
     except Exception as error:
         try:
             reason = printable(str(error), MAX_REASON_CHARACTERS)
@@ -60,7 +66,7 @@ def objection(state: Machine, codec: Codec, data: bytes, signatures: bytes) -> s
     try:
         change = codec.decode_change(data)
         if is_call(change):
-            base.resolve(state, change, _signature(change, signatures))
+            clean_context().run(base.resolve, state, change, _signature(change, signatures))
     except Exception as error:
         return printable(str(error) or type(error).__name__, MAX_REASON_CHARACTERS)
     return ""
@@ -217,7 +223,7 @@ class Guard:
 
     def _mismatch(self, name: str, error: Exception) -> ReplayError:
         text = f"a logged call of {name!r} does not fit the class {self._attributes.owner}: {error}"
-        return ReplayError(printable(text, MAX_REASON_CHARACTERS))
+        return ReplayError(printable(text, MAX_REASON_CHARACTERS) + hint_for(error))
 
     def digests(self, max_objects: int) -> dict[str, int]:
         """Return a checksum of each attribute that holds at most ``max_objects`` objects.

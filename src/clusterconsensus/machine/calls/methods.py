@@ -48,6 +48,9 @@ from clusterconsensus.machine.snapshots.writer import Writer
 
 CODEC_ERRORS = (*DECODE_ERRORS, OverflowError, RecursionError)
 
+QUERY_MARK = "_clusterconsensus_query"
+"""The attribute of a function that is marked with ``@query``."""
+
 _decode = msgspec.msgpack.Decoder().decode
 
 
@@ -149,6 +152,12 @@ class Method:
             not field.is_required for kind in taken for field in record_fields(kind) or ()
         )
         """Whether a call can omit a field of a record."""
+        self.takes_factories = TypeVar in map(type, taken) or any(
+            field.factory and not field.full_default
+            for kind in taken
+            for field in record_fields(kind) or ()
+        )
+        """Whether the application's code can compute such a field."""
         self.takes_plain_data = self.takes_collections or any(map(_needs_plain_data, taken))
         """Whether the arguments must be converted to plain data before a codec encodes them."""
         self._python = inspect.signature(function)

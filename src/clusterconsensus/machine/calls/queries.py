@@ -10,10 +10,9 @@ from typing import Any, TypeVar
 from clusterconsensus.calls import READ_OPTIONS
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine.base import BIND_ERRORS, Machine, resolve
+from clusterconsensus.machine.calls.methods import QUERY_MARK
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
-
-_MARK = "_clusterconsensus_query"
 
 
 def query(method: FunctionT) -> FunctionT:
@@ -33,13 +32,13 @@ def query(method: FunctionT) -> FunctionT:
             f"the query {method.__qualname__} must not have the parameter {min(taken)!r}, which "
             "is an option of Client.read: rename it"
         )
-    setattr(method, _MARK, True)
+    setattr(method, QUERY_MARK, True)
     return method
 
 
 def check_query(function: Callable[..., Any]) -> None:
     """Raise ``InvalidChangeError`` unless a function is marked as a query."""
-    if not hasattr(function, _MARK):
+    if not hasattr(function, QUERY_MARK):
         raise InvalidChangeError(
             f"{function.__qualname__} is not a query: a client can read only the methods that are "
             "marked with @query. Use call for a method that changes the state"

@@ -27,6 +27,7 @@ from clusterconsensus.machine.fields import (
     records_in,
     types_in,
 )
+from clusterconsensus.machine.snapshots.clock_checks import ObservedDecoder, hint_for
 from clusterconsensus.machine.snapshots.corrections import Correction, apply_corrections
 from clusterconsensus.machine.snapshots.decoder import decode_in_pieces
 from clusterconsensus.machine.snapshots.encoder import Encoder
@@ -117,6 +118,7 @@ class Attributes:
         self._records = {
             name: records_in(each, full_defaults=True) for name, each in self.annotations.items()
         }
+        self._decoders = {name: ObservedDecoder(owner, name) for name in self.fields}
         self._encoded_initial: dict[str, Encoder] = {}
         self._numbers = [each for each in self.annotations.items() if each[1] in (int, float)]
         self.convert_numbers(self.initial)
@@ -157,6 +159,8 @@ class Attributes:
         for name, annotation in self.annotations.items():
             encoder.chunks.append(encode(name))
             encoder.corrections, start = metadata[name].repairs, len(encoder.chunks)
+            encoder.decode = self._decoders[name]
+            self._decoders[name].is_due = bool(self.fields[name] and values[name])
             try:
                 yield from encoder.add(values[name], annotation)
             except TypeError as error:
@@ -210,7 +214,8 @@ class Attributes:
                     name, saved[name], about, {} if about.removed else shared
                 )
             except DECODE_ERRORS as error:
-                raise TypeError(f"{self.owner}.{name} cannot be loaded: {error}") from None
+                why = f"{error}{hint_for(error)}"
+                raise TypeError(f"{self.owner}.{name} cannot be loaded: {why}") from None
         removed = {}
         for name in sorted(saved.keys() - values.keys() - set(self._retired)):
             value, about = bytes(saved[name].data), metadata.get(name, Metadata())

@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import is_dataclass
 from datetime import datetime
 from itertools import chain, islice
@@ -131,6 +131,8 @@ class Encoder:
         self.chunks: list[bytes] = []
         self.corrections: list[bytes] = []
         """Encoded lists of corrections. The caller replaces it for each attribute."""
+        self.decode: Callable[[bytes, Any], Any] = decode_as
+        """Decodes a chunk for its verification."""
         self._seen: dict[int, set[int]] = {}
         """Ids of mutable objects, by address range: growing one large set would cause a pause."""
         self._shared: set[int] = set()
@@ -221,7 +223,7 @@ class Encoder:
         if columns.needs_canonical:
             data = _encode_sorted(value)  # so that equal states have equal snapshots
         try:
-            decoded = decode_as(data, annotation)
+            decoded = self.decode(data, annotation)
         except (msgspec.MsgspecError, TypeError, ValueError) as error:
             raise TypeError(f"does not match its annotation: {error}") from None
         if Columns(decoded).content != columns.content:

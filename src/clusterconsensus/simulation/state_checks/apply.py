@@ -20,6 +20,7 @@ from clusterconsensus.simulation.machine_calls import as_submitted
 from clusterconsensus.simulation.state_checks.findings import Finding, shown
 from clusterconsensus.simulation.state_checks.loading import LoadedState, Workload
 from clusterconsensus.state import Codec, Context, State
+from clusterconsensus.util.clean_context import clean_context
 
 BEGIN_SECONDS = 1_700_000_000.0
 """The replicated time of the first change, as a Unix timestamp."""
@@ -123,6 +124,10 @@ def perform(state: State, codec: Codec, step: Step) -> Answer:
     Raises:
         BaseException: an exception that would stop a member, such as MemoryError or SystemExit.
     """
+    return clean_context().run(_perform, state, codec, step)
+
+
+def _perform(state: State, codec: Codec, step: Step) -> Answer:
     change = codec.decode_change(step.data)
     try:
         value = state.apply(change, copy(step.context))  # with unused random numbers

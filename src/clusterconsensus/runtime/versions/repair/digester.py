@@ -137,11 +137,11 @@ class Digester:
         try:
             if self._with_digests and self._machine is not None:
                 self._steps = self._steps or SlicedSteps(digest_steps(self._machine))
-                if not self._steps.advance(self._clock, self._parts.settings.apply_slice_seconds):
+                if not applier.isolated(self._steps.advance, self._clock, applier.slice_seconds):
                     return False
                 self._finish(summary, self._steps.result())
             elif self._with_digests and self._method is not None:
-                content = started(self._method)
+                content = applier.isolated(started, self._method)
                 # Recorded now, because an election that this has caused would cancel the rest.
                 self.seconds = max(self.seconds, self._clock() - self._began)
                 self._consume(summary, content)
@@ -162,7 +162,7 @@ class Digester:
 
     def _digest_sample(self, summary: Summary, steps: SlicedSteps[int]) -> None:
         """Work on a sample for one slice, and schedule the next."""
-        if not steps.advance(self._clock, self._parts.settings.apply_slice_seconds):
+        if not self._applier.isolated(steps.advance, self._clock, self._applier.slice_seconds):
             loop = asyncio.get_running_loop()
             self._sampling = loop.call_soon(self._digest_sample, summary, steps)
             return

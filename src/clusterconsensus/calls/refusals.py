@@ -1,0 +1,81 @@
+"""Carries a ``Refusal`` to its caller, as its message and the names of its classes.
+
+The receiver looks the names up among the subclasses of ``Refusal`` that it has defined. It imports
+nothing, and runs no constructor.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import PurePath
+from typing import NamedTuple, TypeVar
+
+from clusterconsensus.errors import RECEIVED, ConsensusError, Refusal, blank_error
+
+ErrorT = TypeVar("ErrorT", bound=ConsensusError)
+
+_SCRIPT = "/"
+"""Precedes the file name of a program's main module, which other processes import by that name."""
+
+
+class Refused(NamedTuple):
+    """What a caller receives of a refusal."""
+
+    kind: str
+    message: str
+    classes: str
+    """A line ``module:name`` for its class, and for each base class below ``Refusal``."""
+
+
+def classes_of(refusal: Refusal) -> str:
+    """Return the names by which a receiver finds the class of a refusal."""
+    own = [kind for kind in type(refusal).__mro__ if Refusal in kind.__mro__[1:]]
+    return "\n".join(f"{_module_of(kind)}:{kind.__qualname__}" for kind in own or [Refusal])
+
+
+def marked(error: ErrorT, refused: Refused) -> ErrorT:
+    """Return an error, after recording the refusal that it stands for."""
+    vars(error)[RECEIVED] = refused
+    return error
+
+
+def received(error: ConsensusError) -> Refused | None:
+    """Return the refusal that an error is or stands for, if any."""
+    if RECEIVED not in vars(error) and isinstance(error, Refusal):
+        return Refused(type(error).__name__, str(error), classes_of(error))
+    return vars(error).get(RECEIVED)
+
+
+def with_own_class(error: ErrorT) -> ErrorT | Refusal:
+    """Return the refusal that an error stands for, or the error if this program lacks the class."""
+    if (refused := received(error)) is not None:
+        known = [Refusal]
+        for kind in known:  # the list grows
+            known += kind.__subclasses__()
+        for name in refused.classes.split("\n"):
+            if found := _find(name, known):
+                refusal = blank_error(found, refused.message)
+                vars(refusal).update(kind=refused.kind, detail=refused.message)
+                return marked(refusal, refused)
+    return error
+
+
+def _find(name: str, known: list[type[Refusal]]) -> type[Refusal] | None:
+    """Return the class of that name and module; the newest, if it was defined again."""
+    module, _, qualified = name.rpartition(":")
+    by_module = {_module_of(kind): kind for kind in known if kind.__qualname__ == qualified}
+    alike = [kind for own, kind in by_module.items() if _may_be_same(own, module)]
+    return by_module.get(module) or (alike[0] if len(alike) == 1 else None)
+
+
+def _may_be_same(one: str, other: str) -> bool:
+    """Return whether both modules are scripts, or one is the other run as a script."""
+    scripts = one.startswith(_SCRIPT) + other.startswith(_SCRIPT)
+    names = {each.removeprefix(_SCRIPT).rpartition(".")[2] for each in (one, other)}
+    return scripts == 2 or (scripts == 1 and len(names) == 1)
+
+
+def _module_of(kind: type) -> str:
+    if kind.__module__ not in ("__main__", "__mp_main__"):
+        return kind.__module__
+    return _SCRIPT + PurePath(getattr(sys.modules.get(kind.__module__), "__file__", "")).stem

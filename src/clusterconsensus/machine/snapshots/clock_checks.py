@@ -1,0 +1,94 @@
+"""Finds the validators that read a clock.
+
+Snapshots and logged calls are validated again at each start, so such a validator can refuse data
+that the member has acknowledged.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.codec.models import decode_as
+from clusterconsensus.codec.records import is_model
+from clusterconsensus.machine.fields import types_in
+from clusterconsensus.machine.protection.forbidden_calls import CallDetector, Forbidden
+
+MAX_OBSERVED_SNAPSHOTS = 100
+LIMIT_SECONDS = 0.005
+STOPWATCHES = ("time.perf_counter", "time.process_time", "time.thread_time")
+
+HAZARD = (
+    "%s is validated against the clock (%s). Members validate saved data again, so a start or "
+    "another member can refuse data that was acknowledged. Remove that check, and compare with "
+    "self.context.time in the method"
+)
+
+logger = logging.getLogger("clusterconsensus.machine")
+
+
+def hint_for(error: Exception) -> str:
+    """Return what to add to the error for saved data, if a record's own code has refused it."""
+    if isinstance(error, msgspec.ValidationError) and error.__cause__ is not None:
+        return (
+            " (if a validator reads a clock, as FutureDatetime does, move that check into the "
+            "method: the data then opens without loss)"
+        )
+    return ""
+
+
+def dated_fields(*annotations: Any) -> Iterator[str]:
+    """Yield the fields of models that must be in the past or in the future, at any depth.
+
+    pydantic reads that clock in compiled code, which no detector observes.
+    """
+    pending: list[tuple[Any, str, str]] = []
+    for model in filter(is_model, types_in(*annotations)):
+        with suppress(TypeError):  # the model is not fully defined
+            pending.append((dict(model.__pydantic_core_schema__), model.__name__, "root"))
+    seen = set()
+    for node, owner, field in pending:  # the list grows
+        if not isinstance(node, dict | list | tuple) or id(node) in seen:
+            continue
+        seen.add(id(node))
+        parts = node if isinstance(node, dict) else dict(enumerate(node))
+        if parts.get("type") in ("date", "datetime") and "now_op" in parts:
+            yield f"{owner}.{field} must be in the {parts['now_op']}"
+        owner = getattr(parts.get("cls"), "__name__", owner)
+        for key, part in parts.items():
+            is_field = isinstance(part, dict) and str(part.get("type")).endswith("-field")
+            pending.append((part, owner, part.get("name", key) if is_field else field))
+
+
+class ObservedDecoder:
+    """Verifies the records of one attribute, and observes the first chunk of its first snapshots.
+
+    That finds a validator which no call runs, because the method assigns to the field.
+    """
+
+    def __init__(self, owner: type, attribute: str) -> None:
+        self._owner = owner
+        self._name = f"{owner.__name__}.{attribute}"
+        self._left = MAX_OBSERVED_SNAPSHOTS
+        self.is_due = False
+        """Whether the next chunk is the first of a snapshot."""
+
+    def __call__(self, data: bytes, annotation: Any) -> Any:
+        is_due, self.is_due = self.is_due and self._left > 0, False
+        if not is_due or sys.getprofile() is not None:
+            return decode_as(data, annotation)
+        self._left -= 1
+        detector = CallDetector(self._owner, LIMIT_SECONDS)
+        try:
+            return detector.run(decode_as, data, annotation)
+        finally:
+            for call in detector.calls:
+                if call.kind is Forbidden.CLOCK and not call.called.startswith(STOPWATCHES):
+                    self._left = 0
+                    logger.warning(HAZARD, self._name, f"{call.called} at {call.where}")
+                    break

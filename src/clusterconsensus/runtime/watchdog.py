@@ -1,0 +1,87 @@
+"""Reports a call of ``apply`` that does not return.
+
+Such a call blocks the event loop, so a worker thread looks at it. The thread runs only while
+changes are applied. It counts its own waits instead of reading a clock, so the time for which a
+process was suspended does not count.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import traceback
+from collections.abc import Callable
+from itertools import takewhile
+
+from clusterconsensus.runtime.logger import LogBackoff, duration
+from clusterconsensus.runtime.tracebacks import MAX_FRAMES
+from clusterconsensus.runtime.worker import Worker
+from clusterconsensus.state import Context
+from clusterconsensus.util.frames import frame_of
+
+REPORT_SECONDS = 10.0
+LOOK_SECONDS = 0.5
+
+logger = logging.getLogger("clusterconsensus.runtime")
+
+
+class Watchdog:
+    """The observer of one member's calls. Must be created in the event loop.
+
+    Arguments:
+        member: The member's id.
+        worker: A worker with a real thread, for this object alone.
+        describe: Returns the method of a call, and its place in the log.
+    """
+
+    def __init__(
+        self, member: str, worker: Worker, describe: Callable[[object, Context], str]
+    ) -> None:
+        self._member = member
+        self._worker = worker
+        self._describe = describe
+        self._thread = threading.get_ident()
+        self._closed = threading.Event()
+        self.call: tuple[object, Context] | None = None
+        """The change that is being applied. After setting it, ``wake`` unless ``will_look``."""
+        self.will_look = False
+
+    def wake(self) -> None:
+        """Make the worker look at ``call`` soon."""
+        self.will_look = True
+        try:
+            self._worker.call(self._look, lambda *_: None)
+        except RuntimeError:  # out of threads, which must not change the call's result
+            self.will_look = False
+
+    async def aclose(self) -> None:
+        """End the thread."""
+        self._closed.set()
+        await self._worker.aclose()
+
+    def _look(self) -> None:
+        if threading.get_ident() == self._thread:  # at exit, a worker may have no thread
+            return
+        self._closed.wait(LOOK_SECONDS)
+        self.will_look = False  # first, so that any later call gets another look
+        call, seconds, backoff = self.call, 0.0, LogBackoff(REPORT_SECONDS)
+        while call is not None and not self._closed.wait(LOOK_SECONDS) and self.call is call:
+            seconds += LOOK_SECONDS
+            if backoff.is_due(seconds):
+                self._report(call, seconds)
+
+    def _report(self, call: tuple[object, Context], seconds: float) -> None:
+        frames = takewhile(
+            lambda each: each[0].f_globals.get("__name__") != "clusterconsensus.runtime.applier",
+            traceback.walk_stack(frame_of(self._thread)),
+        )
+        stack = traceback.StackSummary.extract(frames, limit=MAX_FRAMES).format()
+        logger.error(
+            "%s: %s has not returned after %s, and blocks this member. If it never returns, it "
+            "stops every member, also after a restart: see 'A call never returns' in the runbook. "
+            "Its stack (most recent call last):\n%s",
+            self._member,
+            self._describe(*call),
+            duration(seconds),
+            "".join(reversed(stack)).rstrip(),
+        )

@@ -1,0 +1,288 @@
+"""A ``Refusal`` reaches its caller as its own class, and is not logged."""
+
+import asyncio
+import contextlib
+import copy
+import pickle
+import sys
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from clusterconsensus import (
+    ApplyError,
+    Committed,
+    Machine,
+    OutcomeUnknownError,
+    Participant,
+    QueryError,
+    Refusal,
+    calls,
+    query,
+    sync,
+)
+from clusterconsensus.calls import refusals
+from clusterconsensus.client import Client
+from clusterconsensus.levels import REFUSAL_LEVEL
+from clusterconsensus.runtime import outcomes
+from clusterconsensus.transport.http import HttpTransport
+from tests.harness.ports import Ports
+from tests.participant.helpers import STEADY, Book, cluster, error_of, run
+from tests.patience import PATIENCE
+
+
+class SoldOut(Refusal):
+    pass
+
+
+class SoldOutToday(SoldOut):
+    pass
+
+
+class Taken(Refusal):
+    code, retryable = "not_ready", True  # of the application, although the library has them too
+
+    def __init__(self, *, seat):
+        super().__init__(f"seat {seat} is taken")
+        self.seat = seat
+
+
+@dataclass
+class TooMany(Refusal):
+    limit: int
+
+    def __str__(self):
+        return f"at most {self.limit}"
+
+
+class Unknown(KeyError, Refusal):  # noqa: N818
+    pass
+
+
+class Forbidden(Refusal, PermissionError):  # noqa: N818
+    pass
+
+
+class Billing:
+    class SoldOut(Refusal):
+        pass
+
+
+Foreign = type("SoldOut", (Refusal,), {"__module__": "other.shop"})
+
+ERRORS = [
+    SoldOut("no apples: none"),
+    SoldOut(),
+    SoldOutToday("come back tomorrow"),
+    Taken(seat=12),
+    TooMany(3),
+    Unknown("pear"),
+    Forbidden("no"),
+    Billing.SoldOut("no credit"),
+    Foreign("no pears"),
+    Refusal("no"),
+]
+EXPECTED = [(type(error), str(error)) for error in ERRORS]
+NUMBERS = range(len(ERRORS))
+
+
+class Till(Machine):
+    calls: int = 0
+
+    def sell(self, number: int) -> None:
+        self.calls += 1
+        raise copy.copy(ERRORS[number])
+
+    @query
+    def price(self, number: int) -> int:
+        raise copy.copy(ERRORS[number])
+
+
+@contextlib.asynccontextmanager
+async def serving(base, state):
+    with Ports() as ports:
+        address = ports.take()
+        options = {"member": "a", "members": {"a": address}, "transport": HttpTransport(address)}
+        async with (
+            Participant(cluster="shop", state=state, directory=base, **options) as member,
+            Client(address, "shop", timeout=PATIENCE) as client,
+        ):
+            await member.wait_for_master()
+            yield member, client
+
+
+def described(errors):
+    assert all(isinstance(error, ApplyError) for error in errors)
+    assert not any(hasattr(error, "__notes__") for error in errors)
+    for error in errors:
+        assert (error.kind, error.detail) == (type(error).__name__, str(error))
+    return [(type(error), str(error)) for error in errors]
+
+
+async def refusals_of(send, method):
+    return described([await error_of(send(method, number)) for number in NUMBERS])
+
+
+def test_master_and_follower_raise_the_class_in_calls_batches_reads_and_events(tmp_path, caplog):
+    async def main():
+        async with cluster(tmp_path, settings=STEADY) as members:
+            await members.form("a", state=Till())
+            await members.start("b", state=Till())
+            await members["a"].add_participant(members.member("b"))
+            caplog.clear()
+            for shop in members.running.values():
+                assert await refusals_of(shop.call, Till.sell) == EXPECTED
+                with pytest.raises(SoldOut):
+                    await shop.read(lambda till: till.price(0))
+                events = shop.events(commits=True)
+                batch = [["sell", [number], {}] for number in NUMBERS]
+                assert described(await shop.submit_all(batch)) == EXPECTED
+                async for event in events:
+                    if isinstance(event, Committed):
+                        break
+                assert described(event.results) == EXPECTED
+            assert caplog.messages == []
+
+    run(main())
+
+
+def test_clients_raise_the_class_in_calls_and_queries(tmp_path, caplog):
+    def block(address):
+        with sync.Client(address, "shop", timeout=PATIENCE) as client:
+            for send, method in ((client.call, Till.sell), (client.read, Till.price)):
+                with pytest.raises(Taken, match=r"^seat 12 is taken$"):
+                    send(method, 3)
+
+    async def main():
+        async with serving(tmp_path, Till()) as (member, client):
+            assert await refusals_of(client.call, Till.sell) == EXPECTED
+            assert await refusals_of(client.read, Till.price) == EXPECTED
+            await asyncio.to_thread(block, member.member.address)
+            assert member.state.calls == len(ERRORS) + 1
+            assert caplog.messages == []
+
+    run(main())
+
+
+def test_blocking_member_raises_the_class(tmp_path):
+    with Ports() as ports:
+        options = {"member": "a", "members": {"a": ports.take()}, "directory": tmp_path}
+        with sync.Participant(cluster="shop", state=Till(), **options) as shop:
+            with pytest.raises(TooMany, match=r"^at most 3$"):
+                shop.call(Till.sell, 4)
+            with pytest.raises(TooMany, match=r"^at most 3$"):
+                shop.read(lambda till: till.price(4))
+
+
+def test_custom_state_refuses_changes_and_awaited_queries(tmp_path):
+    class Stock(Book):
+        def apply(self, change, context):
+            raise SoldOut(change)
+
+        async def query(self, question):
+            raise SoldOut(question)
+
+    async def main():
+        async with serving(tmp_path, Stock()) as (member, client):
+            for send in (member.submit, client.submit, client.read):
+                with pytest.raises(SoldOut, match=r"^apples$"):
+                    await send("apples")
+
+    run(main())
+
+
+def test_retry_raises_the_class_without_calling_again(tmp_path):
+    async def main():
+        async with cluster(tmp_path, settings=STEADY) as members:
+            await members.form("a", state=Till())
+            follower = await members.start("b", state=Till())
+            await members["a"].add_participant(members.member("b"))
+            await error_of(follower.call(Till.sell, 0))  # opens its session
+            members.cuts.cut("a", "b")
+            unknown = await error_of(follower.submit(["sell", [0], {}], timeout=0.2))
+            assert isinstance(unknown, OutcomeUnknownError)
+            members.cuts.heal()
+            for _ in range(2):
+                with pytest.raises(SoldOut):
+                    await follower.retry(unknown)
+            assert await follower.read(lambda till: till.calls) == 2
+
+    run(main())
+
+
+def test_repeated_request_gets_the_class_from_a_snapshot(tmp_path):
+    async def main():
+        async with cluster(tmp_path, settings=STEADY) as members:
+            await members.form("a", state=Till())
+            request = await members["a"].open_session("web"), 1, [["sell", [2], {}]]
+            await members["a"].submit_in_session(*request)
+            await members.stop("a")
+            shop = await members.start("a", state=Till())
+            assert described(await shop.submit_in_session(*request)) == EXPECTED[2:3]
+            assert shop.state.calls == 1
+
+    run(main())
+
+
+def test_caller_without_the_class_gets_its_base_or_the_plain_error(tmp_path, monkeypatch):
+    async def main():
+        async with serving(tmp_path, Till()) as (member, client):
+            monkeypatch.setattr(refusals, "classes_of", lambda _: f"this:Newer\n{__name__}:SoldOut")
+            for send in (member.call, client.call, client.read):
+                error = await error_of(send(Till.price, 2))
+                assert (type(error), error.kind) == (SoldOut, "SoldOutToday")
+            monkeypatch.setattr(refusals, "classes_of", lambda _: "this:SoldOut\nbuiltins:OSError")
+            for send in (member.call, client.call):
+                error = await error_of(send(Till.price, 0))
+                assert (type(error), str(error)) == (ApplyError, f"apply raised {text}")
+            error = await error_of(client.read(Till.price, 0))
+            assert (type(error), str(error)) == (QueryError, f"query raised {text}")
+
+    text = "SoldOut: no apples: none"
+    monkeypatch.delitem(sys.modules, "this", raising=False)
+    run(main())
+    assert "this" not in sys.modules
+
+
+def test_member_without_the_class_passes_it_on():
+    outcome = outcomes.with_note(outcomes.named_failure("New", "no"), f"{outcomes.REFUSED}shop:New")
+    [error] = outcomes.unpack_batch(outcomes.batch([outcome]), bytes)
+    sent = msgspec.json.encode(calls.failure(error))
+    new = type("New", (Refusal,), {"__module__": "shop"})
+    assert (type(error), type(calls.error(msgspec.json.decode(sent, type=calls.Failure)))) == (
+        ApplyError,
+        new,
+    )
+
+
+@pytest.mark.parametrize(
+    ("sender", "receiver", "is_found"),
+    [
+        ("/office", "apps.office", True),
+        ("apps.office", "__main__", True),
+        ("/server", "__main__", True),
+        ("/server", "apps.office", False),
+        ("orders.office", "apps.office", False),
+    ],
+)
+def test_class_of_a_script_is_that_of_its_module(monkeypatch, sender, receiver, is_found):
+    monkeypatch.setitem(sys.modules, "__main__", SimpleNamespace(__file__="/srv/office.py"))
+    name = f"Closed{abs(hash((sender, receiver)))}"
+    own, _other = (type(name, (Refusal,), {"__module__": each}) for each in (receiver, "billing"))
+    failure = calls.Failure(code="apply", detail="no", kind=name, refusal=f"{sender}:{name}")
+    assert type(calls.error(failure)) is (own if is_found else ApplyError)
+
+
+@pytest.mark.parametrize("error", [*ERRORS[:-2], ApplyError("ValueError", "no")], ids=repr)
+def test_raised_and_received_errors_can_be_pickled(error):
+    for each in (error, calls.error(calls.failure(error))):
+        again = pickle.loads(pickle.dumps(each))
+        assert (type(again), str(again), vars(again)) == (type(error), str(error), vars(each))
+
+
+def test_making_an_exception_a_refusal_changes_no_checksum_and_no_old_entry():
+    before = outcomes.failure(type("SoldOut", (Exception,), {})("no"))
+    assert outcomes.comparable(outcomes.failure(SoldOut("no"))) == outcomes.comparable(before)
+    assert outcomes.failure(SoldOut("no"), REFUSAL_LEVEL - 1) == before
