@@ -24,6 +24,7 @@ from clusterconsensus.errors import (
     StoragePoisonedError,
 )
 from clusterconsensus.simulation.world.disk import Disk
+from clusterconsensus.storage import segments
 from clusterconsensus.storage.files import Files, RealFiles, WritableFile
 from clusterconsensus.storage.index import SPACING_BYTES
 from clusterconsensus.storage.journal import Journal
@@ -141,6 +142,15 @@ def test_oversized_write_gets_its_own_segment(place: tuple[Files, str]) -> None:
     journal.append([Persist(3, None, None, entries(4, 1))])
     assert read_all(open_journal(files, path)) == [*entries(1, 1), *large, *entries(4, 1)]
     assert max(files.size(f"{path}/{name}") for name in files.list_directory(path)) > 100_000
+
+
+def test_segment_numbers_grow_beyond_eight_digits() -> None:
+    numbers = [99_999_999, 100_000_000]
+    names = [Path(segments.segment_path(PATH, each)).name for each in numbers]
+    assert segments.segment_numbers(sorted(names)) == numbers
+    assert len(segments.unfinished_segments([f"{name}.new" for name in names])) == 2
+    names = [Path(segments.set_aside_path(PATH, each)).name for each in numbers]
+    assert segments.set_aside_segments(sorted(names)) == numbers
 
 
 def test_segments_begin_small_and_grow() -> None:

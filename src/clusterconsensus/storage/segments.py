@@ -50,9 +50,9 @@ from clusterconsensus.storage.records import (
 AHEAD_BYTES = 256 * 1024
 """How much of a segment is read at a time."""
 
-_NAME = re.compile(r"journal-(\d{8})\.log")
-_SET_ASIDE = re.compile(r"damaged-(\d{8})\.log")
-_TEMPORARY = re.compile(r"journal-\d{8}\.log\.new")
+_NAME = re.compile(r"journal-(\d{8,})\.log")
+_SET_ASIDE = re.compile(r"damaged-(\d{8,})\.log")
+_TEMPORARY = re.compile(r"journal-\d{8,}\.log\.new")
 
 
 def segment_path(directory: str, number: int) -> str:
