@@ -4,6 +4,7 @@ import cProfile
 import gc
 import inspect
 import io
+import itertools
 import logging
 import pstats
 import signal
@@ -11,6 +12,7 @@ import sys
 import threading
 import time
 import uuid
+from collections import Counter
 from types import SimpleNamespace
 
 import coverage
@@ -28,8 +30,13 @@ from clusterconsensus.runtime.monitors.determinism_monitor import (
     MAX_PLACES,
     DeterminismMonitor,
 )
+from tests.harness.ports import Ports
+from tests.harness.processes import Process
 from tests.machine import mistakes
 from tests.machine.mistakes import Careful, Careless
+from tests.patience import PATIENCE
+
+YEAR = 365 * 24 * 3600
 
 
 class Member:
@@ -198,8 +205,102 @@ def test_later_checks_use_at_most_half_of_the_budget(monkeypatch):
         member.now = member.monitor.due_at["loop"]
         member.call("loop", 1)
     share = sum(spent) / member.monitor.due_at["loop"]
-    assert share * len(methods_of(Worker)) == pytest.approx(SHARE / 2)
+    assert 0.98 * SHARE / 2 < share * len(methods_of(Worker)) <= SHARE / 2
     assert member.monitor.due_at["stamp"] < 0
+
+
+@pytest.mark.parametrize("methods", [1, 50])
+def test_busy_member_is_checked_ever_more_rarely_for_ten_years(methods, monkeypatch):
+    detector = SimpleNamespace(run=lambda *_: None, seconds=0.0, calls=[], hints={})
+    monkeypatch.setattr(determinism_monitor, "CallDetector", lambda *_: detector)
+    names = [f"method{number}" for number in range(methods)]
+    member = Member(type("Busy", (Machine,), {name: lambda self: None for name in names})())
+    due_at, years = member.monitor.due_at, Counter()
+    while member.now < 10 * YEAR:
+        member.call(min(due_at, key=due_at.get))
+        years[member.now // YEAR] += 1
+        member.now = max(member.now, min(due_at.values()))
+        assert years.total() < forbidden_calls.MAX_OBSERVATIONS / 5
+    assert years[0] > years[1] > years[9] > 0
+
+
+def test_all_members_of_a_process_share_the_limit_of_observations(unlimited, monkeypatch):
+    monkeypatch.setattr(forbidden_calls, "MAX_OBSERVATIONS", 2)
+    members = [Member(Worker()) for _ in range(3)]
+    assert all(each.call("stamp") > 0 for each in members)
+    assert [len(each.errors) for each in members] == [1, 1, 0]
+
+
+@pytest.mark.parametrize("collects", [True, False])
+@pytest.mark.parametrize("allowed", range(4))
+def test_refused_hook_changes_neither_result_nor_collector(allowed, collects, monkeypatch):
+    def limited(setter):
+        def switch(hook):
+            setter(hook)  # as CPython does before it finds that no switch is left
+            if next(switches) >= allowed:
+                raise OverflowError("events set too many times")
+
+        return switch
+
+    switches = itertools.count()
+    for name in ("setprofile", "settrace"):
+        monkeypatch.setattr(sys, name, limited(getattr(sys, name)))
+    (gc.enable if collects else gc.disable)()
+    try:
+        before = hooks()
+        assert Member(Worker()).call("stamp") > 0
+        assert hooks() == before
+    finally:
+        gc.enable()
+
+
+WITHOUT_SWITCHES = """
+import asyncio, gc, sys
+from dataclasses import dataclass
+from datetime import date
+from clusterconsensus import Machine, Participant
+
+@dataclass
+class Visit:
+    year: float = 0
+
+    def __post_init__(self):  # makes the member observe the conversion of each argument
+        self.year = self.year or date.today().year
+
+class Book(Machine):
+    visits: int = 0
+
+    def add(self, visit: Visit) -> int:
+        self.visits += 1
+        return self.visits
+
+async def main():
+    members, directory = {"a": sys.argv[1]}, sys.argv[2]
+    async with Participant(
+        cluster="c", member="a", members=members, state=Book(), directory=directory
+    ) as member:
+        for number in range(1, 31):
+            assert await member.submit(["add", [{}], {}]) == number
+            assert gc.isenabled() and sys.getprofile() is sys.gettrace() is None
+
+for _ in range((2**24 - 40) // 2):
+    sys.monitoring.restart_events()  # takes two switches
+asyncio.run(main())
+try:
+    sys.setprofile(lambda *_: None)
+except OverflowError:
+    print("all switches are used up")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.version_info < (3, 13), reason="older versions have no limit")
+def test_calls_succeed_when_the_process_has_used_up_its_switches(tmp_path):
+    with Ports() as ports:
+        command = [sys.executable, "-c", WITHOUT_SWITCHES, ports.take(), tmp_path / "data"]
+        with Process(command, tmp_path / "log") as process:
+            assert process.wait(5 * PATIENCE) == 0, process.logged()
+    assert "all switches are used up" in process.logged()
 
 
 def test_profiler_keeps_working(unlimited):

@@ -8,13 +8,16 @@ from dataclasses import dataclass, field
 import pytest
 from pydantic import BaseModel
 
-from clusterconsensus import InvalidChangeError, Machine, query
+from clusterconsensus import InvalidChangeError, Machine, Participant, query
+from clusterconsensus.client import Client
 from clusterconsensus.codec.models import encode_canonical
 from clusterconsensus.machine.calls.queries import bind_query
 from clusterconsensus.machine.protection import ownership
 from clusterconsensus.machine.protection.time_budget import TimeBudget
-from tests.http.test_typed_calls import serving
-from tests.participant.helpers import run
+from clusterconsensus.transport.http import HttpTransport
+from tests.harness.ports import Ports
+from tests.participant.helpers import STEADY, run
+from tests.patience import PATIENCE
 
 
 @dataclass
@@ -207,8 +210,13 @@ def test_read_has_the_result_of_a_direct_call(ask, number):
 
 
 def test_each_query_is_checked_once_whatever_other_queries_have_done(checks, tmp_path):
-    async def main():
-        async with serving(tmp_path, chat()) as (member, client):
+    async def main(address):
+        options = {"member": "a", "members": {"a": address}, "settings": STEADY}
+        options |= {"state": chat(), "directory": tmp_path, "transport": HttpTransport(address)}
+        async with (
+            Participant(cluster="chat", **options) as member,
+            Client(address, "chat", timeout=PATIENCE) as client,
+        ):
             with pytest.raises(InvalidChangeError, match="tried to change"):
                 await client.read(Chat.changing, CHANGES.index(assign))
             with pytest.raises(InvalidChangeError, match="invalid query"):
@@ -218,4 +226,5 @@ def test_each_query_is_checked_once_whatever_other_queries_have_done(checks, tmp
                 assert await read(Chat.lines) == 6
             assert len(checks) == 1
 
-    run(main())
+    with Ports() as ports:
+        run(main(ports.take()))

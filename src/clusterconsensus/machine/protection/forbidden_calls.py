@@ -12,7 +12,9 @@ Some calls are allowed: imports, logging, metrics and tracing, which do not affe
 of finalizers and signal handlers; a seeded ``random.Random``; and ``time.gmtime`` and ``strftime``,
 which read the clock only if no time is passed.
 
-Profiling makes code many times slower, so a running member gives the detector a time limit.
+Profiling makes code many times slower, so a running member gives the detector a time limit. From
+Python 3.13 on, a process can also switch its hooks only 2**24 times, so a member asks
+``may_observe`` first.
 """
 
 from __future__ import annotations
@@ -28,8 +30,10 @@ import signal
 import sys
 import sysconfig
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from enum import StrEnum
 from functools import partial
+from itertools import count
 from time import thread_time
 from types import BuiltinFunctionType, FrameType
 from typing import Any, ParamSpec, TypeVar
@@ -38,6 +42,16 @@ import msgspec
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
+
+MAX_OBSERVATIONS = 100_000
+"""The limit for all members in the life of a process. Each observation takes up to 4 switches."""
+
+_observations = count()
+
+
+def may_observe() -> bool:
+    """Count an observation, and return whether it is within ``MAX_OBSERVATIONS``."""
+    return next(_observations) < MAX_OBSERVATIONS
 
 
 class Forbidden(StrEnum):
@@ -120,7 +134,8 @@ class CallDetector:
         """Call ``function``, and record the forbidden calls that it makes.
 
         The garbage collector is disabled meanwhile, so that calls from its callbacks and from
-        finalizers are not blamed on the state machine.
+        finalizers are not blamed on the state machine. If Python refuses a hook, the function
+        runs unobserved.
         """
         self._method = getattr(function, "__name__", "apply")
         self._previous, self._collects = sys.getprofile(), gc.isenabled()
@@ -128,11 +143,11 @@ class CallDetector:
         try:
             if self._collects:
                 gc.disable()
-            sys.setprofile(self._on_profile_event)
             # A loop without calls is slowed down too, and only a tracer can interrupt it. An
             # existing tracer belongs to a debugger or to coverage.
             if self._limit_seconds < math.inf and sys.gettrace() is None:
-                sys.settrace(self._check_limit)
+                _set_hook(sys.settrace, self._check_limit)
+            _set_hook(sys.setprofile, self._on_profile_event)
             return function(*arguments, **named)
         finally:
             self._stop()
@@ -142,9 +157,9 @@ class CallDetector:
         if not self._is_observing:
             return
         if sys.getprofile() in (None, self._on_profile_event):
-            sys.setprofile(self._previous)
+            _set_hook(sys.setprofile, self._previous)
         if sys.gettrace() == self._check_limit:
-            sys.settrace(None)
+            _set_hook(sys.settrace, None)
         if self._collects:
             gc.enable()
         self.seconds, self._is_observing = thread_time() - self._began, False
@@ -229,6 +244,12 @@ class CallDetector:
 
 
 _RUN = CallDetector.run.__code__
+
+
+def _set_hook(setter: Callable[[Any], None], hook: Any) -> None:
+    """Ignore a refusal, which would become the result of a call on only this member."""
+    with suppress(Exception):  # no switch is left, or an audit hook objects
+        setter(hook)
 
 
 # -- classifying calls

@@ -2,7 +2,8 @@
 
 The first calls of each method run under a ``CallDetector``. Later ones do within half of the time
 budget that the check for mutations has, divided equally among the methods, so that a busy method
-starves neither that check nor a rare method. Findings are only logged.
+starves neither that check nor a rare method. Each later check lengthens the pauses, so a member
+makes about 15,000 in its first year, and 2,300 in the next nine. Findings are only logged.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from clusterconsensus.machine.protection.forbidden_calls import CallDetector, Forbidden
+from clusterconsensus.machine.protection.forbidden_calls import CallDetector, Forbidden, may_observe
 from clusterconsensus.machine.protection.time_budget import SHARE, TimeBudget
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.state import Context
@@ -25,7 +26,10 @@ LIMIT_SECONDS = 0.005
 """The CPU time for which one call is observed. The rest of it runs at full speed."""
 SWITCH_SECONDS = 0.0001
 """An estimate of the unmeasured cost of a check, such as optimising the method's code again."""
-PROFILER_PAUSE_SECONDS = 1.0
+GROWTH = 1.001
+"""The factor by which each later check lengthens the pauses of all methods."""
+SKIP_SECONDS = 1.0
+"""The pause after a call that could not be observed."""
 MAX_PLACES = 50
 
 STOPWATCHES = ("time.perf_counter", "time.process_time", "time.thread_time")
@@ -64,12 +68,14 @@ class DeterminismMonitor:
         self._logger = logger
         self.due_at = dict.fromkeys(applier.last_calls, -math.inf)
         self._checks: Counter[str] = Counter()
+        self._stretch = len(self.due_at) / (SHARE / 2)
+        """The ratio of a pause to the check before it."""
         self._places: set[str] = set()
 
     def run(self, name: str, apply: Callable[..., Any], change: Any, context: Context) -> Any:
-        """Apply a call under a detector, unless the application has its own profiler."""
-        if sys.getprofile() is not None:
-            self.due_at[name] = self._clock() + PROFILER_PAUSE_SECONDS
+        """Apply a call under a detector, unless a profiler runs or no observation is left."""
+        if sys.getprofile() is not None or not may_observe():
+            self.due_at[name] = self._clock() + SKIP_SECONDS
             return apply(change, context)
         detector = CallDetector(self._class, LIMIT_SECONDS)
         before = vars(self._class).copy()
@@ -94,7 +100,8 @@ class DeterminismMonitor:
         self._checks[name] += 1
         if self._checks[name] >= FIRST_CALLS:
             self._budget.spend(seconds)
-            self.due_at[name] = self._clock() + seconds * len(self.due_at) / (SHARE / 2)
+            self.due_at[name] = self._clock() + seconds * self._stretch
+            self._stretch *= GROWTH
 
     def _report(self, name: str, action: str, where: str, remedy: str) -> None:
         if where in self._places or len(self._places) >= MAX_PLACES:
