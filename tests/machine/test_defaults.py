@@ -22,7 +22,7 @@ import pytest
 from clusterconsensus import InvalidChangeError, Machine
 from clusterconsensus.codec.models import encode_field
 from clusterconsensus.machine import screen
-from clusterconsensus.machine.calls import defaults
+from clusterconsensus.machine.calls import defaults, sameness
 from tests.machine.defaults import CODEC, logged, taking
 from tests.machine.helpers import NOW
 from tests.participant.helpers import STEADY, cluster, run
@@ -187,12 +187,116 @@ class StockStruct(msgspec.Struct):
     count: int = 1
 
 
-@pytest.mark.parametrize("kind", [Stock, CheckedStock, StockStruct])
-def test_constant_defaults_are_checked_once_for_all_records_of_a_call(kind, monkeypatch):
+class StockModel(pydantic.BaseModel):
+    item: str
+    count: int = 1
+    price: float = 1.5
+    note: str | None = None
+    tags: list[str] = []
+    sizes: set[int] = pydantic.Field(default_factory=set[int])
+
+
+class CheckedStockModel(StockModel):
+    @pydantic.field_validator("item")
+    @classmethod
+    def shout(cls, item):
+        return item.upper()
+
+    @pydantic.model_validator(mode="after")
+    def is_counted(self):
+        assert self.count > 0
+        return self
+
+
+@dataclass(slots=True)
+class DescribedStock:
+    item: str
+    count: int = 1
+    text: str = "a long text"
+    raw: bytes = b"raw"
+    is_new: bool = True
+    tags: list[str] = field(default_factory=list[str])
+    recent: deque[int] = field(default_factory=deque)
+
+    def __post_init__(self):
+        assert self.count > 0
+
+
+CONSTANT_RECORDS = [Stock, StockStruct, StockModel, DescribedStock]
+ROWS = [APPLE, APPLE | {"count": 5}] * 50
+
+
+@pytest.mark.parametrize("kind", [*CONSTANT_RECORDS, CheckedStockModel])
+def test_omitted_constants_are_not_logged_and_need_no_check_of_each_record(kind, monkeypatch):
+    monkeypatch.delattr(defaults, "convert")
+    monkeypatch.setattr(defaults._Filler, "adapt_record", None)
+    assert logged(taking(list[kind]), [ROWS])[1] == [ROWS]
+
+
+@pytest.mark.parametrize("kind", CONSTANT_RECORDS[:3])
+def test_constants_are_checked_once_beside_a_field_that_is_logged(kind, monkeypatch):
     monkeypatch.setattr(defaults, "convert", convert := Mock(wraps=defaults.convert))
-    [rows] = logged(taking(list[kind]), [[APPLE, APPLE | {"count": 5}] * 500])[1]
-    assert rows == [APPLE | {"count": 1}, APPLE | {"count": 5}] * 500
+    [(order, rows)] = logged(taking(tuple[Order, list[kind]]), [[APPLE, ROWS]])[1]
+    assert (order.keys(), rows) == ({"item", "id"}, ROWS)
+    assert convert.call_count <= 4
+
+
+def test_omitted_constants_are_not_logged_beside_an_id_of_the_same_record():
+    fields = [("id", UUID, field(default_factory=uuid4))]
+    [plain] = logged(taking(make_dataclass("Item", fields, bases=(DescribedStock,))), [APPLE])[1]
+    assert plain.keys() == {"item", "id"}
+
+
+def test_constant_float_of_a_dataclass_is_checked_once_for_all_records(monkeypatch):
+    monkeypatch.setattr(defaults, "convert", convert := Mock(wraps=defaults.convert))
+    [rows] = logged(taking(list[CheckedStock]), [ROWS])[1]
+    assert rows == [{"count": 1} | row for row in ROWS]
     assert convert.call_count <= 3
+
+
+def test_factory_is_logged_although_it_gives_the_constant_of_another_record():
+    @dataclass
+    class Drawn:
+        count: int = field(default_factory=lambda: int("1"))
+
+    [pair] = logged(taking(tuple[StockStruct, Drawn]), [[APPLE, {}]])[1]
+    assert pair == [APPLE, {"count": 1}]
+
+
+def test_factory_of_an_excluded_field_is_logged_beside_omitted_constants():
+    class Secret(StockModel):
+        id: UUID = pydantic.Field(default_factory=uuid4, exclude=True)
+
+    assert logged(taking(Secret), [APPLE])[1][0].keys() == {"item", "id"}
+
+
+def test_validated_default_that_varies_only_in_a_later_record_is_logged():
+    class Visit(pydantic.BaseModel):
+        is_new: bool
+        day: date | None = pydantic.Field(None, validate_default=True)
+
+        @pydantic.field_validator("day")
+        @classmethod
+        def stamp(cls, day, info):
+            return day or (date.today() if info.data["is_new"] else None)
+
+    [visits] = logged(taking(list[Visit]), [[{"is_new": False}, {"is_new": True}]])[1]
+    assert ["day" in each for each in visits] == [False, True]
+
+
+def test_hooks_are_observed_ever_more_rarely_and_a_clock_is_remembered(monkeypatch):
+    @dataclass
+    class Visit:
+        year: float = 0
+
+        def __post_init__(self):
+            self.year = self.year or date.today().year
+
+    monkeypatch.setattr(sys, "setprofile", switch := Mock(wraps=sys.setprofile))
+    monkeypatch.setattr(sameness, "OBSERVATION_GROWTH", 2)
+    [visits] = logged(taking(list[Visit]), [[{}] * 100])[1]
+    assert all("year" in each for each in visits)
+    assert 0 < switch.call_count < 20
 
 
 @pytest.mark.parametrize("slots", [False, True])

@@ -115,7 +115,7 @@ def test_nested_record_is_unchanged_beside_a_random_id(kind, part, expected):
 
 
 def test_varying_call_is_refused_if_no_logged_form_gives_its_values():
-    class Exclaimed(Invoice):
+    class Exclaimed(DatedInvoice):
         note: str
 
         def model_post_init(self, _):
@@ -134,7 +134,8 @@ def test_value_of_the_host_is_logged_beside_one_from_the_parent():
         part: HostLine
 
     [invoice] = logged(taking(HostInvoice), [{"part": {}}])[1]
-    assert invoice == {"part": {"currency": "EUR", "pid": os.getpid()}}
+    assert invoice == {"part": {"pid": os.getpid()}}
+    assert replicated(HostInvoice, {"part": {}}).part.currency == "EUR"
 
 
 @pytest.mark.parametrize("odds", [0.5, 0.03])

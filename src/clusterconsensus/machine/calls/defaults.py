@@ -4,6 +4,8 @@ A logged value arrives like a given one, which a record may convert, change or r
 logged only if the record that they give is exactly the record that the plain data gives. The
 exception is a value from a clock or from chance, which no member could compute again.
 
+Constants are never logged, and plain defaults of integers and text count as constants.
+
 The defaults of a method's own parameters are logged in its ``Signature`` instead.
 """
 
@@ -13,9 +15,10 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import date, datetime, time
+from enum import IntEnum
 from functools import lru_cache, partial
 from itertools import chain
-from typing import Any
+from typing import Any, TypeVar, get_origin
 from uuid import UUID
 
 import msgspec
@@ -43,8 +46,9 @@ from clusterconsensus.machine.snapshots.writer import Writer
 from clusterconsensus.state import Codec
 
 _TIMES_AND_IDS = (float, UUID, date, datetime, time)
-_COMPUTED = (int, str, bytes, *_TIMES_AND_IDS)
 """The types of plain defaults that an import may compute, as in ``started: float = time()``."""
+
+_EMPTY_FACTORIES = (bool, list, dict, set, frozenset, tuple, *COLLECTIONS)
 
 _HOOKS = ("__post_init__", "__attrs_pre_init__", "__attrs_post_init__")
 
@@ -55,6 +59,14 @@ Data = dict[Any, Any]
 Comparison = Callable[[Any, Any], bool]
 
 
+class _Change(IntEnum):
+    """What the conversion of plain data has done to it, apart from adding constants."""
+
+    NONE = 0
+    GIVEN_VALUES = 1
+    FIELDS = 2
+
+
 def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -> bytes:
     """Return an encoded call that gives every member the same arguments.
 
@@ -62,11 +74,14 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
         TypeError, msgspec.ValidationError: there is no such call.
     """
     name, args, named = codec.decode_change(data)  # again, since validators may have changed it
-    complete, is_as_sent = [], False
+    complete, change = [], _Change.FIELDS
     with suppress(*CODEC_ERRORS):  # the arguments may hold objects that only validators understand
         complete = _decode(encode([bound[0][1:], bound[1]]))
-        is_as_sent = [*complete[0], *complete[1].values()] == [*args, *named.values()]
-    if is_as_sent and not _takes_inherited_defaults(method):
+        sent, received = [*args, *named.values()], [*complete[0], *complete[1].values()]
+        change = _change_between(sent, received, _constants_of(method))
+    is_as_sent = change is _Change.NONE
+    may_fill = change is _Change.FIELDS or _takes_inherited_defaults(method)
+    if is_as_sent and not may_fill:
         return data
 
     def encoded(arguments: list[Any]) -> bytes:
@@ -83,17 +98,17 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
 
     filler, wanted = _Filler(is_as_sent), ((None, *bound[0][1:]), bound[1])
     fill, unfilled = partial(method.adapted, filler, args, named), partial(arrived, [args, named])
-    filled = fill()
+    filled = fill() if may_fill else [args, named]
     if is_as_sent and filled == [args, named]:
         return data
     # The filler checks each record alone, but its parent or a custom codec may change its data.
     is_checked = not filler.has_filled_nested and type(codec) is MsgpackCodec
     candidates = map(arrived, chain([filled], iter(fill, None)))
-    if is_checked or not deviates(candidates, wanted, unfilled):
+    if is_checked or not deviates(candidates, wanted, unfilled, method):
         first, second = arrived(filled), arrived(filled)
         if not complete or encode(first) == encode(second) or is_close(first, second):
             return encoded(filled)
-    elif not varies(unfilled) and not can_log_complete(is_same):
+    elif not varies(unfilled, method) and not can_log_complete(is_same):
         return data
     # This also covers a record that a validator builds from other data, such as text.
     if can_log_complete(is_close):
@@ -105,12 +120,56 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
     )
 
 
+def _change_between(sent: Any, received: Any, constants: dict[str, list[Any]]) -> _Change:
+    """Compare plain data with the encoding of the arguments that it has become."""
+    if sent == received:
+        return _Change.NONE
+    if isinstance(sent, dict) and isinstance(received, dict):
+        for key, value in received.items():
+            if key not in sent and value not in constants.get(key, ()):
+                return _Change.FIELDS
+        pairs = [(value, received.get(key)) for key, value in sent.items()]
+    elif type(sent) is type(received) is list and len(sent) == len(received):
+        pairs = list(zip(sent, received, strict=True))
+    else:
+        has_parts = isinstance(sent, dict | list | tuple) or isinstance(received, dict | list)
+        return _Change.FIELDS if has_parts else _Change.GIVEN_VALUES
+    changes = [_change_between(one, other, constants) for one, other in pairs if one != other]
+    return max(changes, default=_Change.NONE)
+
+
+@lru_cache(maxsize=1024)
+def _constants_of(method: Method) -> dict[str, list[Any]]:
+    """Return the plain defaults of each key that has a constant default in all record types."""
+    found: dict[str, list[Any]] = {}
+    varying = set()
+    for kind in types_in(*method.annotations.values()):
+        described = kind.model_fields.values() if is_model(kind) else ()
+        if isinstance(kind, TypeVar) or any(each.exclude for each in described):
+            return {}  # some fields are unknown here, or missing from the encoded arguments
+        for field in (each for each in record_fields(kind) or () if not each.is_required):
+            may_be_computed = any(
+                each in _TIMES_AND_IDS and not (each is float and is_model(kind))
+                for each in types_in(field.annotation)
+            )
+            if not (declared := _declared(field)) or (may_be_computed and _decode(declared)):
+                varying.add(field.key)
+            else:
+                found.setdefault(field.key, []).append(_decode(declared))
+    return {key: values for key, values in found.items() if key not in varying}
+
+
+def _declared(field: Field) -> bytes:
+    """Return the encoded default of a field, or nothing if a factory may compute it."""
+    is_empty = (get_origin(field.factory) or field.factory) in _EMPTY_FACTORIES
+    return encode_value(field.factory()) if is_empty else field.full_default
+
+
 @lru_cache(maxsize=1024)
 def _takes_inherited_defaults(method: Method) -> bool:
     """Return whether a plain default that is a time or an id can be missing from encoded arguments.
 
     A decoded dataclass reads a plain default from its class, and msgspec then omits that field.
-    Integers and text do not count: they are rarely computed, and would slow and enlarge many calls.
     """
     return any(
         type(default := getattr(kind, field.name, None)) in _TIMES_AND_IDS and default
@@ -159,20 +218,20 @@ class _Filler(Adapter):
         for field in (record.fields[key] for key in values if record.fields[key].factory):
             factory = _factory_of(record, data, field)
             if (record, field.key) not in self._varying:
-                self._varying[record, field.key] = varies(factory)
+                self._varying[record, field.key] = varies(factory, (record.kind, field.key))
             if self._varying[record, field.key]:
                 data[field.key] = self._draw(record, data, field, factory())
-        has_varying_hook = varies(partial(_build, record, data))
+        has_varying_hook = varies(partial(_build, record, data), record.kind)
         return _with_unchanged_values(record, data, is_close if has_varying_hook else is_same)
 
     def _has_only_constants(self, record: Record, data: Data, made: Any) -> bool:
         """Return whether the omitted fields hold their declared values, whatever is given."""
-        has_hook = any(hasattr(record.kind, name) for name in _HOOKS)
-        if is_model(record.kind) or (has_hook and not self._is_as_sent):
+        if not self._is_as_sent and _has_hook(record.kind):
             return False
+        held = attributes(made)
         with suppress(*CODEC_ERRORS):  # not encodable
             return all(
-                field.full_default and field.full_default == encode_value(getattr(made, field.name))
+                _declared(field) == encode_value(held[field.name])
                 for key, field in record.fields.items()
                 if key not in data
             )
@@ -198,6 +257,18 @@ class _Filler(Adapter):
                 f"cannot be logged: {error}"
             ) from None
         return plain
+
+
+def _has_hook(kind: Any) -> bool:
+    """Return whether code of a record type can set a field that was omitted."""
+    if not is_model(kind):
+        return any(hasattr(kind, name) for name in _HOOKS)
+    return bool(
+        kind.__pydantic_decorators__.model_validators
+        or kind.__pydantic_post_init__
+        or kind.model_config.get("validate_default")
+        or any(each.validate_default for each in kind.model_fields.values())
+    )
 
 
 def _with_unchanged_values(record: Record, data: Data, is_equal: Comparison) -> Data:
@@ -281,8 +352,9 @@ def _may_differ(record: Record, field: Field, value: Any) -> bool:
     """Return whether another member could give an omitted field another value."""
     if _has_option(value) or (type(value) in COLLECTIONS and not value):
         return False  # 0.7.0 accepts a collection only as an omitted field
-    if encode_value(value) != field.full_default:
+    if encode_value(value) != _declared(field):
         return True
     if is_model(record.kind) and type(value) in SIMPLE:
         return False  # a partial update relies on ``model_fields_set``
-    return type(value) in _COMPUTED and bool(value) and type(value) in types_in(field.annotation)
+    is_time_or_id = type(value) in _TIMES_AND_IDS and bool(value)
+    return is_time_or_id and type(value) in types_in(field.annotation)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -13,11 +14,14 @@ import msgspec
 from clusterconsensus.codec.models import encode_field
 from clusterconsensus.codec.nesting import SETS, SIMPLE
 from clusterconsensus.codec.records import is_model, is_record
-from clusterconsensus.machine.protection.forbidden_calls import CallDetector, Forbidden
+from clusterconsensus.machine.protection.forbidden_calls import CallDetector, Forbidden, may_observe
 from clusterconsensus.machine.snapshots.corrections import Path, children
 
 MAX_SAMPLES = 16
 """A difference that is due to chance survives each sample with a probability of at most 1/4."""
+
+OBSERVATION_GROWTH = 1.01
+"""Of 100 uses of a function, all are observed; of a million, 1,000; and of a billion, 1,700."""
 
 
 def attributes(record: Any) -> dict[str, Any]:
@@ -76,30 +80,34 @@ def _form(value: Any) -> tuple[Any, ...]:
     return kind, None if kind.__repr__ is object.__repr__ else repr(value)
 
 
-def varies(compute: Callable[[], Any]) -> bool:
-    """Return whether a function can have another result on another member, or at a replay."""
+def varies(compute: Callable[[], Any], subject: Hashable) -> bool:
+    """Return whether a function can have another result on another member, or at a replay.
+
+    Arguments:
+        subject: The field, record type or method whose code the function runs.
+    """
     with suppress(Exception):  # a factory may need arguments
-        if sys.getprofile() is None:
-            return _uses_clock(compute) or not is_same(compute(), compute())
-        with ThreadPoolExecutor(1) as pool:  # this thread's profiler must keep running
-            return pool.submit(_uses_clock, compute).result() or not is_same(compute(), compute())
+        return _clock_use_of(subject).applies_to(compute) or not is_same(compute(), compute())
     return False
 
 
-def deviates(candidates: Iterator[Any], sample: Any, compute: Callable[[], Any]) -> bool:
+def deviates(
+    candidates: Iterator[Any], sample: Any, compute: Callable[[], Any], subject: Hashable
+) -> bool:
     """Return whether candidates fail, or all change a part that the results of ``compute`` share.
 
     Arguments:
         candidates: Endless results of another way to compute the value.
         sample: A result of ``compute`` that precedes the candidates, so that the tick of a clock
             also shows in later results.
+        subject: As for ``varies``.
     """
     try:
         paths = set(_differing_paths(sample, next(candidates)))
         for count in range(MAX_SAMPLES):
             if paths:
                 paths.difference_update(_differing_paths(sample, compute()))
-            if not paths or (count == 0 and not varies(compute)):
+            if not paths or (count == 0 and not varies(compute, subject)):
                 break
             paths.intersection_update(_differing_paths(sample, next(candidates)))
     except Exception as error:  # validators may raise anything
@@ -121,8 +129,31 @@ def _differing_paths(one: Any, other: Any, path: Path = ()) -> Iterator[Path]:
     yield path
 
 
-def _uses_clock(compute: Callable[[], Any]) -> bool:
-    """Return whether a function uses a clock or chance. Equal results do not rule out a date."""
-    detector = CallDetector()
-    detector.run(lambda: compute())  # it sees a C function only if Python code calls that
-    return any(each.kind in (Forbidden.CLOCK, Forbidden.CHANCE) for each in detector.calls)
+class _ClockUse:
+    """The use of a clock or chance by one subject. Equal results do not rule out a date.
+
+    Observations are finite, so they become ever rarer. In between, any earlier finding applies.
+    """
+
+    def __init__(self) -> None:
+        self._uses, self._due, self._was_found = 0, 0.0, False
+
+    def applies_to(self, compute: Callable[[], Any]) -> bool:
+        self._uses += 1
+        if self._uses < self._due or not may_observe():
+            return self._was_found
+        self._due = self._uses * OBSERVATION_GROWTH
+        detector = CallDetector()
+        if sys.getprofile() is None:
+            detector.run(lambda: compute())  # it sees a C function only if Python code calls that
+        else:
+            with ThreadPoolExecutor(1) as pool:  # this thread's profiler must keep running
+                pool.submit(lambda: detector.run(lambda: compute())).result()
+        is_found = any(each.kind in (Forbidden.CLOCK, Forbidden.CHANCE) for each in detector.calls)
+        self._was_found |= is_found
+        return is_found
+
+
+@lru_cache(maxsize=1024)
+def _clock_use_of(subject: Hashable) -> _ClockUse:
+    return _ClockUse()
