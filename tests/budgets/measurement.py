@@ -18,23 +18,23 @@ from collections import Counter
 from tests.budgets.cluster import NAMES, Cluster, MeasurementError
 from tests.harness.processes import ROOT
 
-CALLERS = {"call": 1, "concurrent-call": 32}
-"""The operations on a ``Machine``, each with the number of tasks that make it."""
-OPERATIONS = ("get", "put", "increment", "lock", "job", "task", *CALLERS)
+STREAMS = ("call", "concurrent-call", "records", "omitted-fields")
+"""The operations on a ``Machine``."""
+OPERATIONS = ("get", "put", "increment", "lock", "job", "task", *STREAMS)
 WARM_UPS = 3
 SAMPLES = 25
 
 
 def measure(operations):
     """Return the calls of each operation by function, from a new cluster."""
-    on_store = [each for each in operations if each not in CALLERS]
+    on_store = [each for each in operations if each not in STREAMS]
     with _steady_scheduling():
         calls = _measure_store(on_store) if on_store else {}
-        return calls | {each: _measure_stream(each) for each in operations if each in CALLERS}
+        return calls | {each: _measure_stream(each) for each in operations if each in STREAMS}
 
 
 def _measure_stream(operation):
-    command = [sys.executable, "-m", "tests.budgets.stream", str(CALLERS[operation])]
+    command = [sys.executable, "-m", "tests.budgets.stream", operation]
     variables = os.environ | {"PYTHONHASHSEED": "0"}
     done = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True)
     if done.returncode:

@@ -1,8 +1,8 @@
 """Counts the Python calls of one ``Participant.call`` in a steady stream, and prints them as JSON.
 
-In ``python -m tests.budgets.stream CALLERS``, that many tasks call a method on a follower, each as
-soon as its previous call has returned. The three members run on virtual time, because on real time
-the machine's load changes the batches and the timers, and with them the count by 15 %.
+In ``python -m tests.budgets.stream OPERATION``, one or more tasks call a method on a follower, each
+as soon as its previous call has returned. The three members run on virtual time, because on real
+time the machine's load changes the batches and the timers, and with them the count by 15 %.
 """
 
 import asyncio
@@ -10,6 +10,8 @@ import json
 import sys
 import tempfile
 from pathlib import Path
+
+from pydantic import BaseModel
 
 from clusterconsensus import Machine, Participant
 from clusterconsensus.runtime.environment import Environment
@@ -33,12 +35,40 @@ SIMULATOR = (
 """The code that stands in for uvloop, the disk and the network, and is not counted."""
 
 
+class Article(BaseModel):
+    sku: str
+    stock: int = 1
+    note: str | None = None
+    tags: list[str] = []
+
+
 class Till(Machine):
     sold: dict[str, int] = {}  # noqa: RUF012
 
     def sell(self, item: str, count: int = 1) -> int:
         self.sold[item] = self.sold.get(item, 0) + count
         return self.sold[item]
+
+    def load(self, articles: list[Article]) -> int:
+        return sum(each.stock for each in articles)
+
+
+def sale(member):
+    return member.call(Till.sell, "apple", 2)
+
+
+def import_of(**fields):
+    rows = [{"sku": f"sku{number}", **fields} for number in range(20)]
+    return lambda member: member.submit(["load", [rows], {}])
+
+
+STREAMS = {
+    "call": (1, sale),
+    "concurrent-call": (32, sale),
+    "records": (1, import_of(stock=1, note=None, tags=[])),
+    "omitted-fields": (1, import_of()),
+}
+"""The operations, each with its number of tasks, and the call that they make."""
 
 
 def member_in(world, network, loop, name):
@@ -63,15 +93,15 @@ def member_in(world, network, loop, name):
     )
 
 
-async def sell(member, callers, rounds):
+async def stream(member, callers, call, rounds):
     async def caller():
         for _ in range(rounds):
-            await member.call(Till.sell, "apple", 2)
+            await call(member)
 
     await asyncio.gather(*(caller() for _ in range(callers)))
 
 
-async def measure(world, loop, counted, callers):
+async def measure(world, loop, counted, callers, call):
     """Return the calls of all members by function, for one call of the method."""
     network = Network(world, world.chance("network"), Trace(None, lambda: world.now))
     members = [member_in(world, network, loop, name) for name in NAMES]
@@ -79,9 +109,9 @@ async def measure(world, loop, counted, callers):
         await member.start()
     await asyncio.sleep(5)
     follower = next(each for each in members if not each.is_master)
-    await sell(follower, callers, WARM_UP_ROUNDS)
+    await stream(follower, callers, call, WARM_UP_ROUNDS)
     before = counted.read()
-    await sell(follower, callers, ROUNDS)
+    await stream(follower, callers, call, ROUNDS)
     return {
         name: count / (callers * ROUNDS)
         for name, count in counted.by_function(before, counted.read()).items()
@@ -89,15 +119,16 @@ async def measure(world, loop, counted, callers):
     }
 
 
-def main(callers):
+def main(operation):
     world = World(1)
     with tempfile.TemporaryDirectory() as folder:
         counters = Path(folder, "calls")
         probe.install(counters)
-        calls = world.run(measure(world, world.outside, probe.Probe(counters), callers), until=600)
+        measuring = measure(world, world.outside, probe.Probe(counters), *STREAMS[operation])
+        calls = world.run(measuring, until=600)
         sys.setprofile(None)  # the probe writes into the folder
     print(json.dumps(calls))
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]))
+    main(sys.argv[1])
