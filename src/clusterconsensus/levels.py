@@ -113,3 +113,6 @@ CLEAN_CONTEXT_LEVEL = 9
 
 REFUSAL_LEVEL = 9
 """The outcome of a ``Refusal`` names its classes (``calls.refusals``)."""
+
+CLAIM_OWNER_LEVEL = 9
+"""The value of a queue entry's claim names the consumer, and the time at which it began."""

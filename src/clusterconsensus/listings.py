@@ -69,6 +69,21 @@ class DeadLetterRow(msgspec.Struct, frozen=True):
     time: float | None = None
     host: str = ""
     tries: int = 0
+    task_name: str = ""
+    task_id: str = ""
+
+
+class RunningRow(msgspec.Struct, frozen=True):
+    """A queue entry that a consumer holds. Below feature level 9, it has no host and no age."""
+
+    queue: str
+    name: str
+    """The entry's id."""
+    value: str
+    host: str
+    age_seconds: float | None
+    task_name: str
+    task_id: str
 
 
 class ScheduleRow(msgspec.Struct, frozen=True):

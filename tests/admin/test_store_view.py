@@ -16,6 +16,7 @@ from tests.admin.helpers import get
 from tests.participant.helpers import Ports, run
 from tests.patience import PATIENCE
 
+QUEUE = "jobs-tasks:default"
 MARKUP = "<img src=x>[red]\x1b[2J\u202e"
 ESCAPED = "<img src=x>[red]\\x1b[2J\\u202e"
 
@@ -51,6 +52,13 @@ async def with_dead_letter(store):
 
 async def command(address, *arguments):
     return await asyncio.to_thread(cli, ["store", *arguments, "--address", address])
+
+
+async def until_nothing_overflows(page):
+    deadline = asyncio.get_running_loop().time() + PATIENCE
+    while cut_off := await page.evaluate(CUT_OFF):
+        assert asyncio.get_running_loop().time() < deadline, cut_off
+        await asyncio.sleep(0.05)
 
 
 def test_command_removes_only_the_named_schedule(tmp_path, capsys):
@@ -231,10 +239,7 @@ def test_page_shows_pages_and_filters_the_store(tmp_path):
             assert await page.evaluate("document.images.length") == 0
             for width in (1280, 768, 390):
                 await page.resize(width, 900)
-                deadline = asyncio.get_running_loop().time() + PATIENCE
-                while cut_off := await page.evaluate(CUT_OFF):
-                    assert asyncio.get_running_loop().time() < deadline, (width, cut_off)
-                    await asyncio.sleep(0.05)
+                await until_nothing_overflows(page)
             await page.evaluate("document.querySelector('#locks .next').click()")
             await until_shown(page, "#locks", "job-8", "Page 2", without="job-7")
             await page.evaluate("document.getElementById('prefix').focus()")
@@ -246,6 +251,61 @@ def test_page_shows_pages_and_filters_the_store(tmp_path):
             await until_shown(page, "header", "All is well", without="dead letters")
             await page.ask("Page.reload")
             await until_shown(page, "#store", "mail", without="Last error")
+            assert not page.complaints
+
+    asyncio.run(asyncio.wait_for(main(), 140))
+
+
+def ticket(digit, name):
+    return json.dumps({"id": digit * 32, "path": name})
+
+
+async def fail_task(store, name):
+    queue = store.queue(QUEUE, max_tries=1)
+    id = await queue.put(ticket("f", name))
+    with contextlib.suppress(KeyError):
+        async with queue.take():
+            raise KeyError("customer")
+    return id
+
+
+def test_command_shows_the_task_of_a_dead_letter(tmp_path, capsys):
+    async def main():
+        async with serving(tmp_path) as (store, address, _):
+            id = await fail_task(store, MARKUP)
+            assert await command(address, "dead-letters", QUEUE) == 0
+            assert f"{id}  task {ESCAPED}, id {'f' * 32}" in capsys.readouterr().out
+            assert await command(address, "dead-letters", QUEUE, "--json") == 0
+            [row] = json.loads(capsys.readouterr().out)["rows"]
+            assert (row["name"], row["task_name"], row["task_id"]) == (id, ESCAPED, "f" * 32)
+
+    run(main())
+
+
+@pytest.mark.slow
+@needs_browser
+def test_page_shows_running_jobs_and_failed_tasks(tmp_path):
+    async def main():
+        async with serving(tmp_path) as (store, address, _), browser(tmp_path / "b") as page:
+            id, queue = await fail_task(store, "shop.export"), store.queue(QUEUE, ttl=600)
+            await queue.put_many([ticket("a", "shop.resize"), ticket("b", MARKUP + "W" * 300)])
+            await store.queue("videos").put_many(f"clip-{n}" for n in range(9))
+            await page.open(f"http://{address}/")
+            await until_shown(page, "#dead-letters", "shop.export", "f" * 32, id, without='"path"')
+            await until_shown(page, "#running", "No job is running")
+            async with contextlib.AsyncExitStack() as jobs:
+                for each in [queue] * 2 + [store.queue("videos", ttl=600)] * 9:
+                    await jobs.enter_async_context(each.take())
+                texts = "shop.resize", "a" * 32, ESCAPED, QUEUE, store.internals.owner_name
+                await until_shown(page, "#running", *texts, "clip-7", without="clip-8")
+                assert await page.evaluate("document.images.length") == 0
+                for width in (1280, 768, 390):
+                    await page.resize(width, 900)
+                    await until_nothing_overflows(page)
+                await page.evaluate("document.querySelector('#running .next').click()")
+                await until_shown(page, "#running", "clip-8", without="clip-7")
+                await page.evaluate("document.querySelector('#running .previous').click()")
+            await until_shown(page, "#running", "No job is running")
             assert not page.complaints
 
     asyncio.run(asyncio.wait_for(main(), 140))

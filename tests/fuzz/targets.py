@@ -25,6 +25,7 @@ from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.snapshot_format import SnapshotFile
 from clusterconsensus.store.config import values
 from clusterconsensus.store.config.options import PARSERS
+from clusterconsensus.store.model.tickets import TASK_QUEUES, task_of
 from clusterconsensus.store.recipes.timetable import timetable
 from clusterconsensus.transport import envelope
 from clusterconsensus.transport.endpoint import Attachment, Counters, Endpoint
@@ -630,12 +631,23 @@ async def cron_lines() -> AsyncIterator[Target]:
     yield Target(feed, samples)
 
 
+@asynccontextmanager
+async def task_tickets() -> AsyncIterator[Target]:
+    """The value of a task's queue entry, as the listings read it."""
+
+    async def feed(data: bytes) -> None:
+        "".join(task_of(TASK_QUEUES[0], data)).encode()
+
+    yield Target(feed, [b'{"id": "0f", "path": "shop.\\u00e9xport", "later": [1, {"a": null}]}'])
+
+
 TARGETS: dict[str, Callable[[], AbstractAsyncContextManager[Target]]] = {
     made.__name__: made
     for made in (
         frames,
         control,
         cron_lines,
+        task_tickets,
         handshake,
         accepted,
         dialed,

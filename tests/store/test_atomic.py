@@ -17,9 +17,11 @@ from clusterconsensus.store import (
 )
 from clusterconsensus.store.model.atomic_operations import (
     Append,
+    AppendMany,
     AppendWith,
     Claim,
     Enqueue,
+    NewEntry,
     QueuePut,
     Reject,
     Release,
@@ -56,6 +58,7 @@ def random_change(rng, state):
             Settle(queue, b"", old, rng.choice(list(Verdict)), delay),
             Append(queue, value, rng.randrange(3), delay),
             AppendWith(queue, value, 1, delay, ((stray(), value),), rng.choice([None, stray()])),
+            AppendMany(queue, (NewEntry(value), NewEntry(value, id_key=stray())), 1, delay),
             Take(queue, 2, new, 9, flags[0], "host", b"", old),
             Reject(queue, b"", old, "error", "host"),
             Delete(rng.choice(keys)),

@@ -51,7 +51,8 @@ def _queue(row: QueueRow, now: float) -> Lines:
 
 def _dead_letter(row: DeadLetterRow, now: float) -> Lines:
     failed = "" if row.time is None else f"{duration(max(0, now - row.time))} ago"
-    yield row.name, row.value, failed, row.tries or "", row.host, row.error
+    value = f"task {row.task_name}, id {row.task_id}" if row.task_id else row.value
+    yield row.name, value, failed, row.tries or "", row.host, row.error
 
 
 def _schedule(row: ScheduleRow, now: float) -> Lines:

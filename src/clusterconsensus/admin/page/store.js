@@ -1,4 +1,4 @@
-// The store section: paginated listings of queues, schedules, locks, leaders and leases, and its size.
+// The store section: paginated listings of queues, jobs, schedules, locks and leases, and its size.
 
 import { duration, number } from "./charts.js";
 import { byId, make, patch, setText } from "./dom.js";
@@ -64,6 +64,12 @@ function failure({ time, host }, now) {
   return line(time ? `${duration(Math.max(0, now - time))} ago` : "–", host);
 }
 
+/** Describe a queue entry: a task by its name and id, and any other by its value. */
+function entry({ name, value, task_name: task, task_id: id }) {
+  const ids = [...(id ? [`task\u00a0${id}`] : []), `entry\u00a0${name}`];
+  return [line(id ? task : value), ...ids.map((text) => make("small", text))];
+}
+
 const leaseKeys = (row) => [
   ...row.keys.map((key) => line(key)),
   ...omitted(row.key_count - row.keys.length),
@@ -93,12 +99,22 @@ const SECTIONS = {
       ["Next run", nextRun, "number"],
     ],
   },
+  running: {
+    title: "Running jobs",
+    empty: "No job is running.",
+    columns: [
+      ["Job", entry],
+      ["Queue", (row) => row.queue],
+      ["Host", (row) => row.host || "unknown"],
+      ["Running for", (row) => duration(row.age_seconds), "number"],
+    ],
+  },
   "dead-letters": {
     title: "Dead letters",
     empty: "This queue has no dead letters.",
     hint: ["To requeue them: ", "clusterconsensus store requeue NAME"],
     columns: [
-      ["Entry", (row) => [line(row.value), make("small", row.name)]],
+      ["Entry", entry],
       ["Last error", (row) => line(row.error || "not recorded", "", "reason"), "wide"],
       ["Failed", failure],
       ["Tries", (row) => (row.tries ? number(row.tries) : "–"), "number"],

@@ -26,6 +26,7 @@ from clusterconsensus.store.model.operations import (
     Transaction,
     TransactionResult,
 )
+from clusterconsensus.store.model.tickets import task_of
 from clusterconsensus.util.printable import printable
 
 logger = logging.getLogger("clusterconsensus.store")
@@ -51,6 +52,10 @@ class DeadLetter(msgspec.Struct, frozen=True):
     """The host name and process id of the consumer that made the last try."""
     tries: int
     """How often the entry was delivered."""
+    task_name: str = ""
+    """The name of the task, if the entry is one of ``@jobs.task`` or of Django."""
+    task_id: str = ""
+    """That task's id, as ``get_result`` takes it."""
 
 
 def entry_id(name: bytes) -> str:
@@ -115,9 +120,8 @@ class DeadLetters:
         for name, kv, record in zip(names, kvs, records, strict=True):
             last = parse_failure(record.kvs[0] if record.kvs else None) or Failure()
             time = datetime.fromtimestamp(last.time, UTC) if last.time else None
-            letters.append(
-                DeadLetter(entry_id(name), kv.value, last.error, time, last.host, last.tries)
-            )
+            details = last.error, time, last.host, last.tries, *task_of(kv.key, kv.value)
+            letters.append(DeadLetter(entry_id(name), kv.value, *details))
         return letters
 
     async def remove(self, id: str | None, deadline: Deadline, *, requeue: bool) -> int:
