@@ -165,3 +165,9 @@ def test_refused_snapshot_names_the_remedy_only_for_a_validator(start, has_hint)
     with pytest.raises(TypeError, match="cannot be loaded") as raised:
         holding(Visit | None, None).install(io.BytesIO(data))
     assert ("move that check into the method" in str(raised.value)) == has_hint
+
+
+def test_snapshot_is_not_observed_beyond_the_limit_of_the_process(monkeypatch, caplog):
+    monkeypatch.setattr(clock_checks, "may_observe", lambda: False)
+    holding(Visit | None, Visit(LATER)).snapshot()
+    assert caplog.messages == []

@@ -63,6 +63,9 @@ class Forbidden(StrEnum):
     WAITING = "a blocking wait"
 
 
+STOPWATCHES = ("time.perf_counter", "time.process_time", "time.thread_time")
+"""The clocks that programs use only to measure durations, for logs and metrics."""
+
 ADVICE = {
     Forbidden.CLOCK: (
         "Use context.time, the replicated clock, or put the time into the change. Always "

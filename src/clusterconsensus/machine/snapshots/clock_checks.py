@@ -17,11 +17,15 @@ import msgspec
 from clusterconsensus.codec.models import decode_as
 from clusterconsensus.codec.records import is_model
 from clusterconsensus.machine.fields import types_in
-from clusterconsensus.machine.protection.forbidden_calls import CallDetector, Forbidden
+from clusterconsensus.machine.protection.forbidden_calls import (
+    STOPWATCHES,
+    CallDetector,
+    Forbidden,
+    may_observe,
+)
 
 MAX_OBSERVED_SNAPSHOTS = 100
 LIMIT_SECONDS = 0.005
-STOPWATCHES = ("time.perf_counter", "time.process_time", "time.thread_time")
 
 HAZARD = (
     "%s is validated against the clock (%s). Members validate saved data again, so a start or "
@@ -80,7 +84,7 @@ class ObservedDecoder:
 
     def __call__(self, data: bytes, annotation: Any) -> Any:
         is_due, self.is_due = self.is_due and self._left > 0, False
-        if not is_due or sys.getprofile() is not None:
+        if not is_due or sys.getprofile() is not None or not may_observe():
             return decode_as(data, annotation)
         self._left -= 1
         detector = CallDetector(self._owner, LIMIT_SECONDS)

@@ -16,7 +16,12 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from clusterconsensus.machine.protection.forbidden_calls import CallDetector, Forbidden, may_observe
+from clusterconsensus.machine.protection.forbidden_calls import (
+    STOPWATCHES,
+    CallDetector,
+    Forbidden,
+    may_observe,
+)
 from clusterconsensus.machine.protection.time_budget import SHARE, TimeBudget
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.state import Context
@@ -31,9 +36,6 @@ GROWTH = 1.001
 SKIP_SECONDS = 1.0
 """The pause after a call that could not be observed."""
 MAX_PLACES = 50
-
-STOPWATCHES = ("time.perf_counter", "time.process_time", "time.thread_time")
-"""The clocks that programs use only to measure durations, for logs and metrics."""
 
 REMEDIES = {
     Forbidden.CLOCK: (
