@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from clusterconsensus.jobs.attempts import STAY_SECONDS, Attempt
+from clusterconsensus.jobs.attempts import STAY_SECONDS, Attempt, Observer
 from clusterconsensus.jobs.handover import Claim, claim_of
 from clusterconsensus.util.platforms import IS_WINDOWS
 
@@ -28,16 +28,14 @@ lasts long enough for the successor to settle it."""
 TICK_TTL = 30.0
 """The least TTL assumed for a tick, whose claim may expire. It is the default of entries."""
 
-_DIRECTORY = os.getcwd()  # before the program is imported
+DIRECTORY = os.getcwd()  # before the program is imported
 
 
 class Parent:
     """The connection to the parent process. It observes this process's attempts."""
 
-    def __init__(self, descriptor: int) -> None:
-        self._socket = socket.socket(fileno=descriptor)
-        self._socket.set_inheritable(False)
-        self._socket.setblocking(True)
+    def __init__(self, connection: socket.socket) -> None:
+        self._socket = connection
         self._lock = threading.Lock()
         self._attempts: set[Attempt] = set()
         with self._socket.makefile("rb") as file:  # nothing follows before the first report
@@ -45,12 +43,7 @@ class Parent:
             """The claims that the previous process has left."""
         self._ticks = list(self.claims)
         """The claims of the ticks that a successor would have to repeat."""
-        supervisor.prctl(supervisor.PR_SET_PDEATHSIG, signal.SIGKILL)  # needs no interpreter lock
-        with contextlib.suppress(AttributeError, OSError, RuntimeError):  # stderr may not be a file
-            faulthandler.register(worker_parent.THREAD_SIGNAL, all_threads=False, chain=True)
-            faulthandler.register(worker_parent.DUMP_SIGNAL, chain=True)
-        Attempt.observer = self
-        os.register_at_fork(after_in_child=lambda: setattr(Attempt, "observer", None))
+        observe_attempts(self)
 
     def listen(self, on_stop: Callable[[], None]) -> None:
         """Call a function for each stop signal of the parent, and die with the parent."""
@@ -103,13 +96,23 @@ class Parent:
             self._socket.sendall(msgspec.json.encode(message) + b"\n")
 
 
+def observe_attempts(observer: Observer) -> None:
+    """Pass the attempts of this process to an observer, but not those of its forks."""
+    Attempt.observer = observer
+    os.register_at_fork(after_in_child=lambda: setattr(Attempt, "observer", None))
+
+
+def max_silence(attempt: Attempt) -> float:
+    """Return the seconds for which a job that stops at its limit may block the process."""
+    return BLOCKED_SHARE * (attempt.ttl if attempt.may_be_retried else max(attempt.ttl, TICK_TTL))
+
+
 def _describe(attempt: Attempt) -> dict[str, Any]:
     deadline = attempt.deadline
-    ttl = attempt.ttl if attempt.may_be_retried else max(attempt.ttl, TICK_TTL)
     return {
         "threads": attempt.threads,
         "hangs_at": None if deadline is None else deadline + STAY_SECONDS,
-        "max_silence": ttl * BLOCKED_SHARE,
+        "max_silence": max_silence(attempt),
         "grace": attempt.loop.grace,
         "is_overdue": bool(attempt.loop.overdue),
         "claim": claim_of(attempt),
@@ -121,19 +124,40 @@ def find_parent() -> Parent | None:
     if IS_WINDOWS:
         return None
     pid, _, descriptor = os.environ.pop(worker_parent.VARIABLE, "").partition(":")
-    if not pid:
-        return None
-    if int(pid) != os.getppid():
+    return Parent(connect(int(pid), int(descriptor))) if pid else None
+
+
+def connect(pid: int, descriptor: int) -> socket.socket:
+    """Return the socket to a parent, which can then dump this process's stacks. Die with it."""
+    supervisor.prctl(supervisor.PR_SET_PDEATHSIG, signal.SIGKILL)  # needs no interpreter lock
+    if pid != os.getppid():
         raise SystemExit("clusterconsensus: the worker command has ended during its start")
-    return Parent(int(descriptor))
+    with contextlib.suppress(AttributeError, OSError, RuntimeError):  # stderr may not be a file
+        faulthandler.register(worker_parent.THREAD_SIGNAL, all_threads=False, chain=True)
+        faulthandler.register(worker_parent.DUMP_SIGNAL, chain=True)
+    connection = socket.socket(fileno=descriptor)
+    connection.set_inheritable(False)
+    connection.setblocking(True)
+    return connection
 
 
 def start_parent() -> NoReturn:
     """Turn this process into the parent, which runs the same command line again."""
+    become([sys.executable, "-P", worker_parent.__file__, *command_line()])
+
+
+def command_line() -> list[str]:
+    """Return the command that runs this worker again, in ``DIRECTORY``."""
+    arguments, script = sys.orig_argv[1:], sys.argv[0]
+    if script in arguments and not os.path.exists(os.path.join(DIRECTORY, script)):
+        # ``manage.py`` has changed directory
+        arguments[arguments.index(script)] = getattr(sys.modules["__main__"], "__file__", script)
+    return [sys.executable, *arguments]
+
+
+def become(command: list[str]) -> NoReturn:
+    """Replace this process with a command."""
     sys.stdout.flush()
     sys.stderr.flush()
-    os.chdir(_DIRECTORY)
-    python, arguments, script = sys.executable, sys.orig_argv[1:], sys.argv[0]
-    if script in arguments and not os.path.exists(script):  # ``manage.py`` has changed directory
-        arguments[arguments.index(script)] = getattr(sys.modules["__main__"], "__file__", script)
-    os.execv(python, [python, "-P", worker_parent.__file__, python, *arguments])
+    os.chdir(DIRECTORY)
+    os.execv(command[0], command)

@@ -189,14 +189,19 @@ def _watch(child: _Child, signals: socket.socket, stops: list[int]) -> None:
             child.process.kill()
 
 
+def catch_signals() -> None:
+    """Have the signals that concern the children written to the wakeup descriptor."""
+    handled = [each for each in FORWARDED if signal.getsignal(each) != signal.SIG_IGN]  # nohup
+    for number in (*STOPS, *handled, signal.SIGCHLD):
+        signal.signal(number, lambda *details: None)
+
+
 def main(command: list[str]) -> int:
     """Run a worker and its successors, and end as the last one has ended."""
     signals, wakeup = socket.socketpair()
     wakeup.setblocking(False)
     signal.set_wakeup_fd(wakeup.fileno())
-    handled = [each for each in FORWARDED if signal.getsignal(each) != signal.SIG_IGN]  # nohup
-    for number in (*STOPS, *handled, signal.SIGCHLD):
-        signal.signal(number, lambda *details: None)
+    catch_signals()
     stops: list[int] = []
     child = first = _Child(command, [])
     _watch(child, signals, stops)
@@ -204,13 +209,13 @@ def main(command: list[str]) -> int:
         child = _Child(command, child.claims())
         _watch(child, signals, stops)
     if len(stops) > 2:
-        return _end_with(-stops[2])
+        return end_with(-stops[2])
     if stops and not child.is_ready and child is not first:
         return 0  # a successor that was still starting had no work
-    return _end_with(1 if child.was_killed else child.process.returncode)
+    return end_with(1 if child.was_killed else child.process.returncode)
 
 
-def _end_with(status: int) -> int:
+def end_with(status: int) -> int:
     """Return an exit status, or die of the signal for which a negative one stands."""
     if status < 0:
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))

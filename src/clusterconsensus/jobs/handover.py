@@ -2,12 +2,13 @@
 
 Their claims outlive the process by most of their TTL. Its successor uses that time to count a
 failed try for the job to blame, and to return the other entries without counting theirs. It runs
-the jobs of the other ticks again.
+the jobs of the other ticks again. With ``--processes``, the only job of a process has failed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 
 import msgspec
@@ -16,6 +17,9 @@ from msgspec.structs import replace
 from clusterconsensus.jobs.attempts import Attempt, logger
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.model.atomic_operations import Applied, Reject, Settle, Verdict
+from clusterconsensus.store.model.errors import LeaseNotFoundError
+from clusterconsensus.store.model.operations import RevokeLease
+from clusterconsensus.store.recipes.dead_letters import log_dead_letter
 from clusterconsensus.store.recipes.queue import Entry, failure_of
 from clusterconsensus.store.recipes.tick_claimer import UnfinishedTick, UnfinishedTicks, unfinished
 
@@ -38,6 +42,11 @@ class Claim(msgspec.Struct):
     has_failed: bool = False
     is_suspect: bool = False
     """Whether it is one of several jobs that may have blocked the process."""
+    is_alone: bool = False
+    """Whether it had a process of its own, which has ended with all its descendants."""
+    crash: str = ""
+    """How that process died, unless the time limit ended it."""
+    is_logged: bool = False
 
 
 def claim_of(attempt: Attempt) -> Claim:
@@ -57,6 +66,8 @@ async def settle(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) ->
         if tick.is_pending:
             store.internals.singleton(UnfinishedTicks)[tick.key] = tick
     try:
+        if claim.is_alone:
+            return await _fail_sole_job(store, claim, on_timeout)
         if claim.has_failed:
             logger.error("%s failed in the previous process: %s", claim.title, error)
             if on_timeout is not None and claim.id:
@@ -64,10 +75,27 @@ async def settle(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) ->
             if isinstance(change, Reject):
                 change = replace(change, error=f"TimeoutError: {error}")
         elif claim.is_suspect:
-            return  # it counts as a death
+            return None  # it counts as a death
         elif change is not None:
             change = Settle(change.queue, change.name, change.lease, Verdict.UNSEEN)
         if change is not None:
             await store.internals.atomic(change, Applied, SETTLE_SECONDS)
     except Exception as failure:  # the new jobs must start in any case
         logger.warning("failed to settle %s of the previous process: %s", claim.title, failure)
+
+
+async def _fail_sole_job(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) -> None:
+    change, error = claim.failure, claim.crash or f"TimeoutError: {claim.reason}"
+    if not claim.is_logged:
+        logger.error("%s failed: %s", claim.title, error)
+    if on_timeout is not None and claim.id and not claim.crash:
+        await asyncio.to_thread(on_timeout, claim.id, claim.token, TimeoutError(claim.reason))
+    if claim.tick is not None:
+        with contextlib.suppress(LeaseNotFoundError):
+            await store.change(RevokeLease(claim.tick.lease), timeout=SETTLE_SECONDS)
+    elif isinstance(change, Reject):
+        change = replace(change, error=error)
+        if (await store.internals.atomic(change, Applied, SETTLE_SECONDS)).succeeded:
+            log_dead_letter(f"queue {change.queue.decode()!r:.200}", change.name, error)
+    elif change is not None:
+        await store.internals.atomic(change, Applied, SETTLE_SECONDS)

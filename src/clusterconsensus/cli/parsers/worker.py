@@ -5,6 +5,8 @@ from __future__ import annotations
 from clusterconsensus.cli.parsers import values
 from clusterconsensus.cli.parsers.common import Commands, add_command
 
+MAX_PROCESSES = 256
+
 
 def add_to(commands: Commands) -> None:
     """Add ``worker``."""
@@ -14,10 +16,10 @@ def add_to(commands: Commands) -> None:
         "run the background jobs of a program",
         "Import a module, open the store of its Jobs object, and run the registered jobs. On "
         "SIGTERM or SIGINT, take no more work and let running jobs finish; a second signal "
-        "interrupts them. If a job with stop_at_limit hangs, replace the worker's process. "
+        "interrupts them. Use --processes if jobs have time limits or need the CPU. "
         "If DJANGO_SETTINGS_MODULE is set, Django is set up first.",
         "Exit status: 0 after a stop; 1 the import or a loop failed, or the stop timed out; "
-        "2 no jobs were found.",
+        "2 no jobs were found, or an option cannot work.",
     )
     worker.add_argument(
         "module",
@@ -25,7 +27,15 @@ def add_to(commands: Commands) -> None:
         help="module that has the Jobs object, such as shop.jobs; NAME selects one of several, "
         "or calls a factory, such as create_app()",
     )
-    worker.add_argument(
+    parallel = worker.add_mutually_exclusive_group()
+    parallel.add_argument(
+        "--processes",
+        type=values.whole_number(1, MAX_PROCESSES),
+        metavar="COUNT",
+        help="jobs that run at once, each in a process of its own, which a time limit or a crash "
+        "ends without disturbing other jobs",
+    )
+    parallel.add_argument(
         "--threads",
         type=values.whole_number(1, 1000),
         metavar="COUNT",
@@ -37,4 +47,7 @@ def add_to(commands: Commands) -> None:
         metavar="DURATION",
         help="time that running jobs have to finish after a signal (default: the grace of the Jobs "
         "object)",
+    )
+    worker.add_argument(
+        "--reload", action="store_true", help="restart when the code changes; for development"
     )

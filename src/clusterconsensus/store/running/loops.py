@@ -28,6 +28,7 @@ from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS, may_pass
 from clusterconsensus.store.running.executor import Executor
 from clusterconsensus.store.running.frames import release_frames
 from clusterconsensus.store.running.job_context import sentry_scope
+from clusterconsensus.store.running.permit import Permit
 from clusterconsensus.util.loggers import enable_loggers
 
 logger = logging.getLogger("clusterconsensus.store")
@@ -120,6 +121,10 @@ class Loops(ABC):
     async def stop(self) -> None:
         """Stop all loops, and wait for their jobs."""
         await self.store.internals.drain.stop_group(self.group)
+
+    @abstractmethod
+    def use_permit(self, permit: Permit, seats: int | None) -> None:
+        """Claim only with the permit, and in at most ``seats`` processes at once."""
 
     @abstractmethod
     def describe(self, work: Any) -> str:

@@ -1,0 +1,117 @@
+"""One process of a worker with ``--processes``: reports its job to ``pool_parent``."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn
+
+import msgspec
+
+from clusterconsensus.cli import worker_child
+from clusterconsensus.jobs import Jobs
+from clusterconsensus.jobs.attempts import Attempt
+from clusterconsensus.jobs.handover import Claim, claim_of
+from clusterconsensus.jobs.sole_job import SoleJob
+from clusterconsensus.store.running.permit import Permit
+from clusterconsensus.util.platforms import IS_WINDOWS
+
+if not IS_WINDOWS:
+    from clusterconsensus.cli import pool_parent
+
+_PARENT = """import sys
+sys.path.append(sys.argv[1])
+from clusterconsensus.cli.pool_parent import main
+sys.exit(main(sys.argv[2:]))"""
+
+
+class Pool:
+    """The connection to the parent process."""
+
+    def __init__(self, connection: socket.socket, locks: int, role: str) -> None:
+        os.set_inheritable(locks, False)
+        self._socket = connection
+        self._lines = connection.makefile("rb")
+        self._claims = msgspec.json.decode(self._lines.readline(), type=list[Claim])
+        self._lock = threading.Lock()
+        self.job = SoleJob(Permit(locks), role == pool_parent.SCHEDULES, self.report)
+        worker_child.observe_attempts(self.job)
+
+    @contextlib.asynccontextmanager
+    async def serving(
+        self, jobs: Jobs[Any], on_stop: Callable[[], None], stop_seconds: float
+    ) -> AsyncIterator[None]:
+        """Run jobs during the block. ``on_stop`` is called for each stop signal of the parent."""
+        plan = jobs.internals
+        plan.claims, plan.sole_job = self._claims, self.job
+        listen = partial(self._listen, jobs, on_stop)
+        threading.Thread(target=listen, name="clusterconsensus parent", daemon=True).start()
+        self.report()
+        beats = asyncio.create_task(self._beat())
+        try:
+            async with jobs.lifespan():
+                assert plan.runner is not None
+                queues, schedules = plan.runner.counts()
+                self.report(
+                    started={"queues": queues, "schedules": schedules, "stop_seconds": stop_seconds}
+                )
+                yield
+        finally:
+            beats.cancel()
+            Attempt.observer = None
+            self.job.withdraw()
+
+    def _listen(self, jobs: Jobs[Any], on_stop: Callable[[], None]) -> None:
+        with contextlib.suppress(ConnectionError):
+            for line in self._lines:
+                if (claims := msgspec.json.decode(line, type=list[Claim] | None)) is None:
+                    on_stop()
+                elif (runner := jobs.internals.runner) is not None:
+                    runner.settle(claims)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    async def _beat(self) -> None:
+        while True:
+            await asyncio.sleep(pool_parent.BEAT_SECONDS)
+            if self.job.attempt is not None:
+                self.report()
+
+    def report(self, **fields: object) -> None:
+        """Send the state of the job, which also shows that the process is not blocked."""
+        with self._lock, contextlib.suppress(OSError):  # the parent has died
+            attempt = self.job.attempt
+            run = None if attempt is None else self._describe(attempt)
+            self._socket.sendall(msgspec.json.encode({"run": run, **fields}) + b"\n")
+
+    def _describe(self, attempt: Attempt) -> dict[str, Any]:
+        job = self.job
+        return {
+            "claim": job.final_claim or claim_of(attempt),
+            "ends_at": None if job.ends_at == math.inf else job.ends_at,
+            "max_silence": worker_child.max_silence(attempt) if job.stops else sys.float_info.max,
+            "is_overdue": bool(attempt.loop.overdue),
+        }
+
+
+def find_pool() -> Pool | None:
+    """Connect to the parent, if ``start_pool`` has started this process."""
+    if IS_WINDOWS or not (value := os.environ.pop(pool_parent.VARIABLE, "")):
+        return None
+    pid, descriptor, locks, role = value.split(":")
+    return Pool(worker_child.connect(int(pid), int(descriptor)), int(locks), role)
+
+
+def start_pool(size: int) -> NoReturn:
+    """Permit this process into the parent, which runs the same command line in each child."""
+    home = str(Path(__file__).parents[2])
+    parent = [sys.executable, "-P", "-c", _PARENT, home, str(size)]
+    worker_child.become([*parent, *worker_child.command_line()])

@@ -1,0 +1,308 @@
+"""The parent of a worker with ``--processes``. It starts the children, and ends their overdue jobs.
+
+The worker command becomes this small program, which keeps its process id, and runs again as each
+child. A child runs either the queues or the schedules, one job at a time, below a ``pool_keeper``.
+When a child has died with a job, another one settles that job's claim.
+
+``pool_child`` sends lines of JSON: ``run`` describes its job, ``started`` its program, and
+``has_failed`` stops the worker. The parent sends lines with claims, and ``null`` for each stop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import os
+import select
+import signal
+import socket
+import tempfile
+from typing import Any
+
+from clusterconsensus.cli import pool_keeper, worker_parent
+from clusterconsensus.cli.supervisor import report
+from clusterconsensus.util.clock import steady_seconds
+
+VARIABLE = "_CLUSTERCONSENSUS_POOL"
+"""Has the keeper's process id, the descriptors of the socket and of the locks, and the role."""
+
+QUEUES, SCHEDULES = "queues", "schedules"
+
+BEAT_SECONDS = 0.25
+
+SILENT_SECONDS = 1.0
+"""A child that is silent for this long is blocked, and cannot log where its job hangs."""
+
+SPARE_SECONDS = 600.0
+"""An additional child for schedules is stopped when it has not been needed for this long."""
+
+STABLE_SECONDS = 5.0
+"""An idle child that exits within this time after its start is replaced after a backoff."""
+
+BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.5, 30.0
+
+SETTLE_SECONDS = 5.0
+"""A child that dies within this time after it got claims may not have settled them."""
+
+
+class _Child:
+    """One worker process, and its keeper. ``others`` are the parent's sockets."""
+
+    def __init__(self, role: str, command: list[str], locks: int, others: list[socket.socket]):
+        self.role = role
+        self.socket, theirs = socket.socketpair()
+        self.keeper, control = socket.socketpair()
+        with theirs, control:
+            if not os.fork():
+                try:
+                    signal.set_wakeup_fd(-1)
+                    for each in (*others, self.socket, self.keeper):
+                        each.close()
+                    theirs.set_inheritable(True)
+                    os.environ[VARIABLE] = f"{os.getpid()}:{theirs.fileno()}:{locks}:{role}"
+                    pool_keeper.keep(command, control)
+                except OSError as error:
+                    report(f"failed to start a worker process: {error}")
+                finally:
+                    os._exit(0)
+        self.is_ready = False
+        """Whether it handles signals."""
+        self.started_at = math.inf
+        self.is_stopping = False
+        self.run: dict[str, Any] | None = None
+        self.busy_since = math.inf
+        self.kill_at = math.inf
+        self.was_killed = False
+        self.handed: dict[float, list[Any]] = {}
+        """The claims that it got while it could start jobs, by time."""
+        self._silence = 0.0
+        self._unread = b""
+
+    @property
+    def is_idle(self) -> bool:
+        return self.started_at < math.inf and self.run is None and not self.is_stopping
+
+    def send(self, message: object) -> None:
+        with contextlib.suppress(OSError):  # it has exited
+            self.socket.sendall(json.dumps(message).encode() + b"\n")
+
+    def send_signal(self, number: int) -> None:
+        with contextlib.suppress(OSError):
+            self.keeper.sendall(bytes([number]))
+
+    def stop(self, number: int = signal.SIGTERM) -> None:
+        """Pass a stop on. It is no signal, because the child may have got that with its group."""
+        self.is_stopping = True
+        self.send(None)
+        if not self.is_ready:
+            self.send_signal(number)
+
+    def receive(self) -> dict[str, Any]:
+        """Read the messages that have arrived, and return their fields."""
+        fields: dict[str, Any] = {}
+        with contextlib.suppress(OSError):
+            while data := self.socket.recv(1 << 16, socket.MSG_DONTWAIT):
+                self._unread += data
+        *lines, self._unread = self._unread.split(b"\n")
+        for message in map(json.loads, lines):
+            fields |= message
+            self.is_ready, self._silence, self.run = True, 0.0, message["run"]
+            self.busy_since = min(self.busy_since, steady_seconds()) if self.run else math.inf
+        return fields
+
+    def check(self, elapsed: float) -> None:
+        """End the child if its job is overdue, or is about to lose its claim."""
+        self._silence += elapsed
+        run, now = self.run, steady_seconds()
+        if now >= self.kill_at:
+            self.was_killed, self.kill_at = True, math.inf
+            self.send_signal(signal.SIGKILL)
+        if run is None or run["ends_at"] is None or self.was_killed:
+            return
+        is_blocked = self._silence >= SILENT_SECONDS
+        if now >= run["ends_at"] or (is_blocked and self._silence >= run["max_silence"]):
+            self.was_killed, self.kill_at = True, now
+            if is_blocked:
+                title = run["claim"]["title"]
+                report(f"{title} has blocked its process for {self._silence:.0f} s; ending it")
+                self.send_signal(worker_parent.DUMP_SIGNAL)
+                self.kill_at += BEAT_SECONDS
+
+
+class _Pool:
+    """The children of one worker, from the first start until the last exit."""
+
+    def __init__(self, size: int, command: list[str]) -> None:
+        self._size, self._command = size, command
+        self._signals = pool_keeper.signal_socket()
+        worker_parent.catch_signals()
+        self._locks = _anonymous_file()
+        self._children: list[_Child] = []
+        self._program: dict[str, Any] | None = None
+        """The latest child's ``started``. Until the first has sent it, there are no others."""
+        self._claims: list[Any] = []
+        self._stops: list[int] = []
+        self._forwarded: set[int] = set()
+        self._status: int | None = None
+        """The exit status so far, once the worker is stopping."""
+        self._start_at, self._backoff = 0.0, BACKOFF_SECONDS
+        self._spare_needed_at = 0.0
+
+    def run(self) -> int:
+        """Run the children until a stop, and return the exit status, or minus a signal."""
+        self._start(QUEUES)
+        checked_at = steady_seconds()
+        while self._children or self._status is None:
+            readable = select.select(self._sockets(), [], [], BEAT_SECONDS)[0]
+            for number in self._signals.recv(64) if self._signals in readable else b"":
+                self._on_signal(number)
+            # Time during which this process was paused is no silence of its children.
+            elapsed, checked_at = min(steady_seconds() - checked_at, BEAT_SECONDS), steady_seconds()
+            for child in list(self._children):
+                if child.socket in readable or child.keeper in readable:
+                    self._on_messages(child)
+                if child.keeper in readable:
+                    self._on_exit(child)
+                else:
+                    child.check(elapsed)
+            if self._status is None:
+                self._hand_over()
+                self._resize()
+        return -self._stops[2] if len(self._stops) > 2 else self._status
+
+    def _sockets(self) -> list[socket.socket]:
+        return [
+            self._signals,
+            *(end for each in self._children for end in (each.socket, each.keeper)),
+        ]
+
+    def _on_signal(self, number: int) -> None:
+        if number == signal.SIGCHLD:
+            pool_keeper.reap()  # the keepers, and all orphans if this is process 1
+        elif number in worker_parent.STOPS:
+            self._stops.append(number)
+            self._stop(0, number)
+        else:
+            self._forwarded.add(number)
+            for child in self._children:
+                child.send_signal(number)
+
+    def _stop(self, status: int, number: int | None = None) -> None:
+        """Stop all children. Only a signal ends the grace period of a stop that has begun."""
+        self._status = self._status or status
+        for child in self._children:
+            if len(self._stops) > 2:
+                child.kill_at = 0
+            elif not child.is_stopping or (number and len(self._stops) > 1):
+                child.stop(number or signal.SIGTERM)
+            if self._program is not None:
+                child.kill_at = min(child.kill_at, steady_seconds() + self._program["stop_seconds"])
+
+    def _on_messages(self, child: _Child) -> None:
+        fields = child.receive()
+        if "started" in fields:
+            self._program, child.started_at = fields["started"], steady_seconds()
+        if "has_failed" in fields:
+            self._stop(1)
+
+    def _on_exit(self, child: _Child) -> None:
+        status, now = 1, steady_seconds()
+        with child.socket, child.keeper, contextlib.suppress(OSError, ValueError):
+            status = int(child.keeper.recv(64))
+        self._children.remove(child)
+        self._claims += [
+            claim for at, all in child.handed.items() if now < at + SETTLE_SECONDS for claim in all
+        ]
+        if child.run is not None:
+            claim = child.run["claim"] | {"is_alone": True}
+            if not (child.was_killed or child.run["is_overdue"]):
+                claim["crash"] = f"its process {_describe(status)}"
+                report(f"{claim['title']} has crashed: {claim['crash']}")
+            self._claims.append(claim)
+        if self._program is None or -status in self._forwarded:
+            self._stop(status)
+        elif self._status is not None:
+            self._stop(1 if status and child.is_ready else 0)
+        elif child.run is None and not child.is_stopping:
+            self._on_idle_exit(status, now - child.started_at >= STABLE_SECONDS)
+
+    def _on_idle_exit(self, status: int, was_stable: bool) -> None:
+        now = steady_seconds()
+        if now - self._start_at > MAX_BACKOFF_SECONDS + STABLE_SECONDS or was_stable:
+            self._backoff = BACKOFF_SECONDS
+        if now >= self._start_at and not was_stable:  # children that fail together count once
+            self._start_at = now + self._backoff
+            self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
+        if status or not was_stable:
+            delay = max(0.0, self._start_at - now)
+            report(f"a worker process {_describe(status)}; starting another in {delay:.1f} s")
+
+    def _hand_over(self) -> None:
+        """Give the claims to an idle child, which is quicker than a new one."""
+        if self._claims and (
+            child := next((each for each in self._children if each.is_idle), None)
+        ):
+            now = steady_seconds()
+            recent = {at: all for at, all in child.handed.items() if now < at + SETTLE_SECONDS}
+            child.send(self._claims)
+            child.handed, self._claims = recent | {now: self._claims}, []
+
+    def _resize(self) -> None:
+        """Start the missing children, and stop those that are not needed."""
+        if self._program is None:
+            return
+        for role in (QUEUES, SCHEDULES):
+            children = [each for each in self._children if each.role == role]
+            wanted = self._wanted(role, self._program[role], children)
+            if len(children) < wanted and steady_seconds() >= self._start_at:
+                for _ in range(wanted - len(children)):
+                    self._start(role)
+            if sum(not each.is_stopping for each in children) > wanted:
+                for child in [each for each in children if each.is_idle][:1]:
+                    child.stop()
+
+    def _wanted(self, role: str, registered: int, children: list[_Child]) -> int:
+        if role == QUEUES:
+            return self._size if registered else 0
+        now = steady_seconds()
+        busy = sum(now - each.busy_since >= BEAT_SECONDS for each in children)
+        if busy + 1 >= len(children):
+            self._spare_needed_at = now
+        spares = len(children) if now < self._spare_needed_at + SPARE_SECONDS else 0
+        return min(registered, max(busy + 1, spares))
+
+    def _start(self, role: str) -> None:
+        try:
+            child = _Child(role, self._command, self._locks, self._sockets())
+        except OSError as error:
+            report(f"failed to start a worker process: {error}")
+            if self._program is None:
+                self._stop(1)
+            self._start_at = steady_seconds() + STABLE_SECONDS
+        else:
+            self._children.append(child)
+            child.send(self._claims)
+            self._claims = []
+
+
+def _anonymous_file() -> int:
+    """Return an inheritable descriptor of an empty file. On Linux, that needs no directory."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("clusterconsensus", 0)
+    descriptor, path = tempfile.mkstemp()
+    os.unlink(path)
+    os.set_inheritable(descriptor, True)
+    return descriptor
+
+
+def _describe(status: int) -> str:
+    if status >= 0:
+        return f"exited with status {status}"
+    name = next((each.name for each in signal.Signals if each == -status), f"signal {-status}")
+    return f"was killed by {name}" + (", perhaps for lack of memory" if name == "SIGKILL" else "")
+
+
+def main(arguments: list[str]) -> int:
+    """Run a worker, given its number of processes and its command line."""
+    return worker_parent.end_with(_Pool(int(arguments[0]), arguments[1:]).run())

@@ -1,0 +1,97 @@
+"""``--reload``: restarts a worker when its code has changed, and the new code can be loaded.
+
+The worker stops as after a signal, so running jobs finish. Django's reloader would end them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import logging
+import os
+import re
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable
+
+from clusterconsensus.cli import worker_child
+
+CHECK_VARIABLE = "_CLUSTERCONSENSUS_CHECK"
+"""Makes the worker command load the program, and exit."""
+
+POLL_SECONDS = 1.0
+
+_BEGAN = time.time()  # before the program is imported
+
+logger = logging.getLogger("clusterconsensus.jobs")
+
+
+def is_check() -> bool:
+    """Return whether this process must only show that the program can be loaded."""
+    return CHECK_VARIABLE in os.environ
+
+
+def module_files() -> list[str]:
+    """Return the files of the imported modules, without loading lazy ones."""
+    files = (inspect.getattr_static(each, "__file__", None) for each in list(sys.modules.values()))
+    return [each for each in files if isinstance(each, str)]
+
+
+class Reloader:
+    """Watches the ``files`` of a program."""
+
+    def __init__(self, files: Callable[[], Iterable[object]] = module_files) -> None:
+        self.has_changed = False
+        self._files = files
+        self._times: dict[str, float] = {}
+        self._suspects: list[str] = []
+        """The files in the traceback of a failed check, which this process may not have loaded."""
+        self._lock = threading.Lock()
+        self._is_broken = False
+
+    def start(self, stop: Callable[[], None]) -> None:
+        """Call ``stop`` in another thread when the worker must restart."""
+
+        def watch() -> None:
+            while not (self.is_loadable() and self.has_changed):
+                time.sleep(POLL_SECONDS)
+            stop()
+
+        threading.Thread(target=watch, name="clusterconsensus reload", daemon=True).start()
+
+    def is_loadable(self) -> bool:
+        """Check the program if a file has changed, and return whether it can be loaded."""
+        with self._lock:
+            paths = {*map(str, self._files()), *self._suspects}
+            if changed := [each for each in paths if self._is_newer(each)]:
+                self._check(changed[0])
+            return not self._is_broken
+
+    def _is_newer(self, path: str) -> bool:
+        with contextlib.suppress(OSError):
+            before, self._times[path] = self._times.get(path), os.stat(path).st_mtime
+            if before is None:
+                return _BEGAN < self._times[path] <= time.time()
+            return before != self._times[path]
+        return False
+
+    def _check(self, path: str) -> None:
+        check = subprocess.run(
+            worker_child.command_line(),
+            cwd=worker_child.DIRECTORY,
+            env=os.environ | {CHECK_VARIABLE: "1"},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            check=False,
+        )
+        errors = check.stderr.decode(errors="replace")
+        self._is_broken, self._suspects = check.returncode != 0, re.findall('File "(.+?)"', errors)
+        if self._is_broken:
+            logger.error(
+                "%s has changed, but failed to load: keeping the old code\n%s", path, errors
+            )
+        elif not self.has_changed:
+            logger.warning("%s has changed: restarting", path)
+            self.has_changed = True

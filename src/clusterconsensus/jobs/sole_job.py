@@ -1,0 +1,129 @@
+"""The one job of a process of ``--processes``, and the time at which that process must end.
+
+A job that is stopped at its limit may leave threads and subprocesses, so its process is not reused.
+The process leaves the claim as it is, and exits. Another one settles the claim after all
+descendants have ended, so the retry cannot run beside them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from clusterconsensus.jobs.attempts import STAY_SECONDS, Attempt, logger
+from clusterconsensus.jobs.handover import Claim, claim_of
+from clusterconsensus.store.caller.acquisition import Acquisition
+from clusterconsensus.store.running.executor import Executor, limit_reason
+from clusterconsensus.store.running.permit import Permit
+from clusterconsensus.util.clock import steady_seconds
+
+END_SECONDS = STAY_SECONDS + 1
+"""The process of a job that stops at its limit is killed this long after the limit."""
+
+EXIT_SHARE = 0.25
+"""The part of the claim's TTL that the exit may take, during which the claim is not renewed."""
+
+POLL_SECONDS = 0.05
+
+TIMER_SECONDS = 0.01
+"""How early an event loop may run a timer."""
+
+
+class SoleJob:
+    """The state of this process's job. It observes the attempts.
+
+    Arguments:
+        permit: Admits one job at a time.
+        runs_schedules: Whether the process runs the schedules, instead of the queues.
+        report: Sends this state to the parent process. It is called from any thread.
+    """
+
+    def __init__(self, permit: Permit, runs_schedules: bool, report: Callable[[], None]) -> None:
+        self.permit = permit
+        self.runs_schedules = runs_schedules
+        self.attempt: Attempt | None = None
+        self.ends_at = math.inf
+        """When the parent must kill the process, in ``steady_seconds``."""
+        self.stops = False
+        """Whether the job is within a limit that stops it."""
+        self.final_claim: Claim | None = None
+        """The claim that the exiting process leaves to another."""
+        self.release_after: float | None = None
+        """The job's time limit if that does not stop it. The grace period follows it."""
+        self._report = report
+
+    def on_change(self, attempt: Attempt) -> None:
+        """Report the start of the job, and the start and the timely end of its limit."""
+        if not attempt.is_running or attempt.loop.overdue:
+            return
+        is_new, self.attempt = attempt is not self.attempt, attempt
+        if attempt.deadline is not None:
+            self.ends_at, self.stops = attempt.deadline + END_SECONDS, True
+        elif self.stops:
+            self.ends_at, self.stops = math.inf, False
+        elif is_new and self.release_after is not None:
+            attempt.reason = limit_reason(self.release_after)
+            self.ends_at = steady_seconds() + self.release_after + attempt.loop.grace
+        self._report()
+
+    def withdraw(self) -> None:
+        """Report that there is no job, unless it is left to another process."""
+        if self.attempt is not None and self.final_claim is None:
+            self.attempt, self.ends_at, self.stops = None, math.inf, False
+            self._report()
+
+    def leave(self, attempt: Attempt, lease: Acquisition) -> None:
+        """Make the process exit after its stopped job, without releasing the claim."""
+        attempt.loop.overdue, attempt.loop.is_stopping = attempt.reason, True
+        self.final_claim = replace(claim_of(attempt), is_logged=True)
+        self.ends_at = min(self.ends_at, steady_seconds() + lease.ttl * EXIT_SHARE)
+        self._report()
+        lease.undo = None
+        if attempt.may_be_retried:  # a tick still records its outcome
+            lease.end_soon()
+
+
+class SoleExecutor(Executor):
+    """Wraps the executor of a loop, and keeps the process from other jobs while its job runs."""
+
+    def __init__(self, inner: Executor, job: SoleJob) -> None:
+        super().__init__(inner.job, None)
+        self._inner, self._job = inner, job
+
+    @property
+    def is_running(self) -> bool:
+        return self._inner.is_running
+
+    async def until_ready(self) -> None:
+        if self.is_running:
+            if self._job.attempt is not None:
+                text = "%s is still running, so its process takes no other job"
+                logger.warning(text, self._job.attempt.title)
+            while self._inner.is_running:  # noqa: ASYNC110 - the executor would replace the thread
+                await asyncio.sleep(POLL_SECONDS)
+            self._job.withdraw()
+        await self._inner.until_ready()
+
+    async def perform(self, argument: Any, lease: Any) -> None:
+        inner, job, began = self._inner, self._job, steady_seconds()
+        limit = inner.time_limit if inner.limit_of is None else inner.limit_of(argument)
+        job.release_after = None if inner.keeps_lease else limit
+        has_expired = False
+        try:
+            await inner.perform(argument, lease)
+        except TimeoutError:  # the executor itself cancels a job in the store's event loop
+            elapsed = steady_seconds() - began + TIMER_SECONDS
+            has_expired = job.stops and limit is not None and elapsed > limit
+            raise
+        finally:
+            if job.attempt is not None and (has_expired or job.attempt.loop.overdue):
+                job.leave(job.attempt, lease)
+            elif not self.is_running:
+                job.withdraw()
+
+    def close(self) -> None:
+        self._inner.close()

@@ -1,0 +1,113 @@
+"""Lets the loops of a worker process take turns, so that the process runs one job at a time.
+
+A loop waits for work without a claim, then for the permit, and claims only then. It keeps the
+permit until it looks for work again. The permit is given in order, so no queue starves.
+
+The processes of one worker share a file, in which each queue has a range of bytes. A process locks
+one byte as a *seat* while it runs a job of a queue that limits its concurrency. It locks another as
+a *ticket* while it claims, and there are only as many tickets as entries. The system releases the
+locks of a process that dies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import zlib
+
+from clusterconsensus.util.platforms import IS_WINDOWS
+
+if not IS_WINDOWS:
+    import fcntl
+
+RANGE_BYTES = 1024
+"""The most seats of one queue, and the most tickets."""
+
+RETRY_SECONDS = 0.025
+"""The pause of a loop that has got no seat or no ticket."""
+
+CLOCK_SECONDS = 600.0
+"""How long a reading of the replicated clock is used, because that clock may be set."""
+
+
+class Permit:
+    """The right to claim and run a job in this process. ``locks`` is the shared file's descriptor.
+
+    A loop is identified by the name of its queue, or the key of its schedule.
+    """
+
+    def __init__(self, locks: int) -> None:
+        self.seats: dict[bytes, int] = {}
+        """How many processes may run each queue at once, if that is limited."""
+        self._locks = locks
+        self._lock = asyncio.Lock()
+        self._owner: bytes | None = None
+        self._waiting = 0
+        self._clock = math.inf, -math.inf
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether another loop has seen work, and waits."""
+        return self._waiting > 0
+
+    async def acquire(self, name: bytes) -> None:
+        """Wait for the permit, and for a seat."""
+        while True:
+            self._waiting += 1
+            try:
+                await self._lock.acquire()
+            finally:
+                self._waiting -= 1
+            self._owner = name
+            if name not in self.seats or self._lock_one(_start_of(name), self.seats[name]):
+                return
+            self.release(name)
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def try_acquire(self, name: bytes) -> bool:
+        """Take the permit if that needs no wait, and return whether the loop has it."""
+        if self._owner is None and not self.is_wanted:
+            await self.acquire(name)
+        return self._owner == name
+
+    def release(self, name: bytes) -> None:
+        """Pass the permit on, if the loop has it."""
+        if self._owner == name:
+            self._owner = None
+            fcntl.lockf(self._locks, fcntl.LOCK_UN)
+            self._lock.release()
+
+    async def until_free(self) -> None:
+        """Wait until the running job has ended."""
+        await self.acquire(b"")
+        self.release(b"")
+
+    def take_ticket(self, name: bytes, entries: int) -> bool:
+        """Return whether one of a queue's available entries is left for this process."""
+        return self._lock_one(_start_of(name) + RANGE_BYTES, min(entries, RANGE_BYTES))
+
+    def return_ticket(self, name: bytes) -> None:
+        """Let another process claim."""
+        fcntl.lockf(self._locks, fcntl.LOCK_UN, RANGE_BYTES, _start_of(name) + RANGE_BYTES)
+
+    def _lock_one(self, start: int, count: int) -> bool:
+        for byte in range(start, start + count):
+            with contextlib.suppress(BlockingIOError, PermissionError):
+                fcntl.lockf(self._locks, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
+                return True
+        return False
+
+    @property
+    def clock_offset(self) -> float:
+        """The replicated clock minus the local one; infinite if there is no recent reading."""
+        offset, expiry = self._clock
+        return offset if asyncio.get_running_loop().time() < expiry else math.inf
+
+    @clock_offset.setter
+    def clock_offset(self, offset: float) -> None:
+        self._clock = offset, asyncio.get_running_loop().time() + CLOCK_SECONDS
+
+
+def _start_of(name: bytes) -> int:
+    return zlib.crc32(name) * 2 * RANGE_BYTES

@@ -1,0 +1,427 @@
+"""A worker with ``--processes``: one job per process, which a limit or a crash ends alone."""
+
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from clusterconsensus.cli.pool_keeper import MEMBER_SCRIPT
+from clusterconsensus.store.shared.process.spawn import BOOTSTRAP
+from tests.harness.members import member_pid, stop_member
+from tests.harness.ports import free_ports
+from tests.harness.processes import Process, is_alive
+from tests.jobs.processes import Site
+from tests.patience import BUSY, PATIENCE
+from tests.sync.helpers import served, until
+
+slow = pytest.mark.slow
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc or prctl")
+
+PROGRAM = r"""
+import asyncio, ctypes, os, re, signal, subprocess, sys, time
+from clusterconsensus import store, sync
+from clusterconsensus.jobs import Jobs
+from tests.harness.processes import is_alive
+
+def note(path, *words):
+    with open(path, "a") as file:
+        file.write(" ".join(map(str, [*words, os.getpid()])) + "\n")
+
+note("imports", time.time())
+if os.path.exists("broken"):
+    raise ImportError("broken on purpose")
+
+jobs = Jobs({store})
+STOP = dict(time_limit={limit}, stop_at_limit={stops})
+
+def survivors():
+    pids = open("tree").read().split() if os.path.exists("tree") else []
+    return sum(is_alive(int(pid)) for pid in pids)
+
+def misbehave(how):
+    note("tree")
+    subprocess.run(["sh", "-c", "sleep 1000 & echo $! >> tree"], start_new_session=True)
+    try:
+        while how == "loop":
+            time.sleep(0.01)
+    finally:
+        note("cleanups")
+    while how == "stubborn":
+        try:
+            time.sleep(0.01)
+        except BaseException:
+            pass
+    if how == "sleep":
+        time.sleep(1000)
+    elif how == "lock":
+        ctypes.PyDLL(None).sleep(1000)
+    elif how == "exit":
+        os._exit(0)
+    else:
+        os.kill(os.getpid(), getattr(signal, how))
+        time.sleep(1000)  # another thread may receive the signal
+
+def wait():
+    while not os.path.exists("release"):
+        time.sleep(0.01)
+
+@jobs.queue("bad", max_tries={tries}, backoff=0, ttl={ttl}, **STOP)
+{kind}def bad(how: str, entry):
+    note("bad", entry.tries, survivors())
+    {awaiting}
+    misbehave(how)
+
+@jobs.queue("held", max_tries=1, ttl=600)
+def held(_, entry):
+    note("held", entry.tries)
+    wait()
+    note("done", entry.tries)
+
+for name in ("first", "second"):
+    jobs.queue(name, str)(lambda value: note("quick", value))
+"""
+
+AWAITING = """if how == "await":
+        note("tree")
+        await asyncio.sleep(1000)"""
+
+SCHEDULES = """
+@jobs.schedule("ticks", every=1)
+def tick():
+    note("ticks")
+
+@jobs.schedule("other", every=1, ttl=600, **STOP)
+def other():
+    note("other", survivors())
+    if os.path.exists("once"):
+        how = open("once").read()
+        os.remove("once")
+        misbehave(how)
+"""
+
+
+@pytest.fixture
+def site(tmp_path):
+    with served(tmp_path) as (store, address), Site(tmp_path) as site:
+        site.store, site.address = store, address
+        site.bad, site.held = store.queue("bad", str), store.queue("held")
+        site.first, site.second = store.queue("first", str), store.queue("second", str)
+        site.environment["PYTHONPATH"] = str(Path(__file__).parents[2])
+        yield site
+
+
+def start(site, count, *arguments, more="", is_async=False, prefix=(), **changes):
+    store = f"{'store' if is_async else 'sync'}.StoreClient([{site.address!r}])"
+    values = {"store": store, "limit": 0.5, "stops": True, "tries": 2, "ttl": 600}
+    values |= {"kind": "async " * is_async, "awaiting": AWAITING * is_async}
+    site.write("shop.py", PROGRAM.format(**values | changes) + more)
+    worker = ["-m", "clusterconsensus", "worker", "shop", "--processes", count, *arguments]
+    options = {"cwd": site.directory, "env": site.environment, "is_group": True}
+    command = [*prefix, sys.executable, *worker]
+    return site.enter_context(Process(command, site.directory / "log", **options))
+
+
+def noted(site, path):
+    """Return the numbers of each line, of which the last is the process id."""
+    return [tuple(map(int, line.split())) for line in site.lines(path)]
+
+
+def pids(site, path):
+    return [int(line.split()[-1]) for line in site.lines(path)]
+
+
+def until_started(site, count):
+    until(lambda: site.logged("running queue 'second'") >= count)
+
+
+def hold(site, count=1):
+    for _ in range(count):
+        site.held.put(b"")
+    until(lambda: len(site.lines("held")) == count)
+
+
+def check_held_job_finishes_once(site):
+    site.write("release", "")
+    until(lambda: site.held.size() == 0)
+    assert site.lines("held") == site.lines("done")
+    assert len(site.lines("done")) == 1
+    assert site.held.dead() == []
+
+
+# -- time limits and crashes
+
+
+def test_stopped_job_ends_with_its_descendants_before_the_retry_and_spares_other_jobs(site):
+    worker = start(site, 2, limit=0.3)
+    hold(site)
+    site.bad.put("loop")
+    [letter] = until(site.bad.dead_letters)
+    assert letter.error == "TimeoutError: the job exceeded its time limit of 0.3 s"
+    assert [each[0] for each in noted(site, "bad")] == [1, 2]
+    if sys.platform == "linux":  # elsewhere, an orphan escapes
+        assert [each[1] for each in noted(site, "bad")] == [0, 0]
+        assert not any(map(is_alive, pids(site, "tree")))
+    check_held_job_finishes_once(site)
+    worker.terminate()
+    assert worker.wait(PATIENCE) == 0
+
+
+@slow
+@needs_linux
+@pytest.mark.parametrize(
+    ("how", "is_async"),
+    [("loop", False), ("stubborn", False), ("lock", False), ("SIGSTOP", False), ("await", True)],
+)
+def test_process_ends_within_five_seconds_of_the_limit(site, how, is_async):
+    start(site, 2, is_async=is_async, tries=1, limit=1)
+    hold(site)
+    site.bad.put(how)
+    [(_, _, pid)] = until(lambda: noted(site, "bad"))
+    began = time.monotonic()
+    until(lambda: not is_alive(pid))
+    assert time.monotonic() - began < 1 + 5 * BUSY
+    [letter] = until(site.bad.dead_letters)
+    assert letter.error == "TimeoutError: the job exceeded its time limit of 1 s"
+    assert not any(map(is_alive, pids(site, "tree")))
+    until(lambda: site.logged("is a dead letter"))
+    assert site.logged("in misbehave") or how in ("SIGSTOP", "await")
+    assert site.lines("cleanups") or how == "await"
+    check_held_job_finishes_once(site)
+
+
+@slow
+@needs_linux
+def test_job_that_holds_the_interpreter_lock_ends_before_its_claim_expires(site):
+    start(site, 2, limit=600, ttl=4)
+    until_started(site, 2)
+    site.bad.put("lock")
+    until(lambda: len(site.lines("bad")) == 2)
+    assert [each[:2] for each in noted(site, "bad")] == [(1, 0), (2, 0)]
+
+
+@slow
+@pytest.mark.parametrize(
+    ("how", "text"), [("SIGKILL", "was killed by SIGKILL"), ("exit", "exited with status 0")]
+)
+def test_crash_uses_one_try_of_its_job_and_the_log_names_the_signal(site, how, text):
+    start(site, 2, limit=600)
+    hold(site)
+    site.bad.put_many([how, how])
+    until(lambda: len(site.bad.dead()) == 2)
+    assert all(each.tries == 2 and text in each.error for each in site.bad.dead_letters())
+    assert sorted(each[0] for each in noted(site, "bad")) == [1, 1, 2, 2]
+    assert site.logged(f"has crashed: its process {text}") == 4
+    assert not site.logged("will run alone")
+    check_held_job_finishes_once(site)
+
+
+@slow
+def test_job_beyond_a_limit_that_does_not_stop_it_keeps_its_process_for_the_grace_period(site):
+    start(site, 1, "--grace", "2s", stops=False, tries=1)
+    site.bad.put("sleep")
+    [(_, _, pid)] = until(lambda: noted(site, "bad"))
+    site.first.put("next")
+    until(site.bad.dead)
+    until(lambda: site.lines("quick"))
+    assert pids(site, "quick") != [pid]
+    assert not is_alive(pid)
+    assert site.logged("so its process takes no other job")
+
+
+# -- sharing the work
+
+
+@slow
+def test_processes_are_reused_take_queues_in_turns_and_claim_nothing_while_busy(site):
+    start(site, 1)
+    hold(site)
+    ids = [site.first.put_many(["first"] * 20), site.second.put_many(["second"] * 20)]
+    site.first.put("first", delay=0.5)
+    assert {site.first.status(ids[0][0]), site.second.status(ids[1][0])} == {"waiting"}
+    assert sum(bool(each.lease) for each in site.store.range().kvs) == 1
+    site.write("release", "")
+    until(lambda: len(site.lines("quick")) == 41)
+    names = [line.split()[0] for line in site.lines("quick")]
+    assert 8 <= names[:20].count("first") <= 12
+    assert set(pids(site, "quick")) == set(pids(site, "held"))
+
+
+@slow
+def test_idle_processes_write_nothing_and_make_one_claim_for_one_job(site):
+    start(site, 4)
+    until_started(site, 4)
+    assert not [each for each in site.store.range().kvs if each.lease]
+    before = site.store.participant.status().applied_sequence
+    for count in range(1, 11):
+        site.first.put("lone")
+        until(lambda: site.first.size() == 0 and len(site.lines("quick")) == count)  # noqa: B023
+    # Each process also opens a session.
+    assert site.store.participant.status().applied_sequence - before < 10 * 4 + 4
+
+
+@slow
+def test_concurrency_of_a_queue_limits_the_processes_that_run_it(site):
+    more = """
+@jobs.queue("serial", concurrency=1)
+def serial(_):
+    note("serial")
+    wait()
+"""
+    start(site, 2, more=more)
+    until_started(site, 2)
+    site.store.queue("serial").put_many([b"", b""])
+    until(lambda: site.lines("serial"))
+    for count in (1, 2, 3):
+        site.first.put("free")
+        until(lambda: len(site.lines("quick")) == count)  # noqa: B023
+    assert len(site.lines("serial")) == 1
+    site.write("release", "")
+    until(lambda: len(site.lines("serial")) == 2)
+
+
+@slow
+def test_ticks_wait_neither_for_busy_processes_nor_for_a_long_tick(site):
+    site.write("once", "sleep")
+    start(site, 1, more=SCHEDULES, limit=600)
+    hold(site)
+    [(_, busy)] = until(lambda: noted(site, "other"))
+    count = len(site.lines("ticks"))
+    until(lambda: len(site.lines("ticks")) >= count + 2)
+    assert not set(pids(site, "ticks")[count:]) & {busy, *pids(site, "held")}
+    assert len(site.lines("imports")) == 3
+
+
+@slow
+@needs_linux
+@pytest.mark.parametrize("how", ["loop", "SIGSEGV"])
+def test_tick_that_is_stopped_or_crashes_disturbs_no_other_job(site, how):
+    site.write("once", how)
+    start(site, 1, more=SCHEDULES)
+    hold(site)
+    until(lambda: len(site.lines("other")) >= 2)
+    assert noted(site, "other")[1][0] == 0  # no survivors
+    assert site.logged("killed by SIGSEGV" if how == "SIGSEGV" else "exceeded its time limit")
+    check_held_job_finishes_once(site)
+
+
+# -- the life of the worker
+
+
+@slow
+@pytest.mark.parametrize("signals", [1, 2])
+def test_ctrl_c_gives_jobs_the_grace_period_and_a_second_one_ends_it(site, signals):
+    worker = start(site, 2, "--grace", "1h")
+    until_started(site, 2)
+    hold(site)
+    os.killpg(worker.pid, signal.SIGINT)
+    until(lambda: site.logged("for the running jobs") and site.logged("has stopped"))
+    if signals == 1:
+        check_held_job_finishes_once(site)
+    else:
+        worker.terminate()
+    assert worker.wait(PATIENCE) == 0
+    assert site.logged("a stop interrupted") == signals - 1
+    assert not site.logged("crashed")
+    assert not any(map(is_alive, pids(site, "imports")))
+
+
+@slow
+@needs_linux
+@pytest.mark.parametrize("kill", [os.kill, os.killpg])
+def test_killed_parent_leaves_no_child_and_no_descendant(site, kill):
+    worker = start(site, 2, limit=600)
+    site.bad.put("lock")
+    until(lambda: site.lines("cleanups"))
+    kill(worker.pid, signal.SIGKILL)
+    until(lambda: not any(map(is_alive, pids(site, "tree") + pids(site, "imports"))))
+
+
+@slow
+def test_forwarded_signal_that_kills_the_children_ends_the_worker(site):
+    worker = start(site, 2)
+    until_started(site, 2)
+    worker.send_signal(signal.SIGUSR1)
+    assert worker.wait(PATIENCE) == -signal.SIGUSR1
+
+
+@slow
+def test_child_that_cannot_start_is_retried_with_a_growing_pause(site):
+    start(site, 1)
+    site.first.put("before")
+    [pid] = until(lambda: pids(site, "quick"))
+    until(lambda: site.first.size() == 0)
+    site.write("broken", "")
+    os.kill(pid, signal.SIGKILL)
+    until(lambda: site.logged("starting another in 2.0 s"))
+    (site.directory / "broken").unlink()
+    site.first.put("after")
+    until(lambda: len(site.lines("quick")) == 2)
+    *_, failed, started = (float(line.split()[0]) for line in site.lines("imports"))
+    assert started - failed > 2
+
+
+@slow
+def test_program_that_fails_to_import_ends_the_worker_after_one_attempt(site):
+    site.write("broken", "")
+    assert start(site, 4).wait(PATIENCE) == 1
+    assert site.logged("ImportError: broken on purpose") == len(site.lines("imports")) == 1
+
+
+@slow
+@pytest.mark.parametrize("shared", [False, True])
+def test_store_whose_member_runs_in_the_worker_is_refused(site, shared):
+    [port] = free_ports(1)
+    store = f"sync.Store('a', members=dict(a='127.0.0.1:{port}'), directory='own', shared={shared})"
+    assert start(site, 2, store=store).wait(PATIENCE) == 2
+    assert site.logged('create it with shared="process"') == 1
+
+
+def test_threads_are_refused_together_with_processes(site):
+    assert start(site, 2, "--threads", "2").wait(PATIENCE) == 2
+    assert site.logged("not allowed with argument --processes")
+
+
+def test_keeper_recognizes_the_script_of_a_member():
+    assert (os.fsencode(BOOTSTRAP) + b"\0").endswith(MEMBER_SCRIPT)
+
+
+@slow
+def test_member_that_a_child_has_started_survives_the_end_of_that_child(site):
+    [port] = free_ports(1)
+    members, directory = f"dict(a='127.0.0.1:{port}')", site.directory / "own"
+    store = f"sync.Store('a', members={members}, directory='own', shared='process')"
+    site.callback(stop_member, directory)
+    start(site, 2, store=store, more="if not os.path.exists('bad'): bad.put('loop')")
+    until(lambda: site.lines("bad"))
+    member = member_pid(directory)
+    until(lambda: site.logged("is a dead letter") and not is_alive(pids(site, "imports")[0]))
+    assert is_alive(member)
+    assert member_pid(directory) == member
+
+
+@slow
+@needs_linux
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_worker_as_process_one_leaves_no_zombie_and_stops_at_sigterm(site):
+    more = """
+@jobs.queue("orphans")
+def orphans(_):
+    subprocess.run(["sh", "-c", "true &"])
+    while not all(is_alive(int(name)) for name in os.listdir("/proc") if name.isdigit()):
+        time.sleep(0.05)
+    note("reaped")
+"""
+    prefix = ["unshare", "--pid", "--kill-child", "--mount-proc"]
+    with Process([*prefix, "true"]) as probe:
+        if probe.wait(PATIENCE):
+            pytest.skip("needs process namespaces")
+    worker = start(site, 1, more=more, prefix=prefix, tries=1)
+    site.bad.put("SIGKILL")
+    until(site.bad.dead)
+    site.store.queue("orphans").put(b"")
+    until(lambda: site.lines("reaped"))
+    os.kill(int(Path(f"/proc/{worker.pid}/task/{worker.pid}/children").read_text()), signal.SIGTERM)
+    assert worker.wait(PATIENCE) == 0
