@@ -107,6 +107,23 @@ def test_no_import_contract_has_an_exemption():
         assert not contract.keys() & {"ignored_imports", "ignore_imports", "exhaustive_ignores"}
 
 
+def test_only_the_hooks_know_the_libraries_around_a_job():
+    package = Path(import_module("clusterconsensus").__path__[0])
+    names = re.compile("django|asgiref|psycopg|sentry", re.I)
+
+    def is_named_in_code(path):
+        tree = ast.parse(path.read_text())
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+                node.value.value = ""  # a docstring
+        return bool(names.search(ast.unparse(tree)))
+
+    paths = [path for name in ("store", "sync", "jobs") for path in (package / name).rglob("*.py")]
+    candidates = [path for path in paths if names.search(path.read_text())]
+    assert [path.name for path in candidates if is_named_in_code(path)] == []
+    assert is_named_in_code(package / "job_hooks.py")
+
+
 def test_no_test_module_is_imported_by_another_file():
     """Shared helpers belong in helper modules, so that a test module can be changed freely."""
     tests = Path(__file__).parent

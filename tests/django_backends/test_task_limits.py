@@ -6,6 +6,7 @@ import time
 
 import pytest
 from django.db import connections
+from django.db.models.sql.compiler import cursor_iter
 
 from clusterconsensus.jobs import time_limit
 from tests.django_backends import task_app
@@ -44,6 +45,29 @@ def test_slow_task_stops_in_each_attempt_before_the_next_begins(app, signalled, 
     assert [each.exception_class for each in result.errors] == [TimeoutError] * 3
     assert "in newsletter" in result.errors[0].traceback
     assert [each for _, each in signalled] == ["READY", *["RUNNING"] * 3, "FAILED"]
+
+
+@pytest.mark.filterwarnings("ignore:Accessing the database during app initialization")
+@pytest.mark.parametrize("read", ["execute", "iterator"])
+def test_endless_query_is_cancelled_at_the_limit(app, caplog, monkeypatch, tmp_path, read):
+    database = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "db"}}
+    sqlite = connections.configure_settings(database)["default"]
+    monkeypatch.setitem(connections.settings, "numbers", sqlite)
+    numbers = "with recursive n(id) as (select 1 union all select id + 1 from n) select id from n"
+
+    def export(context):
+        with connections["numbers"].cursor() as cursor:
+            if read == "execute":
+                cursor.execute(f"{numbers} where id < 0")
+            cursor.execute(f"{numbers} where id <= 10")
+            list(cursor_iter(cursor, [], None, 100))  # which ``iterator()`` reads
+
+    app.hook = export
+    with configured(TIME_LIMIT=0.2, STOP_AT_LIMIT=True):
+        result = app.call_hook.enqueue()
+        work(app)
+    assert [each.exception_class for each in refreshed(result).errors] == [TimeoutError]
+    assert "hangs" not in caplog.text
 
 
 def test_task_runs_although_an_unused_database_has_no_driver(app, monkeypatch):

@@ -5,6 +5,7 @@ import functools
 import io
 import itertools
 import logging
+import socket
 import sys
 import threading
 import time
@@ -12,8 +13,9 @@ import time
 import pytest
 import sentry_sdk
 
-from clusterconsensus.jobs import Jobs, runner, time_limit
+from clusterconsensus.jobs import Jobs, runner, thread_stop, time_limit
 from clusterconsensus.jobs.attempts import current_attempt
+from clusterconsensus.jobs.thread_stop import JobStopped
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
 from tests.patience import PATIENCE
 from tests.sync.helpers import until
@@ -91,7 +93,7 @@ def test_async_job_of_a_blocking_store_is_ended(store, monkeypatch, is_blocking)
     with jobs:
         job.put("a")
         assert "exceeded its time limit" in dead_errors(job)[0]
-    expected = time_limit.JobStopped if is_blocking else asyncio.CancelledError
+    expected = JobStopped if is_blocking else asyncio.CancelledError
     assert [type(each) for each in ended] == [expected]
 
 
@@ -100,7 +102,7 @@ def test_job_that_suppresses_the_exception_has_failed(store):
 
     @jobs.queue("x", max_tries=1, **STOP)
     def job(value):
-        with pytest.raises(time_limit.JobStopped):
+        with pytest.raises(JobStopped):
             endless([])
 
     with jobs:
@@ -140,6 +142,79 @@ def test_job_that_loses_its_entry_is_ended_before_its_limit(store, caplog):
         store.expire_leases()
         until(lambda: ended and not job.queue.size())
     assert "hangs" not in caplog.text
+
+
+def test_async_job_that_loses_its_entry_and_blocks_is_ended(store, monkeypatch):
+    monkeypatch.setattr(time_limit, "STAY_SECONDS", 0.1)
+    jobs, began, ended = Jobs(store), threading.Event(), []
+
+    @jobs.queue("x", time_limit=3600, stop_at_limit=True)
+    async def job(value, entry):
+        if entry.tries == 1:
+            began.set()
+            endless(ended)
+
+    with jobs:
+        job.put("a")
+        assert began.wait(PATIENCE)
+        store.expire_leases()
+        until(lambda: ended)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("slow", ["enter", "job", "exit"])
+def test_context_is_left_wherever_the_limit_passes(store, monkeypatch, slow, is_async):
+    monkeypatch.setattr(time_limit, "STAY_SECONDS", 0.02)
+    monkeypatch.setattr(thread_stop, "PATIENCE_SECONDS", 0)
+    events = []
+
+    def step(name):
+        events.append(name)
+        if name == slow:
+            attempt = current_attempt.get()
+            until(lambda: attempt.hangs)
+
+    class Context:
+        def __enter__(self):
+            step("enter")
+
+        def __exit__(self, *details):
+            step("exit")
+            events.append("left")
+
+    def work(value):
+        if slow == "job":
+            silent.recv(1)  # raises by itself while the stop is under way
+
+    async def async_work(value):
+        work(value)
+
+    jobs = Jobs(store, context=Context)
+    job = jobs.queue("x", max_tries=1, **STOP)(async_work if is_async else work)
+    silent, other = socket.socketpair()
+    with silent, other, jobs:
+        silent.settimeout(0.2)
+        job.put("a")
+        assert "exceeded its time limit" in dead_errors(job)[0]
+    assert events == ["enter", "exit", "left"]
+
+
+def test_finally_clause_that_runs_at_the_limit_is_completed(store, soon_hanging):
+    jobs, ended = Jobs(store), []
+
+    @jobs.queue("x", max_tries=1, **STOP)
+    def job(value):
+        try:
+            attempt = current_attempt.get()
+        finally:
+            until(lambda: attempt.hangs)
+            ended.append("cleaned")
+        endless(ended)
+
+    with jobs:
+        job.put("a")
+        dead_errors(job)
+    assert ended[0] == "cleaned"
 
 
 def test_job_that_loses_its_tick_finishes_because_nothing_retries_it(store, monkeypatch):

@@ -47,6 +47,8 @@ class Attempt:
     """When the job is stopped, in ``steady_seconds``."""
     reason: str = ""
     is_running: bool = True
+    is_shielded: bool = False
+    """Whether a stop must wait, because the context of ``Jobs`` is being entered or left."""
     hangs: bool = False
     """Whether it is still within its limited call, ``STAY_SECONDS`` after the limit."""
 

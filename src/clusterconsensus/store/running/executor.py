@@ -16,13 +16,12 @@ import types
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from typing import Any, TypeVar
 
+from clusterconsensus import job_hooks
 from clusterconsensus.store.caller.arguments import Duration
 from clusterconsensus.store.caller.background import background
 from clusterconsensus.store.caller.drain import CANCEL_SECONDS
 from clusterconsensus.store.caller.keeper import LeaseState
-from clusterconsensus.store.running import django_connections
 from clusterconsensus.store.running.job_checks import checked_time_limit
-from clusterconsensus.store.running.job_context import new_job_context, sentry_scope
 
 ArgumentT = TypeVar("ArgumentT")
 
@@ -101,7 +100,7 @@ def _in_own_context(work: Coroutine[Any, Any, None]) -> Generator[Any, None, Non
 
     A new task would do that too, but a stop or a close recognizes a job by the task of its loop.
     """
-    context = new_job_context()
+    context = job_hooks.new_job_context()
     with contextlib.suppress(StopIteration):
         awaited = context.run(work.send, None)
         while True:
@@ -120,7 +119,7 @@ async def await_job(job: Callable[[ArgumentT], object], argument: ArgumentT) -> 
     assert task is not None
     cancelling = task.cancelling()
     try:
-        with _exits_as_failures(), django_connections.own_thread():
+        with _exits_as_failures(), job_hooks.around_async_job():
             if inspect.isawaitable(result := job(argument)):
                 await result
             else:
@@ -135,15 +134,15 @@ def call_job(job: Callable[[ArgumentT], object], argument: ArgumentT) -> None:
     """Call a job in a thread that has no event loop."""
     if getattr(_child_handler(), "__module__", "") == "gunicorn.arbiter":
         _warn_about_preload()
-    django_connections.refresh()
+    job_hooks.between_jobs()
     try:
-        with sentry_scope(), _exits_as_failures():
+        with job_hooks.reporting_scope(), _exits_as_failures():
             _check_finished(job(argument))
     except asyncio.CancelledError as error:  # from the job's own ``asyncio.run``
         raise RuntimeError("the job was cancelled") from error
     finally:
         with contextlib.suppress(Exception):  # the job's outcome stands; the next one tries again
-            django_connections.refresh()
+            job_hooks.between_jobs()
 
 
 @contextlib.contextmanager

@@ -17,6 +17,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
+from clusterconsensus.job_hooks import reporting_scope
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.caller.arguments import Duration, duration
 from clusterconsensus.store.caller.background import background
@@ -27,7 +28,6 @@ from clusterconsensus.store.caller.redirectable import STATEFUL
 from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS, may_pass
 from clusterconsensus.store.running.executor import Executor
 from clusterconsensus.store.running.frames import release_frames
-from clusterconsensus.store.running.job_context import sentry_scope
 from clusterconsensus.store.running.permit import Permit
 from clusterconsensus.util.loggers import enable_loggers
 
@@ -71,7 +71,7 @@ class Loops(ABC):
             while loop.goes_on():
                 await executor.until_ready()
                 try:
-                    with sentry_scope():  # a failure is logged with the user of an async job
+                    with reporting_scope():  # a failure is logged with the user of an async job
                         await self._run_next(loop, executor)
                     is_outage = False
                 except Exception as error:

@@ -1,0 +1,139 @@
+"""What other libraries need around a job and at its stop. Only this module knows them.
+
+- Django's broken or expired database connections are replaced, as around each request. Its cache
+  backends outlive a job's context, and a stop cancels its running query.
+- asgiref gives each async job its own thread for queries.
+- Sentry gets a scope for each job.
+
+None of them is imported here: a program that has not imported a library needs nothing for it. So
+the hooks need no configuration.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Iterable, Iterator
+from contextvars import Context, ContextVar, copy_context
+from types import FrameType
+from typing import Any
+
+CANCEL_SECONDS = 1.0
+
+FRAGILE_PACKAGES = {"asgiref", "psycopg_pool"}
+"""A stop must not land in them: a coroutine would run on, or the pool could lose a connection."""
+
+_idle_threads = ContextVar[dict[int, list[Any]]]("clusterconsensus.idle_threads")
+"""By process id, asgiref's handles of the threads that a loop keeps for their open connections."""
+
+
+def new_job_context() -> Context:
+    """Return a copy of the current context, which shares its connections with later copies.
+
+    Django creates a cache backend at its first use, in a context variable. So the backends are
+    created here, before the copy; each connects when a job first uses it.
+    """
+    _idle_threads.set(_idle_threads.get({}))
+    with contextlib.suppress(Exception):  # Django is not in use, or not configured
+        caches = sys.modules["django.core.cache"].caches
+        for alias in caches:
+            with contextlib.suppress(Exception):  # the job that uses it gets the error
+                caches[alias]
+    return copy_context()
+
+
+def reporting_scope() -> contextlib.AbstractContextManager[object]:
+    """Return a block at whose end Sentry forgets the user, tags and breadcrumbs set in it."""
+    return getattr(sys.modules.get("sentry_sdk"), "isolation_scope", contextlib.nullcontext)()
+
+
+def between_jobs() -> None:
+    """Close this thread's stale connections, and clear the query log of ``DEBUG=True``."""
+    if _is_in_use():
+        for connection in sys.modules["django.db"].connections.all(initialized_only=True):
+            if not connection.in_atomic_block:  # such as the transaction of a test
+                connection.queries_log.clear()
+                connection.close_if_unusable_or_obsolete()
+
+
+class StopHooks:
+    """The hooks of a job that may be stopped. It is created in the job's thread."""
+
+    def __init__(self) -> None:
+        connections = sys.modules["django.db"].connections if _is_in_use() else {}
+        self._connections: list[Any] = []
+        for alias in connections:
+            with contextlib.suppress(Exception):  # only a job that uses it needs its driver
+                self._connections.append(connections[alias])
+
+    def wake(self, frames: Iterable[FrameType]) -> None:
+        """Cancel the query for which the job waits, if its frames show one. Runs in any thread.
+
+        Even after a kill, the server would go on, and keep its locks.
+        """
+        if not any(str(each.f_globals.get("__name__")).startswith("django.db.") for each in frames):
+            return
+        for each in self._connections:
+            with contextlib.suppress(Exception):  # it is closed, or the server is unreachable
+                if each.vendor == "sqlite":
+                    each.connection.interrupt()
+                elif hasattr(each.connection, "cancel_safe"):  # psycopg 3.2
+                    each.connection.cancel_safe(timeout=CANCEL_SECONDS)
+                elif each.vendor == "postgresql":
+                    each.connection.cancel()
+
+    def after_stop(self) -> None:
+        """Close and forget this thread's connections, which a stop can leave in any state."""
+        with contextlib.suppress(Exception):  # a response may be left unread
+            sys.modules["django.core.cache"].caches.close_all()
+        for each in self._connections:
+            with contextlib.suppress(Exception):
+                each.close()
+            with contextlib.suppress(AttributeError):
+                del sys.modules["django.db"].connections[each.alias]
+
+
+@contextlib.contextmanager
+def around_async_job() -> Iterator[None]:
+    """Give an async job its own thread for queries. A later job reuses persistent connections."""
+    if not _is_in_use():
+        yield
+        return
+    # Leaving a ``ThreadSensitiveContext`` block would wait for a query that hangs, in some versions
+    # by blocking the event loop.
+    asgiref = sys.modules["asgiref.sync"]
+    adapter, idle = asgiref.SyncToAsync, _idle_threads.get({}).setdefault(os.getpid(), [])
+    context = idle.pop() if idle else asgiref.ThreadSensitiveContext()
+    threads = adapter.context_to_thread_executor
+
+    def release() -> None:
+        """Keep the thread if it has a clean connection. This waits for the job's last query."""
+        connections = sys.modules["django.db"].connections
+        with contextlib.suppress(Exception):
+            between_jobs()
+            kept = [each for each in connections.all(initialized_only=True) if each.connection]
+            if kept and not any(each.in_atomic_block for each in kept):
+                idle.append(context)
+                return
+        threads.pop(context).shutdown(wait=False)
+        connections.close_all()
+
+    with contextlib.suppress(Exception):
+        between_jobs()  # those of the event loop itself, with DJANGO_ALLOW_ASYNC_UNSAFE
+    if context in threads:
+        threads[context].submit(between_jobs)
+    token = adapter.thread_sensitive_context.set(context)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(ValueError):  # the garbage collector runs in another context
+            adapter.thread_sensitive_context.reset(token)
+        if context in threads:
+            threads[context].submit(release)
+
+
+def _is_in_use() -> bool:
+    # Another thread may be in the middle of the import.
+    has_orm = hasattr(sys.modules.get("django.db"), "connections")
+    return has_orm and bool(sys.modules["django.conf"].settings.configured)

@@ -1,0 +1,100 @@
+"""Finds the instructions of a function at which an exception skips none of its cleanup.
+
+A *guard* is the exception handler of a ``with`` or ``try ... finally`` statement. The compiler
+copies a guard's code, with its line numbers, to each normal end of the block. No handler of that
+statement covers these copies, nor some instructions inside the block that cannot fail.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import itertools
+import re
+from collections.abc import Iterator
+from types import CodeType
+from typing import NamedTuple
+
+_OPERATIONS = ("CALL", "FOR_ITER")
+"""Prefixes of instructions that start an operation, which could fail by itself."""
+_STATEMENT_ENDS = ("POP_TOP", "STORE_", "RETURN_VALUE", "RETURN_CONST")
+_ENDS_STEP = re.compile("CALL|JUMP_BACKWARD$|RAISE|RERAISE|RETURN")
+
+
+class StopPoints(NamedTuple):
+    """Sets of bytecode offsets of one function."""
+
+    cleanup: set[int]
+    """In a ``finally`` clause, or in the exit of a ``with`` block."""
+    entering: set[int]
+    """A guard begins before the next call, so this instruction may acquire what it releases."""
+    safe: set[int]
+    """An exception before this instruction runs every guard."""
+
+
+@functools.lru_cache(maxsize=256)
+def stop_points(code: CodeType) -> StopPoints:
+    """Analyze a function."""
+    steps = list(dis.get_instructions(code))
+    handlers = {
+        offset: entry.target
+        for entry in dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]
+        for offset in range(entry.start, entry.end, 2)
+    }
+    chains = {step.offset: set(_chain(handlers, step.offset)) for step in steps}
+    guards = dict(_guards(steps, handlers, chains))
+    found, ahead = StopPoints(set(), set(), set()), set[int]()
+    for step, following in reversed([*itertools.zip_longest(steps, steps[1:])]):
+        end = len(code.co_code) if following is None else following.offset
+        offsets = range(step.offset, end, 2)  # with its inline caches
+        own = chains[step.offset] & guards.keys()
+        cleaned = {each for each in guards.keys() - own if step.offset in guards[each]}
+        is_entering = not ahead <= own
+        ahead = own | cleaned | (set() if _ENDS_STEP.match(step.opname) else ahead)
+        if cleaned:
+            found.cleanup.update(offsets)
+        elif is_entering:
+            found.entering.update(offsets)
+            if step.opname.startswith(_OPERATIONS):
+                found.safe.add(step.offset)
+        elif _has_right_handler(code, step, following, step.offset in handlers):
+            found.safe.add(step.offset)
+    return found
+
+
+def _chain(handlers: dict[int, int], offset: int) -> Iterator[int]:
+    """Yield the handlers through which an exception at an offset can pass."""
+    while offset in handlers:
+        yield (offset := handlers[offset])
+
+
+def _guards(
+    steps: list[dis.Instruction], handlers: dict[int, int], chains: dict[int, set[int]]
+) -> Iterator[tuple[int, set[int]]]:
+    """Yield each guard, with the offsets after its block's start that have one of its lines."""
+    lines = {step.offset: step.positions and step.positions.lineno for step in steps}
+    for first, second in itertools.pairwise(steps):
+        if first.opname != "PUSH_EXC_INFO" or second.opname == "POP_TOP":  # or a bare ``except``
+            continue
+        guard, outer = first.offset, handlers[first.offset]  # ``outer`` covers the handler's code
+        direct = (step.opname for step in steps if handlers.get(step.offset) == outer)
+        if {"CHECK_EXC_MATCH", "CHECK_EG_MATCH"}.isdisjoint(direct):
+            start = min((at for at, chain in chains.items() if guard in chain), default=-1)
+            code = [at for at, chain in chains.items() if chain & {guard, outer} == {outer}]
+            own_lines = {lines[at] for at in code if at != guard}
+            yield guard, {at for at, line in lines.items() if at > start and line in own_lines}
+
+
+def _has_right_handler(
+    code: CodeType, step: dis.Instruction, following: dis.Instruction | None, has_handler: bool
+) -> bool:
+    """Return whether an instruction is known to be covered. Every loop has such an instruction.
+
+    The compiler omits the handler of a jump whose condition it inverts, or which it adds itself.
+    """
+    if step.opname.startswith("POP_JUMP"):
+        return has_handler
+    if step.opname == "JUMP_BACKWARD":  # only that of ``while True: pass``
+        return set(code.co_code[step.argval : step.offset : 2]) <= {dis.opmap["NOP"]}
+    is_condition = following is not None and following.opname.startswith("POP_JUMP")
+    return is_condition or step.opname.startswith(_OPERATIONS + _STATEMENT_ENDS)

@@ -1,0 +1,191 @@
+"""Raises one exception in the thread of a job, where it harms nothing but that job.
+
+It never lands in a ``finally`` clause or the exit of a ``with`` block, nor where the store,
+``logging`` or Python's locks would not survive it. A thread that is blocked in a system call or an
+extension receives it when that call returns.
+
+From Python 3.12 on, the thread raises it itself, in a callback of ``sys.monitoring``. Only the
+functions on its stack are monitored, and only while the stop is pending. Global events would slow
+all threads down, and a process can change them only 2**24 times.
+
+Python 3.11 can only be asked to raise it soon, and may then choose the start of an ``__exit__``.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import math
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from types import CodeType, FrameType
+from typing import Any
+
+from clusterconsensus.job_hooks import FRAGILE_PACKAGES
+from clusterconsensus.jobs.stop_points import stop_points
+from clusterconsensus.util.clock import steady_seconds
+from clusterconsensus.util.frames import frame_of, no_collection
+
+PATIENCE_SECONDS = 1.0
+"""How long a stop waits for the end of an ``except`` clause, or of a call that precedes a guard,
+such as ``__enter__``. Either may also contain the job's whole work."""
+
+_TOOL_IDS = (4, 3)
+"""Those that Python has not assigned to debuggers, coverage, profilers or optimizers."""
+
+_CALLER = "clusterconsensus.jobs.time_limit"
+
+_OWNS_LOCKS = {"concurrent", "contextlib", "importlib", "logging", "queue", "threading"}
+_WAITS = {"wait", "join", "_wait_for_tstate_lock", "emit", "flush"}
+"""The functions of those modules that block, and whose callers then release their locks."""
+_FINALIZERS = {"weakref", "_weakrefset", "__del__"}
+"""The modules and functions in which Python would only print the exception, and go on."""
+_FRAGILE = {"clusterconsensus", *FRAGILE_PACKAGES}
+_STORE_WAITS = {"Latch.wait", "ThreadLine.ask"}
+"""Where a blocking call waits for its response. A signal handler may raise there too."""
+
+_monitoring: Any = getattr(sys, "monitoring", None)
+_lock = threading.Lock()
+"""Orders changes of the following. The callback only reads them."""
+_pending: dict[int, ThreadStop] = {}
+_monitored: dict[int, tuple[CodeType, set[int]]] = {}
+"""By id, the monitored functions and their safe offsets. Code objects of two files can be equal."""
+
+
+class JobStopped(BaseException):
+    """Ends a job. ``except Exception`` does not catch it."""
+
+
+class ThreadStop:
+    """The stop of the thread that creates this object. It waits while ``is_allowed`` says no."""
+
+    def __init__(self, is_allowed: Callable[[], bool]) -> None:
+        self.was_raised = False
+        self._is_allowed = is_allowed
+        self._ident = threading.get_ident()
+        self._codes: list[CodeType] = []
+        self._patient_until = math.inf
+
+    def frames(self) -> list[FrameType]:
+        """Return the frames of the limited function, from the innermost one."""
+        return list(_outwards(frame_of(self._ident)))
+
+    def request(self, frames: list[FrameType]) -> bool:
+        """Try to stop the thread, given its frames; return False if the stop has to wait.
+
+        The caller must repeat this until ``was_raised``, and finally call ``withdraw``.
+        """
+        may_land = bool(frames) and not any(map(_is_in_cleanup, frames)) and self._is_allowed()
+        with _lock:
+            if (tool := _tool()) is None:
+                return may_land and self._raise_soon(frames)
+            self._codes = []
+            for frame in frames:
+                if _is_in_cleanup(frame) or (self._is_patient() and _is_entering(frame)):
+                    self._codes = []  # the functions that it has called run at full speed
+                self._codes.append(frame.f_code)
+            _pending[self._ident] = self
+            _update_events(tool)
+        return may_land
+
+    def withdraw(self) -> None:
+        """End the monitoring of the thread."""
+        if _pending.get(self._ident) is self:
+            with _lock:
+                _pending.pop(self._ident, None)
+                _update_events(_tool())
+
+    def _raise_soon(self, frames: list[FrameType]) -> bool:
+        import ctypes
+
+        set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
+        arguments = ctypes.c_ulong(self._ident), ctypes.py_object(JobStopped)
+        with no_collection():
+            # The thread may have run during the inspection, so its position is read again. Any
+            # further step before the exception is another chance for it to run.
+            if _is_safe(frames) and sys._current_frames().get(self._ident) is frames[0]:
+                self.was_raised = bool(set_exception(*arguments))
+        return self.was_raised
+
+    def _is_patient(self) -> bool:
+        return steady_seconds() < self._patient_until < math.inf
+
+    def _raise_if_safe(self, frames: list[FrameType]) -> None:
+        if any(map(_is_in_cleanup, frames)) or not _is_safe(frames):
+            return
+        if sys.exception() is not None or any(map(_is_entering, frames[1:])):
+            self._patient_until = min(self._patient_until, steady_seconds() + PATIENCE_SECONDS)
+            if self._is_patient():
+                return
+        if self._is_allowed():
+            self.was_raised = True
+            raise JobStopped
+
+
+@functools.cache
+def _tool() -> int | None:
+    """Return this module's id for ``sys.monitoring``, if one is free. It is never given back."""
+    for tool in _TOOL_IDS if _monitoring else ():
+        if _monitoring.get_tool(tool) is None:
+            _monitoring.use_tool_id(tool, "clusterconsensus")
+            _monitoring.register_callback(tool, _monitoring.events.INSTRUCTION, _on_instruction)
+            if hasattr(os, "register_at_fork"):  # new threads of a child reuse the idents
+                os.register_at_fork(after_in_child=_pending.clear)
+            return tool
+    return None
+
+
+def _update_events(tool: int | None) -> None:
+    """Monitor exactly the functions that a pending stop needs."""
+    wanted = {id(code): code for stop in _pending.values() for code in stop._codes}
+    for key in _monitored.keys() - wanted.keys():
+        _monitoring.set_local_events(tool, _monitored.pop(key)[0], 0)
+    for key in wanted.keys() - _monitored.keys():
+        _monitored[key] = wanted[key], stop_points(wanted[key]).safe
+        _monitoring.set_local_events(tool, wanted[key], _monitoring.events.INSTRUCTION)
+
+
+def _on_instruction(code: CodeType, offset: int) -> object:
+    if (entry := _monitored.get(id(code))) is None:
+        return None
+    if offset not in entry[1]:
+        return _monitoring.DISABLE
+    stop = _pending.get(threading.get_ident())
+    if stop is not None and not stop.was_raised:
+        stop._raise_if_safe(list(_outwards(sys._getframe(1))))
+    return None
+
+
+def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None and frame.f_globals.get("__name__") != _CALLER:
+        yield frame
+        frame = frame.f_back
+
+
+def _is_in_cleanup(frame: FrameType) -> bool:
+    return frame.f_lasti in stop_points(frame.f_code).cleanup
+
+
+def _is_entering(frame: FrameType) -> bool:
+    return frame.f_lasti in stop_points(frame.f_code).entering
+
+
+def _is_safe(frames: list[FrameType]) -> bool:
+    """Return whether an exception in the innermost frame harms no library, and is not lost."""
+    frame = frames[0]
+    if _package(frame) in _OWNS_LOCKS and frame.f_code.co_name not in _WAITS:
+        return False
+    callbacks = [getattr(each, "__code__", None) for each in gc.callbacks]  # lose it as well
+    for outer in frames:
+        if outer.f_code in callbacks or _FINALIZERS & {_package(outer), outer.f_code.co_name}:
+            return False
+    packages = (_package(each) for each, _ in traceback.walk_stack(frame))
+    caller = next((each for each in packages if each not in sys.stdlib_module_names), "")
+    return caller not in _FRAGILE or frame.f_code.co_qualname in _STORE_WAITS
+
+
+def _package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]

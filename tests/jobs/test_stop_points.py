@@ -1,0 +1,186 @@
+"""Where a stop lands from Python 3.12 on, and what it leaves behind."""
+
+import inspect
+import itertools
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
+
+import pytest
+
+from clusterconsensus.jobs import thread_stop
+from clusterconsensus.jobs.attempts import Attempt
+from clusterconsensus.jobs.stop_points import stop_points
+from clusterconsensus.jobs.time_limit import TimeLimit
+from tests.jobs import stoppable
+from tests.jobs.stop_oracle import faults
+from tests.patience import PATIENCE
+from tests.sync.helpers import until
+
+pytestmark = pytest.mark.skipif(sys.version_info < (3, 12), reason="needs sys.monitoring")
+
+LOOPS = [
+    "while True: pass",
+    "while True:\n   continue",
+    "while block: pass",
+    "while True:\n   if block is None: break",
+    "while True:\n   try: pass\n   except: pass",
+    "[n for n in itertools.count() if n < 0]",
+    "sum(n for n in itertools.count())",
+    "sum(map(lambda n: n, itertools.count()))",
+    "for n in itertools.count():\n   if n < 0: print(n)",
+    "(f := lambda n: n and f(n - 1) + f(n - 1))(100)",
+]
+
+
+class Block:
+    """Records the class of the exception with which each block ends."""
+
+    def __init__(self):
+        self.exits = []
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, kind, error, traceback):
+        self.exits.append(kind)
+
+
+def stop(function, *arguments):
+    """Call a function that must exceed a short limit."""
+    with Attempt("job", None, 10, Mock(), Mock()).running(), pytest.raises(TimeoutError):
+        TimeLimit(0.05, "late", stops=True, is_async=False).call(lambda: function(*arguments))
+
+
+@pytest.fixture
+def pool():
+    with ThreadPoolExecutor(len(LOOPS)) as pool:
+        yield pool
+    assert (thread_stop._pending, thread_stop._monitored) == ({}, {})
+
+
+def looping(loop):
+    names = {"itertools": itertools}
+    exec(f"def job(block):\n with block, block:\n  {loop}", names)
+    return names["job"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("function", stoppable.FUNCTIONS)
+def test_stop_at_any_point_runs_all_cleanup(function, monkeypatch):
+    monkeypatch.setattr(thread_stop, "PATIENCE_SECONDS", PATIENCE)
+    stoppable.check_every_point(function)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", [stoppable, subprocess, threading])
+def test_safe_points_agree_with_the_syntax_tree(module):
+    checked, wrong = faults(inspect.getsource(module))
+    assert (checked > 50, wrong) == (True, [])
+
+
+def test_loops_of_all_kinds_are_stopped_at_once_and_leave_their_blocks(pool):
+    jobs, blocks = [*map(looping, LOOPS)], [Block() for _ in LOOPS]
+    list(pool.map(stop, jobs, blocks, timeout=PATIENCE))
+    assert [each.exits for each in blocks] == [[thread_stop.JobStopped] * 2] * len(LOOPS)
+    tool = thread_stop._tool()
+    assert not any(sys.monitoring.get_local_events(tool, each.__code__) for each in jobs)
+
+
+def test_function_is_stopped_again_and_never_with_global_events(pool, monkeypatch):
+    monkeypatch.setattr(sys.monitoring, "set_events", None)
+    monkeypatch.setattr(sys.monitoring, "restart_events", None)
+    job, block = looping(LOOPS[0]), Block()
+    for _ in range(3):
+        pool.submit(stop, job, block).result(PATIENCE)
+    assert block.exits == [thread_stop.JobStopped] * 6
+
+
+def test_block_whose_last_call_returns_late_fails_and_its_healthy_twin_goes_on(pool):
+    def job(block, lock):
+        with block:
+            lock.acquire()
+
+    late, healthy, lock = Block(), Block(), threading.Lock()
+    with lock:
+        stopped = pool.submit(stop, job, late, lock)
+        until(lambda: thread_stop._pending)
+        until(lambda: sys.monitoring.get_local_events(thread_stop._tool(), job.__code__))
+        job(healthy, threading.Lock())
+    stopped.result(PATIENCE)
+    assert (late.exits, healthy.exits) == ([thread_stop.JobStopped], [None])
+
+
+def test_block_that_is_being_entered_is_left(pool, monkeypatch):
+    monkeypatch.setattr(thread_stop, "PATIENCE_SECONDS", PATIENCE)
+
+    class Slow(Block):
+        def __enter__(self):
+            until(lambda: thread_stop._pending)
+            for _ in range(10):
+                time.sleep(0.005)
+
+    pool.submit(stop, looping(LOOPS[0]), block := Slow()).result(PATIENCE)
+    assert block.exits[0] is thread_stop.JobStopped
+
+
+@pytest.mark.parametrize("place", ["except", "enter"])
+def test_endless_except_clause_or_entry_is_stopped_after_a_while(pool, monkeypatch, place):
+    monkeypatch.setattr(thread_stop, "PATIENCE_SECONDS", 0.05)
+    spin, block = looping(LOOPS[0]), Block()
+
+    def job():
+        if place == "enter":
+            with spin(block):
+                return
+        try:
+            raise KeyError
+        except KeyError:
+            spin(block)
+
+    pool.submit(stop, job).result(PATIENCE)
+    assert block.exits == [thread_stop.JobStopped] * 2
+
+
+def test_tracer_sees_the_job_before_and_after_its_stop(pool):
+    job, block, lines = looping("while block:\n   time = 1"), Block(), []
+
+    def trace(frame, event, argument):
+        if frame.f_code is not job.__code__:
+            return None
+        lines[-1:] = [event]
+        return trace
+
+    def traced():
+        previous = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            stop(job, block)
+            stop(job, block)
+            return sys.gettrace()
+        finally:
+            sys.settrace(previous)
+
+    assert pool.submit(traced).result(PATIENCE) is trace
+    assert (block.exits, lines) == ([thread_stop.JobStopped] * 4, ["return"])
+
+
+def test_job_is_stopped_even_if_other_tools_have_all_ids(pool, monkeypatch):
+    def job():
+        while True:
+            time.sleep(0.002)
+
+    monkeypatch.setattr(thread_stop, "_tool", lambda: None)
+    pool.submit(stop, job).result(PATIENCE)
+
+
+def test_call_within_its_limit_analyzes_nothing(pool):
+    def call():
+        with Attempt("job", None, 10, Mock(), Mock()).running():
+            return TimeLimit(3600, "late", stops=True, is_async=False).call(lambda: 1)
+
+    before = stop_points.cache_info()
+    assert (pool.submit(call).result(PATIENCE), stop_points.cache_info()) == (1, before)
