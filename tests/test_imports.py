@@ -109,7 +109,7 @@ def test_no_import_contract_has_an_exemption():
 
 def test_only_the_hooks_know_the_libraries_around_a_job():
     package = Path(import_module("clusterconsensus").__path__[0])
-    names = re.compile("django|asgiref|psycopg|sentry", re.I)
+    names = re.compile("django(?!-tasks:)|asgiref|psycopg|sentry", re.I)  # not the name of a queue
 
     def is_named_in_code(path):
         tree = ast.parse(path.read_text())
