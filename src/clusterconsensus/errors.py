@@ -46,7 +46,7 @@ indicates whether the change was applied.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import StrEnum
 from functools import cached_property
 from typing import Any, ClassVar, TypeVar
@@ -74,6 +74,8 @@ class ConsensusError(Exception):
     code: ClassVar[str] = "consensus"
     retryable: ClassVar[bool] = False
     outcome: ClassVar[Outcome] = Outcome.NOT_APPLIED
+    task_ids: Sequence[str] = ()
+    """After a failed ``enqueue`` or ``enqueue_many``, the ids of the tasks that may be stored."""
 
 
 class NotAppliedError(ConsensusError):

@@ -13,6 +13,7 @@ from django.urls import path
 from clusterconsensus import OutcomeUnknownError
 from clusterconsensus.django.tasks.framework import exceptions, package, signals
 from clusterconsensus.django.testing import current_store, run_tasks
+from clusterconsensus.store import PartlyAddedError
 
 calls = []
 
@@ -64,6 +65,32 @@ class RealTransactions(TransactionTestCase):
             error = elsewhere.submit(note.get_result, result.id).exception()
             assert isinstance(error, exceptions.TaskResultDoesNotExist)
         assert (stored(), len(seen), ran()) == (1, 1, [["first"]])
+
+    def test_many_tasks_are_checked_at_the_call_and_stored_at_the_commit(self):
+        backend = note.get_backend()
+        with transaction.atomic():
+            with pytest.raises(TypeError):
+                backend.enqueue_many(note, [(0,), (object(),)])
+            with transaction.atomic():
+                backend.enqueue_many(note, [(0,)])
+                transaction.set_rollback(True)
+            results = backend.enqueue_many(note, [(1,), {"value": 2}, (3,)])
+            assert (stored(), note.get_result(results[1].id)) == (0, results[1])
+        assert ran() == [1, 2, 3]
+
+    def test_partly_stored_tasks_are_signalled_and_the_others_logged(self):
+        seen, error = [], PartlyAddedError("added 1 of 3", ["entry"], 1)
+        signals.task_enqueued.connect(receiver := lambda **kwargs: seen.append(kwargs))
+        self.addCleanup(signals.task_enqueued.disconnect, receiver)
+        with (
+            mock.patch("clusterconsensus.jobs.tasks.records.put_entries", side_effect=error),
+            self.assertLogs("clusterconsensus.django") as logs,
+            pytest.raises(PartlyAddedError),
+            transaction.atomic(),
+        ):
+            ids = [each.id for each in note.get_backend().enqueue_many(note, [(1,), (2,), (3,)])]
+        assert [each["task_result"].id for each in seen] == error.ids == ids[:1]
+        assert ([each.args[0] for each in logs.records], error.task_ids) == (ids[1:], ids[:2])
 
     def test_rollback_of_a_savepoint_drops_only_its_task(self):
         with transaction.atomic():

@@ -11,6 +11,7 @@ from django.conf import LazySettings, settings
 from django.core.management import call_command
 from django.test import override_settings
 
+from clusterconsensus.jobs.tasks.steps import drive
 from clusterconsensus.store import Entry
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
@@ -63,6 +64,10 @@ def work(app, name="default", alias="default"):
         app.store.run_until_empty(app.store.queue(f"django-tasks:{alias}:{name}"), timeout=PATIENCE)
 
 
+async def refuse(*arguments):
+    return False
+
+
 def refreshed(result):
     result.refresh()
     return result
@@ -113,7 +118,7 @@ def deliver(app, result, token, held=True, tries=1, is_last_try=False):
     from clusterconsensus.django.tasks.execution import Execution
 
     records = backend(app)._records()
-    entry_id = records.entry_id("default", result.id)
+    entry_id = drive(records.entry_id("default", result.id))
     entry = Entry(entry_id.encode(), result, tries, token, SimpleNamespace(alive=held), is_last_try)
     Execution(backend(app), records).run(result, entry)
 

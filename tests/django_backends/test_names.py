@@ -8,6 +8,7 @@ from django.test import override_settings
 
 from clusterconsensus.django.cache import Cache
 from clusterconsensus.django.sessions import SessionStore
+from clusterconsensus.jobs.tasks.steps import drive
 from tests.django_backends import task_app
 from tests.django_backends.project import BACKEND, project
 from tests.django_backends.task_app import MODULE, backend, refreshed
@@ -55,15 +56,15 @@ def test_tasks_stay_in_their_queue(app, seed):
     every = [*names(seed), "a/claims", "a/entries/b"]
     results = {name: app.echo.using(queue_name=name).enqueue(name) for name in every}
     records = backend(app)._records()
-    assert sorted(records.busy_queues()) == sorted(every)
+    assert sorted(drive(records.busy_queues())) == sorted(every)
     for name in every[:4]:
         with backend(app).jobs([name]):
             app.store.run_until_empty(records.queue(name), timeout=PATIENCE)
         assert (app.calls.pop(), app.calls) == ([name], [])
     for name in every[4:]:
-        assert list(records.orphans(name)) == []
+        assert list(drive(records.orphans(name))) == []
         assert records.queue(name).clear() == 1
-        assert list(records.orphans(name)) == [results[name].id]
+        assert list(drive(records.orphans(name))) == [results[name].id]
 
 
 def test_aliases_share_no_queue_result_or_tick(app, seed):
@@ -78,10 +79,10 @@ def test_aliases_share_no_queue_result_or_tick(app, seed):
                 result = app.echo.using(backend=alias, queue_name=name).enqueue()
                 assert refreshed(result).backend == alias
             record = new_record(app.echo.using(backend=alias), [], {})
-            assert backend(app, alias)._records().add_tick(record, "ticks/nightly", 1)
+            assert backend(app, alias)._records().add_tick(record, "ticks/nightly", 1, 0, None)
         for alias in aliases:
             records = backend(app, alias)._records()
-            assert set(records.busy_queues()) == {*queues, "default"}
+            assert set(drive(records.busy_queues())) == {*queues, "default"}
             assert [records.queue(name).size() for name in queues] == [1, 1]
             assert records.queue_name(queues[1]).count(":") == 2
-            assert app.store.range(records._key("")).count == 3
+            assert app.store.range(records.key("")).count == 3

@@ -9,28 +9,30 @@ import clusterconsensus.django
 PUBLIC = {f"clusterconsensus{name}" for name in ("", ".store", ".sync", ".jobs")}
 SHARED = {
     "clusterconsensus_worker.py": {
+        "cli",
         "cli.commands.worker",
+        "cli.parsers.worker",
         "cli.parsers",
         "cli.worker_child",
         "util.platforms",
     },
     "clusterconsensus_failed.py": {"util.printable"},
+    "stores.py": {"store.lazy", "sync.base_store", "sync.wrapper"},  # to start a lazy store
     "cache.py": {"sync.recipes"},  # to replace a session only if it exists
-    "records.py": {
-        "jobs.delegated_ticks",  # to show a task's outcome as that of its schedule
-        "jobs.queue_writes",  # to add an entry or a dead letter in a conditional transaction
-    },
+    # The task backend is an adapter of ``jobs.tasks``.
+    "backend.py": {"jobs.tasks.records", "jobs.tasks.steps", "jobs.tasks.task"},
+    "options.py": {"jobs.tasks"},
+    "results.py": {"jobs.tasks.records"},
+    "records.py": {"jobs.tasks", "jobs.tasks.execution", "jobs.tasks.records", "jobs.tasks.steps"},
     "execution.py": {
         "jobs.attempts",  # to name the thread of an async task
-        "store.recipes.queue",  # to apply MAX_TRIES as the queue counts deaths and outages
-        "util.clock",  # which freezegun does not move
+        "jobs.tasks",
+        "jobs.tasks.execution",
+        "jobs.tasks.records",
+        "jobs.tasks.steps",
+        "store.recipes.queue",  # the tasks of a queue have their own backoff
     },
-    "limits.py": {  # a job has one limit and one backoff, but the tasks of a queue have their own
-        "jobs.runner",
-        "jobs.time_limit",
-        "store.recipes.queue",
-        "util.clock",
-    },
+    "limits.py": {"jobs.runner", "jobs.tasks.records"},  # and their own time limit
     "schedules.py": {
         "jobs.delegated_ticks",  # to find a tick whose runner has died
         "store.recipes.timetable",  # to check a cron rule without a store
@@ -66,4 +68,6 @@ def test_backends_use_only_the_public_interface():
         if path.name == "testing.py":  # not a backend, but part of the test stores
             continue
         shared = {f"clusterconsensus.{name}" for name in SHARED.get(path.name, ())}
+        if path.name == "clusterconsensus_worker.py":  # it prepares the plan of a process
+            shared.add("clusterconsensus:internals")
         assert internal_names(path.read_text()) == shared, path

@@ -18,5 +18,5 @@ def test_tasks_follow_their_transactions():
         timeout=2 * PATIENCE,
     )
     assert done.returncode == 0, done.stderr
-    assert "Ran 11 tests" in done.stderr
+    assert "Ran 13 tests" in done.stderr
     assert "interrupted" not in done.stderr

@@ -23,7 +23,7 @@ from tests.sync.helpers import until
 
 app, own_settings, signalled = task_app.app, task_app.own_settings, task_app.signalled
 
-RECORDS = "clusterconsensus.django.tasks.records"
+RECORDS = "clusterconsensus.jobs.tasks.records"
 DAY = 86400
 
 

@@ -11,6 +11,7 @@ from clusterconsensus import (
     ParticipantClosedError,
     SessionExpiredError,
 )
+from clusterconsensus.jobs.tasks.steps import drive
 from clusterconsensus.store import QuotaExceededError, UnsupportedOperationError
 from clusterconsensus.store.model.atomic_operations import Finish
 from clusterconsensus.sync.wrapper import wrapped
@@ -38,7 +39,7 @@ class Claim:
 
 @pytest.fixture(autouse=True)
 def quick_retries(app, monkeypatch):
-    monkeypatch.setattr("clusterconsensus.django.tasks.execution.RETRY_SECONDS", 0)
+    monkeypatch.setattr("clusterconsensus.jobs.tasks.execution.RETRY_SECONDS", 0)
 
 
 def failing_step(app, monkeypatch, step, errors):
@@ -133,7 +134,7 @@ def test_each_repetition_waits(app, monkeypatch):
         pauses.append(seconds)
 
     pauses = []
-    monkeypatch.setattr("clusterconsensus.django.tasks.execution.RETRY_SECONDS", 123)
+    monkeypatch.setattr("clusterconsensus.jobs.tasks.execution.RETRY_SECONDS", 123)
     result = failing_step(app, monkeypatch, "save", iter([NoMasterError] * 3))
     monkeypatch.setattr("time.sleep", sleep)
     deliver(app, result, token=1)
@@ -218,7 +219,7 @@ def test_sweep_keeps_a_task_whose_entry_is_requeued_meanwhile(app, monkeypatch):
 def test_sweep_ends_if_entries_are_added_while_it_counts(app, monkeypatch):
     result = app.echo.enqueue()
     monkeypatch.setattr(type(app.store.queue(QUEUE)), "size", lambda queue: 0)
-    assert list(backend(app)._records().orphans("default")) == []
+    assert list(drive(backend(app)._records().orphans("default"))) == []
     assert refreshed(result).status == "READY"
 
 

@@ -129,7 +129,7 @@ def test_attempts_differ_by_task(app, common, own):
 @pytest.mark.parametrize("stops", [False, True])
 @pytest.mark.parametrize("own", [None, 3600])
 def test_task_with_a_longer_limit_outlasts_the_common_one(app, monkeypatch, stops, own):
-    monkeypatch.setattr("clusterconsensus.django.tasks.limits.MARGIN_SECONDS", 0.05)
+    monkeypatch.setattr("clusterconsensus.jobs.tasks.execution.MARGIN_SECONDS", 0.05)
     app.hook = lambda context: time.sleep(0.3)
     with configured(TIME_LIMIT=0.05, STOP_AT_LIMIT=stops, PER_TASK={HOOK: {"TIME_LIMIT": own}}):
         result = app.call_hook.enqueue()

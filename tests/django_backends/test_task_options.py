@@ -11,6 +11,7 @@ from django.core.management import CommandError
 from django.test import override_settings
 
 from clusterconsensus import OutcomeUnknownError
+from clusterconsensus.jobs.tasks.steps import drive
 from clusterconsensus.store.model.operations import SetQuota
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from tests.django_backends import task_app
@@ -116,10 +117,10 @@ def test_task_that_no_worker_imports_gets_max_tries_whatever_its_attempts_are(
 
 @pytest.mark.parametrize("is_applied", [True, False])
 def test_task_is_abandoned_once_despite_a_timeout_and_can_be_rerun(app, monkeypatch, is_applied):
-    def time_out(*arguments, **options):
-        monkeypatch.setattr(app.store, "put_if", write)
+    async def time_out(*arguments, **options):
+        monkeypatch.setattr(kind, "acknowledge", write)
         if is_applied:
-            write(*arguments, **options)
+            await write(*arguments, **options)
         raise OutcomeUnknownError("timed out")
 
     def die(context):
@@ -127,9 +128,10 @@ def test_task_is_abandoned_once_despite_a_timeout_and_can_be_rerun(app, monkeypa
             app.store.expire_leases()
             raise ValueError("interrupted")
 
-    app.hook, write = die, app.store.put_if
-    monkeypatch.setattr(app.store, "put_if", time_out)
-    monkeypatch.setattr(f"{TASKS}.execution.RETRY_SECONDS", 0.01)
+    kind = type(backend(app)._records())
+    app.hook, write = die, kind.acknowledge
+    monkeypatch.setattr(kind, "acknowledge", time_out)
+    monkeypatch.setattr("clusterconsensus.jobs.tasks.execution.RETRY_SECONDS", 0.01)
     with configured(MAX_ATTEMPTS=3, MAX_TRIES=1), backend(app).jobs(["default"]):
         result = app.call_hook.enqueue()
         until(lambda: not app.store.queue(QUEUE).size())
@@ -166,7 +168,7 @@ def test_hung_task_fails_each_attempt_frees_its_queue_and_changes_nothing_later(
         return woken.wait(PATIENCE)
 
     if has_old_member:
-        monkeypatch.setattr(f"{TASKS}.records.Records.acknowledge", lambda *arguments: False)
+        monkeypatch.setattr(f"{TASKS}.records.Records.acknowledge", task_app.refuse)
     app.hook, woken = call_supplier, threading.Event()
     with configured(TIME_LIMIT=0.2 * BUSY, MAX_ATTEMPTS=attempts), backend(app).jobs(["default"]):
         hung, later = app.call_hook.enqueue(), app.echo.enqueue()
@@ -363,9 +365,10 @@ def test_concurrent_reruns_enqueue_once(app, monkeypatch):
         barrier.wait(PATIENCE)
         return write(*arguments)
 
-    result, write, barrier = failing(app, 1), app.store.transaction, threading.Barrier(4)
+    kind = type(backend(app)._records())
+    result, write, barrier = failing(app, 1), kind.add_if, threading.Barrier(4)
     work(app)
-    monkeypatch.setattr(app.store, "transaction", write_together)
+    monkeypatch.setattr(kind, "add_if", write_together)
     with ThreadPoolExecutor(4) as threads:
         assert sum(threads.map(backend(app)._records().rerun, [result.id] * 4)) == 1
     assert app.store.queue(QUEUE).size() == 1
@@ -389,7 +392,7 @@ def test_earlier_entry_of_a_rerun_task_does_not_run_it(app):
     failed_command("--retry-all")
     records = backend(app)._records()
     with records.queue("default").take() as earlier:
-        assert earlier.id != records.entry_id("default", result.id)
+        assert earlier.id != drive(records.entry_id("default", result.id))
         import_module(f"{TASKS}.execution").Execution(backend(app), records).run(result, earlier)
     assert refreshed(result).attempts == 1
     work(app)

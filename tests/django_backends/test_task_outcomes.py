@@ -20,7 +20,7 @@ app, own_settings, signalled = task_app.app, task_app.own_settings, task_app.sig
 
 @pytest.fixture(autouse=True)
 def quick_retries(app, monkeypatch):
-    monkeypatch.setattr("clusterconsensus.django.tasks.execution.RETRY_SECONDS", 0.01)
+    monkeypatch.setattr("clusterconsensus.jobs.tasks.execution.RETRY_SECONDS", 0.01)
 
 
 @contextlib.contextmanager

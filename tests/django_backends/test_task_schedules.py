@@ -3,9 +3,11 @@
 import ast
 import json
 import re
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from django.conf import settings
 
 import clusterconsensus
 from tests.cluster_lifecycle.releases import RELEASES, unpacked
@@ -28,6 +30,7 @@ from tests.patience import PATIENCE
 
 app, own_settings = task_app.app, task_app.own_settings
 
+HOOK = f"{MODULE}.call_hook"
 NAME = f"django-tasks:default:{MODULE}.call_hook"
 DAY = 86400
 WORKER = "python manage.py clusterconsensus_worker"
@@ -72,6 +75,36 @@ def test_schedule_shows_the_outcome_of_its_task(app, daily):
     failed_command("--retry-all")
     run_next(app, succeed)
     assert (state(app), in_store(app, problems)) == ("done", ([], []))
+
+
+@pytest.mark.parametrize(
+    "options", [{"SKIP_OVERLAPS": True}, {"PER_TASK": {HOOK: {"SKIP_OVERLAPS": True}}}]
+)
+def test_tick_is_skipped_while_an_earlier_task_waits_or_runs(app, options):
+    def slow(context):
+        app.store.advance(DAY)
+        app.calls.append(queue.size())
+
+    queue = app.store.queue(QUEUE)
+    with configured(SCHEDULES={HOOK: "0 3 * * *"}, **options), backend(app).jobs([]):
+        registered(app)
+        for _ in range(3):
+            app.store.advance(DAY)
+        run_next(app, slow)
+        app.store.advance(60)  # the sweep does not make up for skipped ticks
+        assert (app.calls, queue.size()) == ([1], 0)
+        for end in (lambda: run_next(app, fail), queue.clear, lambda: run_next(app, succeed)):
+            app.store.advance(DAY)
+            assert queue.size() == 1
+            end()
+
+
+def test_scheduled_task_shows_how_long_it_has_waited(app, daily):
+    app.store.advance(task_app.next_night(app, settings.TIME_ZONE) + timedelta(seconds=100))
+    [row], *_ = in_store(
+        app, lambda store: store.participant.client_access.listings.first_queues(9)
+    )
+    assert 99 < row.oldest_ready_seconds < 100 + PATIENCE
 
 
 def test_earlier_task_counts_only_if_it_fails(app, daily):
@@ -175,6 +208,16 @@ tasks = store.range("django-tasks:default/results/", revision=latest.mod_revisio
 assert sum(b"periodic.beat" in kv.value for kv in tasks) == len(ticks) > 8, (tasks, ticks)
 """
 
+READ = """
+from clusterconsensus.django import store_of
+from shop.periodic import beat
+
+kvs = store_of().range("django-tasks:default/results/").kvs
+statuses = [beat.get_result(kv.key.decode()[-32:]).status for kv in kvs]
+assert statuses.count("SUCCESSFUL") >= max(3, len(statuses) - 1), statuses
+assert store_of().range("django-tasks:default/unique/").count == 1
+"""
+
 
 @pytest.fixture
 def hosts(tmp_path):
@@ -204,6 +247,22 @@ def stop(process):
 
 
 @pytest.mark.slow
+def test_released_worker_runs_the_ticks_that_a_new_one_keeps_from_piling_up(
+    hosts, tmp_path_factory
+):
+    member, client = hosts
+    released = {"PYTHONPATH": str(unpacked(RELEASES[8], tmp_path_factory))}
+    common = "from shop.settings import *\nTASKS['default']['QUEUES'] = []\n"
+    for name, option in [("new", "['SKIP_OVERLAPS'] = True"), ("old", ".clear()")]:
+        (client.home / f"shop/{name}.py").write_text(f"{common}TASKS['default']['OPTIONS']{option}")
+    member.start("clusterconsensus serve")
+    client.start(f"{WORKER} --queue other", DJANGO_SETTINGS_MODULE="shop.new")
+    client.start(WORKER, DJANGO_SETTINGS_MODULE="shop.old", **released)
+    await_ticks(client, 4)  # although the released worker frees no unique key
+    client.shell(READ)
+
+
+@pytest.mark.slow
 def test_schedule_continues_after_a_reset_of_the_clock(hosts):
     member, client = hosts
     (member.home / "ahead.py").write_text(SERVE)
@@ -219,12 +278,15 @@ def test_schedule_continues_after_a_reset_of_the_clock(hosts):
 
 
 @pytest.mark.slow
-def test_released_worker_shares_the_ticks_and_runs_a_requeued_failure(hosts, tmp_path_factory):
+@pytest.mark.parametrize("level", [7, 8])
+def test_released_worker_shares_the_ticks_and_runs_a_requeued_failure(
+    hosts, tmp_path_factory, level
+):
     def dead_letters():
         return json.loads(client.run(f"clusterconsensus store dead-letters {QUEUE} --json"))["rows"]
 
     member, client = hosts
-    released = {"PYTHONPATH": str(unpacked(RELEASES[7], tmp_path_factory))}
+    released = {"PYTHONPATH": str(unpacked(RELEASES[level], tmp_path_factory))}
     member.start("clusterconsensus serve")
     old = client.start(WORKER, **released)
     await_ticks(client, 2)

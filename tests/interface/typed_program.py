@@ -5,6 +5,7 @@ from typing import Any, assert_type
 from clusterconsensus import EventHandler, Machine, TcpTransport, calls, query, sync
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
+from clusterconsensus.jobs import Jobs, RunningTask, current_task
 from clusterconsensus.store import Lock, SharedStore, Store, StoreClient
 
 M = {"a": "127.0.0.1:7001"}
@@ -92,6 +93,52 @@ async def typed_calls(client: Client, blocking: sync.Client) -> None:
     await client.call(Till.sell, "two")  # type: ignore[call-overload]
     blocking.call(Till.sell, cont=2)  # type: ignore[call-overload]
     blocking.read(Till.left, 5)  # type: ignore[arg-type]
+
+
+def blocking_tasks(jobs: Jobs[sync.StoreClient]) -> None:
+    @jobs.task
+    def export(user: int, format: str = "csv") -> str:
+        assert_type(current_task(), RunningTask)
+        return format
+
+    @jobs.task(max_tries=2)
+    async def count(*, limit: int) -> list[int]:
+        return [limit]
+
+    @jobs.queue("numbers")
+    def double(number: int) -> None: ...
+
+    assert_type(export(7), str)
+    assert_type(export.enqueue(7, format="pdf").wait(timeout=1), str)
+    assert_type(export.using(delay=1, unique="7").enqueue(7).value, str | None)
+    assert_type(export.enqueue_many([(1,), {"user": 2}])[0].cancel(), bool)
+    assert_type(count.enqueue(limit=1).wait(), list[int])
+    assert_type(double.put_many([1, 2]), list[str])
+    if result := jobs.get_result("id"):
+        assert_type(result.wait(), Any)
+        assert result.status == "done"  # type: ignore[comparison-overlap]
+    export.enqueue("seven")  # type: ignore[arg-type]
+    export.enqueue(7, fromat="pdf")  # type: ignore[call-arg]
+    export.using(priority=1).enqueue()  # type: ignore[call-arg]
+    count.enqueue(1)  # type: ignore[call-arg]
+    double.put_many(["one"])  # type: ignore[list-item]
+
+
+async def async_tasks(jobs: Jobs[Store]) -> None:
+    @jobs.task
+    async def export(user: int) -> str:
+        return ""
+
+    @jobs.task(queue="slow")
+    def render(page: str) -> bytes:
+        return b""
+
+    assert_type(await export(7), str)
+    assert_type(await (await export.enqueue(7)).wait(), str)
+    assert_type(await (await render.enqueue_many([("a",)]))[0].wait(), bytes)
+    if result := await jobs.get_result("id"):
+        assert_type(await result.cancel(), bool)
+    await render.enqueue(7)  # type: ignore[arg-type]
 
 
 class Handler(EventHandler):

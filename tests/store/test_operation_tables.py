@@ -101,7 +101,9 @@ OPERATIONS = {
     "AppendWith": Row(
         "append_with queue value priority delay puts id_key", "submit", 6, "Appended"
     ),
-    "AppendMany": Row("append_many queue entries priority delay", "submit", 9, "Appended"),
+    "AppendMany": Row(
+        "append_many queue entries priority delay revisions", "submit", 9, "Appended"
+    ),
     "RenewLeases": Row("renew_leases ids", "submit", 4, "RenewResult"),
 }
 

@@ -24,8 +24,8 @@ runs them. A callback is in no reference cycle, so a rollback removes it from he
 class _Callback:
     """The commit of one database. The callback of the last one in ``waiting`` runs the action."""
 
-    key: object
-    subject: Any
+    alias: str
+    tasks: list[Any]
     action: Callable[[], None]
     connection: Any
     waiting: set[Any]
@@ -39,32 +39,35 @@ class _Callback:
             except BaseException:  # Django then skips the remaining callbacks
                 for each in _registered[self.connection].values():
                     if self.connection in each.waiting:
-                        log_loss(each.subject, "an earlier task of its transaction raised an error")
+                        log_loss(each.tasks, "an earlier task of its transaction raised an error")
                 raise
 
 
-def log_loss(task: Any, reason: str) -> None:
-    """Log the id and the path of a task whose transaction has committed without it."""
-    logger.error("failed to enqueue task %s (%r) after the commit: %s", task.id, task.path, reason)
+def log_loss(tasks: list[Any], reason: str) -> None:
+    """Log the id and the path of each task whose transaction has committed without it."""
+    for task in tasks:
+        text = "failed to enqueue task %s (%r) after the commit: %s"
+        logger.error(text, task.id, task.path, reason)
 
 
-def after_commit(key: object, subject: object, action: Callable[[], None]) -> None:
-    """Run an action after the commits, or now if there is no transaction."""
+def after_commit(alias: str, tasks: list[Any], action: Callable[[], None]) -> None:
+    """Run the action that adds tasks after the commits, or now if there is no transaction."""
     waiting: set[Any] = set()
     for connection in connections.all(initialized_only=True):
         # Without autocommit, the end of the block is no commit and runs no callbacks.
         if connection.in_atomic_block and connection.commit_on_exit:
             waiting.add(connection)
-            callback = _Callback(key, subject, action, connection, waiting)
-            _registered.setdefault(connection, WeakValueDictionary())[key] = callback
+            callback = _Callback(alias, tasks, action, connection, waiting)
+            _registered.setdefault(connection, WeakValueDictionary())[tasks[0].id] = callback
             connection.on_commit(callback)
     if not waiting:
         action()
 
 
-def pending(key: object) -> Any:
-    """Return the subject of an action that waits for a transaction of this thread, or None."""
-    return next((each.subject for each in _callbacks() if each.key == key and each.waiting), None)
+def pending(alias: str, id: str) -> Any:
+    """Return a backend's task that waits for a transaction of this thread, or None."""
+    waiting = (each.tasks for each in _callbacks() if each.alias == alias and each.waiting)
+    return next((task for tasks in waiting for task in tasks if task.id == id), None)
 
 
 def run_pending() -> None:

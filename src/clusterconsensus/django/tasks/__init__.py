@@ -1,9 +1,9 @@
 """A backend for ``django.tasks``, and for its backport ``django_tasks``.
 
-``backend`` has the class and ``options`` its options. ``records`` keeps the state of each task in
-the store, ``results`` shows a record to Django, ``execution`` runs a task within its
-``limits``, and ``schedules`` enqueues periodic ones. ``framework`` selects Django's or the
-backport's classes.
+It is an adapter of ``jobs.tasks``. ``backend`` has the class, ``options`` its options, and
+``limits`` those of each task. ``records`` and ``execution`` extend the modules of those names,
+``results`` shows a record to Django, and ``schedules`` enqueues periodic tasks. ``framework``
+selects Django's or the backport's classes.
 """
 
 from clusterconsensus.django.tasks.backend import TaskBackend

@@ -1,9 +1,4 @@
-"""The time limit, the attempts and the backoff of each task, which ``Jobs`` enforces.
-
-A task's limit covers only its function, so that the writes before and after it are never
-interrupted. Without ``STOP_AT_LIMIT``, ``Jobs`` releases the entry ``MARGIN_SECONDS`` after the
-limit. It counts from the delivery, so a slow start shortens such an attempt, by at most half.
-"""
+"""The time limit, the attempts and the backoff of each task, from the options of its backend."""
 
 from __future__ import annotations
 
@@ -15,16 +10,10 @@ from django.core.exceptions import ImproperlyConfigured
 
 from clusterconsensus.django.tasks import results
 from clusterconsensus.django.tasks.options import Limits, options_of, task_limits
-from clusterconsensus.django.tasks.records import Ticket
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.jobs.runner import OwnLimits
-from clusterconsensus.jobs.time_limit import TimeLimit
+from clusterconsensus.jobs.tasks.records import Ticket
 from clusterconsensus.store import Entry
-from clusterconsensus.store.recipes.queue import set_backoff
-from clusterconsensus.util.clock import steady_seconds
-
-MARGIN_SECONDS = 1.0
-"""The time for the writes at the start and the end of an attempt."""
 
 
 class TaskLimits:
@@ -49,8 +38,7 @@ class TaskLimits:
             own.install(jobs)
 
     def _release_after(self, entry: Entry[Ticket]) -> float | None:
-        own = self.of(entry.value)
-        return None if own.stops or own.time_limit is None else own.time_limit + MARGIN_SECONDS
+        return self.of(entry.value).release_after()
 
     def check(self) -> list[Any]:
         """Return warnings about unsafe limits. An unknown task raises ``ImproperlyConfigured``."""
@@ -72,21 +60,3 @@ class TaskLimits:
             for name, own in {"a task": self.common, **self.by_path}.items()
             if own.time_limit and own.max_attempts > 1 and not own.stop_at_limit
         ]
-
-
-def delay_retry(entry: Entry[Ticket], limits: Limits, retries: int) -> None:
-    """Set the delay after a failure. After the last attempt, the entry only has to be removed."""
-    is_last = limits.stops and retries + 1 >= limits.max_attempts
-    set_backoff(entry, 0 if is_last else limits.backoff, limits.max_backoff)
-
-
-def time_limit(
-    limits: Limits, delivered: float, is_async: bool, on_expiry: Callable[[Exception], object]
-) -> TimeLimit:
-    """Return the limit of an attempt that begins now. ``delivered`` is from ``steady_seconds``."""
-    seconds = limits.time_limit
-    assert seconds is not None
-    reason = f"the task exceeded its TIME_LIMIT of {seconds:g} s"
-    if not limits.stops:
-        seconds -= min(max(0.0, steady_seconds() - delivered - MARGIN_SECONDS / 2), seconds / 2)
-    return TimeLimit(seconds, reason, stops=limits.stops, is_async=is_async, on_expiry=on_expiry)

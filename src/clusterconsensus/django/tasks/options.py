@@ -7,11 +7,13 @@ from typing import Annotated, Any
 import msgspec
 from django.core.exceptions import ImproperlyConfigured
 
+from clusterconsensus.jobs.tasks import execution
+
 Seconds = Annotated[float, msgspec.Meta(ge=1, le=10**9)]
 Delay = Annotated[float, msgspec.Meta(ge=0, le=10**9)]
 
 
-class Limits(msgspec.Struct, rename="upper", forbid_unknown_fields=True):
+class Limits(execution.Limits, msgspec.Struct, rename="upper", forbid_unknown_fields=True):
     """The options that can differ by task, with their defaults."""
 
     time_limit: Annotated[float, msgspec.Meta(gt=0, le=10**9)] | None = None
@@ -19,11 +21,7 @@ class Limits(msgspec.Struct, rename="upper", forbid_unknown_fields=True):
     max_attempts: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 1
     backoff: Delay = 2
     max_backoff: Delay = 3600
-
-    @property
-    def stops(self) -> bool:
-        """Whether an attempt is ended at a time limit."""
-        return self.stop_at_limit and self.time_limit is not None
+    skip_overlaps: bool = False
 
 
 class Options(Limits):

@@ -13,10 +13,7 @@ from django.utils.module_loading import import_string
 from msgspec.structs import replace
 
 from clusterconsensus.django.tasks.framework import base, normalize_json
-from clusterconsensus.django.tasks.records import Record
-
-MAX_JSON_BYTES = 512 * 1024
-"""The limit for the arguments of a task, and for its return value. Both share one stored value."""
+from clusterconsensus.jobs.tasks.records import Record, checked_json
 
 MAX_TRACEBACK_CHARACTERS = 20_000
 
@@ -30,10 +27,7 @@ class TaskAbandonedError(Exception):
 
 def as_json(what: str, value: object) -> Any:
     """Return a value as it is after a round trip through JSON."""
-    text = json.dumps(normalize_json(value))
-    if len(text) > MAX_JSON_BYTES:
-        raise ValueError(f"{what}: {len(text)} bytes of JSON exceed the limit of {MAX_JSON_BYTES}")
-    return json.loads(text)
+    return json.loads(checked_json(what, normalize_json(value)))
 
 
 def new_record(task: Any, args: object, kwargs: object) -> Record:

@@ -1,0 +1,37 @@
+"""The executor of a queue of an async store that has both async and blocking functions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from clusterconsensus.store.caller.keeper import LeaseState
+from clusterconsensus.store.running.executor import Executor
+
+
+class EitherExecutor(Executor):
+    """Runs each job in the event loop or in a thread, which it starts only when a job needs it."""
+
+    def __init__(
+        self, in_loop: Executor, in_thread: Executor, is_async: Callable[[Any], bool]
+    ) -> None:
+        super().__init__(in_loop.job, None)
+        self.limit_of = in_thread.limit_of
+        self._in_loop, self._in_thread = in_loop, in_thread
+        self._is_async = is_async
+
+    @property
+    def is_running(self) -> bool:
+        return self._in_thread.is_running
+
+    async def until_ready(self) -> None:
+        if self.is_running:
+            await self._in_thread.until_ready()
+
+    async def perform(self, argument: Any, lease: LeaseState) -> None:
+        executor = self._in_loop if self._is_async(argument) else self._in_thread
+        await executor.until_ready()
+        await executor.perform(argument, lease)
+
+    def close(self) -> None:
+        self._in_thread.close()

@@ -1,0 +1,9 @@
+"""Tasks: calls of a function with an id and a result, for ``Jobs.task`` and for Django.
+
+Both share ``records``, which keeps the state of each task in the store, and ``execution``, which
+runs its tries. Those are written once for blocking and async stores, as ``steps`` explains.
+
+The other modules are only for ``Jobs.task``. ``task`` and ``result`` have its public classes,
+``signature`` converts arguments, ``registered`` runs the functions, and ``running`` is what a
+function sees of its task.
+"""

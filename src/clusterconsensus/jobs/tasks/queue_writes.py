@@ -1,0 +1,51 @@
+"""Changes a queue in the same transaction as the keys of a task."""
+
+from __future__ import annotations
+
+import contextlib
+
+import msgspec
+
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.model.atomic_operations import Appended, AppendMany
+from clusterconsensus.store.model.atomic_validation import MAX_ERROR_CHARACTERS
+from clusterconsensus.store.model.errors import UnsupportedOperationError
+from clusterconsensus.store.model.layout import Failure, QueueKeys, entry_name, written_in
+from clusterconsensus.store.model.operations import Delete, Put, Transaction
+from clusterconsensus.store.recipes.consumer import Consumer
+from clusterconsensus.store.recipes.dead_letters import DeadLetter
+
+
+async def append_if(store: KeyStore, change: AppendMany) -> bool:
+    """Add one entry if the change's ``revisions`` hold, and return whether they did."""
+    with contextlib.suppress(UnsupportedOperationError):
+        result = await store.internals.atomic(change, Appended)
+        if result.succeeded:
+            await Consumer.make_way(store, change.queue, result.name)
+        return result.succeeded
+    if change.delay:
+        raise UnsupportedOperationError(
+            "a task with both unique and delay needs version 0.9.0; upgrade all members"
+        )
+    [entry], keys = change.entries, QueueKeys(change.queue)
+    revision = (await store.range(keys.top + b"/", limit=1)).revision
+    name = entry_name(change.priority, revision, store.chance.getrandbits(64))
+    puts = [Put(keys.entries + name, entry.value), *(Put(*each) for each in entry.writes(name))]
+    conditions = [written_in(*each) for each in change.revisions]
+    return (await store.transaction(conditions, puts)).succeeded
+
+
+def burial(queue: str, letter: DeadLetter, lease: int) -> Transaction:
+    """Return the addition of a dead letter, if its entry has left. It expires with a lease."""
+    keys, name = QueueKeys(queue.encode()), letter.id.encode()
+    error = letter.error.encode(errors="backslashreplace").decode()[:MAX_ERROR_CHARACTERS]
+    time = letter.time.timestamp() if letter.time else 0.0
+    details = msgspec.json.encode(Failure(letter.tries, error, letter.host, time))
+    puts = Put(keys.dead + name, letter.value, lease), Put(keys.tries + name, details, lease)
+    return Transaction((written_in(keys.entries + name, 0),), puts)
+
+
+def reset_of_tries(queue: str, entry_id: str, token: int) -> Transaction:
+    """Return the change that makes a queue forget an entry's tries, if a claim still holds it."""
+    keys, name = QueueKeys(queue.encode()), entry_id.encode()
+    return Transaction((written_in(keys.claims + name, token),), (Delete(keys.tries + name),))

@@ -1,0 +1,405 @@
+"""The state of each task in the store.
+
+One change writes a task's queue entry, its record, and a *pointer* with the entry's id. Each later
+write of the record is conditional on its revision. The pointer lasts until the task has finished,
+so the pointers without an entry are the tasks that no worker will finish. Usually one change saves
+the outcome, and removes the entry and the pointer. After a failure or a scheduled task, the pointer
+stays until ``close`` has reported the outcome, so that a sweep can do that if the worker dies.
+
+A *unique key* holds the id of a task. It counts only while that task is unfinished, so it cannot
+get stuck, and no other task can take it before that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from typing import Any, Literal, TypeVar
+from urllib.parse import quote, unquote
+
+import msgspec
+from msgspec.structs import replace
+
+from clusterconsensus.jobs.delegated_ticks import report_outcome
+from clusterconsensus.jobs.tasks import queue_writes
+from clusterconsensus.jobs.tasks.steps import Steps
+from clusterconsensus.store.model.atomic_operations import AppendMany, NewEntry
+from clusterconsensus.store.model.errors import QuotaExceededError, UnsupportedOperationError
+from clusterconsensus.store.model.layout import written_in
+from clusterconsensus.store.model.operations import (
+    Compare,
+    CompareResult,
+    CompareTarget,
+    Delete,
+    Operation,
+    Put,
+    Transaction,
+)
+from clusterconsensus.store.recipes.bulk_put import put_entries
+from clusterconsensus.store.recipes.dead_letters import DeadLetter
+from clusterconsensus.store.recipes.queue import Entry, Queue
+
+PAGE = 500
+
+MAX_JSON_BYTES = 512 * 1024
+"""The limit for the arguments of a task, and for its return value. Both share one stored value."""
+
+RESERVED_BYTES = 1500
+"""Room for a task's attempts and a small outcome, so that a store full of tasks can run them."""
+
+SMALL_OUTCOME_BYTES = 500
+
+KEPT_SECONDS = 7 * 86400
+"""How long the record of a failure lasts, although other results expire sooner."""
+
+MAX_KEPT = 1000
+MAX_KEPT_BYTES = 16 * 1024 * 1024
+"""The limits of those records. Each has a key with its size, so that counting them is cheap."""
+
+T = TypeVar("T")
+
+Revisions = Mapping[bytes, int]
+"""Keys, each with the revision in which it must have been written last; 0 if it must be missing."""
+
+_ID = re.compile("[0-9a-f]{32}")
+
+
+class Ticket(msgspec.Struct):
+    """The value of a queue entry. The path tells operators what a dead letter is."""
+
+    id: str
+    path: str
+
+
+class Record(Ticket, omit_defaults=True):
+    """All that is known about one task. Django workers of 0.8.0 drop the fields after ``tick``."""
+
+    queue_name: str
+    priority: int
+    """As in Django: 100 minus the priority of its entry."""
+    run_after: datetime | None
+    args: list[Any]
+    kwargs: dict[str, Any]
+    enqueued_at: datetime
+    status: Literal["READY", "RUNNING", "FAILED", "SUCCESSFUL", "CANCELLED"] = "READY"
+    started_at: datetime | None = None
+    last_attempted_at: datetime | None = None
+    finished_at: datetime | None = None
+    worker_ids: list[str] = []
+    errors: list[dict[str, str]] = []
+    return_value: Any = None
+    token: int = 0
+    """The fencing token of the latest attempt."""
+    is_abandoned: bool = False
+    """Whether a failed task runs again if its entry is delivered, as after requeuing it."""
+    dead_letter: str = ""
+    """The id of a failed task's entry, once that is a dead letter or was cancelled."""
+    retries: int = 0
+    """The attempts that have failed and were repeated, since the task was enqueued or rerun."""
+    tick: tuple[str, int] | None = None
+    """The store's name of the schedule that enqueued the task, and the token of its tick."""
+    unique: str = ""
+    """The last part of its unique key, if it has one."""
+    result_ttl: float | None = None
+    """Replaces the TTL of the ``Records``."""
+    progress: Any = None
+    """The last progress of a finished task. That of a running one has a key of its own."""
+    is_cancelled: bool = False
+    """Whether a caller has asked to cancel it while it was running."""
+    misses: int = 0
+    """The consecutive deliveries to workers that could not run it."""
+
+    @property
+    def needs_report(self) -> bool:
+        """Whether the outcome must be shown as a dead letter, or by a schedule."""
+        return self.status == "FAILED" or self.tick is not None
+
+    def cause(self) -> str:
+        """Return the class and the message of the last error."""
+        if "cause" in (error := self.errors[-1]):
+            return error["cause"]
+        text, name = error["traceback"], error["exception_class_path"].rpartition(".")[2]
+        return text[start:].strip() if (start := text.rfind(f"{name}: ")) >= 0 else name
+
+    def reopened(self) -> Record:
+        """Return the record of a failed task that runs again, or of any other task as it is."""
+        if self.finished_at is None:
+            return self
+        ready = replace(self, status="READY", finished_at=None, is_abandoned=False, dead_letter="")
+        return replace(ready, retries=0, misses=0, is_cancelled=False, progress=None)
+
+    def encode(self) -> str:
+        """Return the record as JSON. Unlike msgspec, ``json`` keeps NaN and lone surrogates."""
+        # The hook gets subclasses of ``datetime``, such as freezegun's.
+        return json.dumps(msgspec.to_builtins(self, enc_hook=lambda moment: moment.isoformat()))
+
+    def padded(self) -> bytes:
+        """Like ``encode``, but with spaces up to a length that later attempts do not change."""
+        constant = json.dumps([self.path, self.queue_name, self.args, self.kwargs])
+        overflow = max(0, len(json.dumps(self.errors)) - SMALL_OUTCOME_BYTES) if self.errors else 0
+        return self.encode().ljust(len(constant) + overflow + RESERVED_BYTES).encode()
+
+    def ticket(self) -> bytes:
+        """Return the value of its queue entry."""
+        return msgspec.json.encode(Ticket(self.id, self.path))
+
+
+class Records(Steps):
+    """The records below one name. A finished one expires after ``ttl`` seconds, unless None."""
+
+    def __init__(
+        self,
+        store: Any,
+        name: str,
+        ttl: float | None,
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> None:
+        super().__init__(store, loop)
+        self.name = name
+        self._ttl = ttl
+        self._pointers = f"{name}/unfinished/"
+
+    def key(self, id: str, kind: str = "results") -> bytes:
+        """Return the key of a record, or one under ``progress``, ``kept`` or ``unique``."""
+        return f"{self.name}/{kind}/{id}".encode()
+
+    def queue_name(self, name: str) -> str:
+        """Return the store's name of a queue of tasks."""
+        return f"{self.name}:{quote(name, safe='')}"
+
+    def queue(self, name: str) -> Queue[Ticket]:
+        """Return the store's queue for a queue of tasks."""
+        return self.store.queue(self.queue_name(name), Ticket)
+
+    def _pointer(self, queue_name: str, id: str) -> bytes:
+        return f"{self._pointers}{quote(queue_name, safe='')}/{id}".encode()
+
+    # -- adding
+
+    async def add(self, record: Record, delay: float) -> None:
+        """Enqueue a new task."""
+        put = self.queue(record.queue_name).put(
+            Ticket(record.id, record.path),
+            priority=100 - record.priority,
+            delay=delay,
+            with_keys={self.key(record.id): record.padded()},
+            id_key=self._pointer(record.queue_name, record.id),
+        )
+        await self.done(put)
+
+    async def add_many(
+        self, records: Iterable[Record], queue_name: str, priority: int, delay: float
+    ) -> None:
+        """Enqueue new tasks that have one queue and one priority."""
+        entries: Iterable[NewEntry] = (self._new_entry(each, {}) for each in records)
+        if self.is_blocking:
+            entries = listed(entries)  # the event loop has other callers
+        queue = self.queue_name(queue_name).encode()
+        await self.in_loop(
+            lambda store: put_entries(store, queue, entries, priority=100 - priority, delay=delay)
+        )
+
+    async def add_if(
+        self, record: Record, delay: float, revisions: Revisions, puts: Mapping[bytes, bytes]
+    ) -> bool:
+        """Enqueue a task and set further keys, unless one of some keys has changed."""
+        change = AppendMany(
+            self.queue_name(record.queue_name).encode(),
+            (self._new_entry(record, puts),),
+            100 - record.priority,
+            delay,
+            tuple(revisions.items()),
+        )
+        return await self.in_loop(lambda store: queue_writes.append_if(store, change))
+
+    def _new_entry(self, record: Record, puts: Mapping[bytes, bytes]) -> NewEntry:
+        writes = (self.key(record.id), record.padded()), *puts.items()
+        return NewEntry(record.ticket(), writes, self._pointer(record.queue_name, record.id))
+
+    # -- reading
+
+    async def load(self, id: str) -> tuple[Record | None, int]:
+        """Return a record and its revision."""
+        found = await self.done(self.store.entry(self.key(id))) if _ID.fullmatch(id) else None
+        return (None, 0) if found is None else (decode(found.value), found.mod_revision)
+
+    async def entry_id(self, queue_name: str, id: str) -> str:
+        """Return the id of an unfinished task's entry, or else an empty string."""
+        return (await self.done(self.store.get(self._pointer(queue_name, id))) or b"").decode()
+
+    async def busy_queues(self) -> list[str]:
+        """Return the names of the queues that have unfinished tasks."""
+        names, after = [], None
+        while kvs := (await self.done(self.store.range(self._pointers, limit=1, after=after))).kvs:
+            prefix = kvs[0].key.decode().rpartition("/")[0]
+            names.append(unquote(prefix.removeprefix(self._pointers)))
+            after = f"{prefix}/~"  # sorts after every id
+        return names
+
+    async def orphans(self, queue_name: str) -> list[str]:
+        """Return the ids of tasks with a pointer but no entry. A busy queue may hide a few."""
+        queue, prefix, ids = self.queue(queue_name), self._pointer(queue_name, ""), list[str]()
+        size_before = await self.done(queue.size())
+        page = await self.done(self.store.range(prefix, limit=1))
+        surplus = page.count - max(size_before, await self.done(queue.size()))
+        while len(ids) < surplus and page.kvs:
+            for pointer in page.kvs:
+                if await self.done(queue.status(pointer.value.decode())) in (None, "dead"):
+                    ids.append(pointer.key.removeprefix(prefix).decode())
+            page = await self.done(self.store.range(prefix, limit=PAGE, after=page.kvs[-1].key))
+        return ids
+
+    # -- changing
+
+    async def write(self, id: str, revision: int, *writes: Operation) -> int | None:
+        """Make writes unless a record has changed, and return their revision."""
+        unchanged = written_in(self.key(id), revision)
+        result = await self.done(self.store.transaction([unchanged], writes))
+        return result.revision if result.succeeded else None
+
+    async def start(
+        self, record: Record, revision: int, entry_id: str, *, resets_tries: bool = False
+    ) -> int | None:
+        """Save the start or the failure of an attempt, as ``write`` does.
+
+        With ``resets_tries``, the queue forgets the tries of the entry.
+        """
+        id, queue = record.id, record.queue_name
+        writes: list[Operation] = [
+            Put(self.key(id), record.padded()),
+            Put(self._pointer(queue, id), entry_id.encode()),
+        ]
+        if record.errors:
+            writes.append(Delete(self.key(id, "kept")))
+        if record.errors and record.unique:  # a requeued task takes its key back, if that is free
+            put = Put(self.key(record.unique, "unique"), id.encode())
+            writes.append(Transaction((written_in(put.key, 0),), (put,), (_if_held(id, put),)))
+        if record.result_ttl is not None:
+            writes.append(Delete(self.key(id, "progress")))
+        if resets_tries:
+            reset = queue_writes.reset_of_tries(self.queue_name(queue), entry_id, record.token)
+            writes.append(reset)
+        return await self.write(id, revision, *writes)
+
+    async def acknowledge(self, record: Record, revision: int, entry: Entry[Ticket]) -> bool:
+        """Do ``finish`` and acknowledge the entry, or do nothing.
+
+        Only a record that ``needs_report`` must then be closed.
+        """
+        id, ttl, unique = record.id, await self._lifetime(record), self.key(record.unique, "unique")
+        doomed = [] if record.result_ttl is None else [self.key(id, "progress")]
+        if not record.needs_report:
+            doomed.append(self._pointer(record.queue_name, id))
+            if record.unique and await self.done(self.store.get(unique)) == id.encode():
+                doomed.append(unique)
+        with contextlib.suppress(UnsupportedOperationError):
+            finish = self.queue(record.queue_name).finish(
+                entry, self.key(id), record.encode(), revision=revision, ttl=ttl, delete=doomed
+            )
+            return await self.done(finish)
+        return False
+
+    async def finish(self, record: Record, revision: int) -> int | None:
+        """Save an outcome unless the record has changed, and return its new revision."""
+        key, ttl = self.key(record.id), await self._lifetime(record)
+        return await self.done(self.store.put_if(key, record.encode(), revision=revision, ttl=ttl))
+
+    async def _lifetime(self, record: Record) -> float | None:
+        """Return the TTL of a finished record. For a failure, reserve room to keep it longer."""
+        ttl = self._ttl if record.result_ttl is None else max(record.result_ttl, 1)
+        if record.status != "FAILED" or ttl is None or ttl >= KEPT_SECONDS:
+            return ttl
+        queue = self.queue(record.queue_name)
+        if record.dead_letter and not await self.done(queue.status(record.dead_letter)):
+            return ttl  # it was cancelled
+        key, size = self.key(record.id, "kept"), len(record.encode())
+        kept = await self.done(self.store.range(self.key("", "kept"), limit=MAX_KEPT + 1))
+        sizes = [int(kv.value) for kv in kept.kvs if kv.key != key]
+        if len(sizes) < MAX_KEPT and sum(sizes) + size <= MAX_KEPT_BYTES:
+            with contextlib.suppress(QuotaExceededError):
+                await self.done(self.store.put(key, str(size), ttl=KEPT_SECONDS))
+                return KEPT_SECONDS
+        return ttl
+
+    async def close(self, queue_name: str, id: str) -> None:
+        """Report the outcome of a finished task and delete its other keys, also if it has expired.
+
+        A failed task stays open until its entry has been acknowledged. Its unique key expires with
+        it, and counts again if its dead letter is requeued.
+        """
+        found = await self.done(self.store.entry(self.key(id)))
+        writes: list[Operation] = [
+            Delete(self._pointer(queue_name, id)),
+            Delete(self.key(id, "progress")),
+        ]
+        if found is None:
+            held = [_if_held(id, Delete(key)) for key in await self._unique_keys(id)]
+            await self.write(id, 0, *writes, *held)
+            return
+        record, conditions = decode(found.value), [written_in(found.key, found.mod_revision)]
+        if not (record.finished_at and (entry_id := await self.entry_id(queue_name, id))):
+            return
+        has_failed = record.status == "FAILED"
+        if record.unique:
+            key = self.key(record.unique, "unique")
+            release = Put(key, id.encode(), found.lease) if has_failed else Delete(key)
+            writes.append(_if_held(id, release))
+        if has_failed and not record.dead_letter:
+            letter = _dead_letter(record, entry_id)
+            burial = queue_writes.burial(self.queue_name(queue_name), letter, found.lease)
+            buried = replace(record, is_abandoned=True, dead_letter=entry_id, retries=0)
+            conditions += burial.compare
+            writes += [*burial.success, Put(found.key, buried.encode().encode(), found.lease)]
+        if (await self.done(self.store.transaction(conditions, writes))).succeeded and record.tick:
+            blocking: Any = self.store  # only Django has such tasks
+            report_outcome(blocking, *record.tick, "failed" if has_failed else "done")
+
+    async def _unique_keys(self, id: str) -> list[bytes]:
+        """Search for the unique key of a task whose record has expired before it was closed."""
+        prefix, after = self.key("", "unique"), None
+        while kvs := (await self.done(self.store.range(prefix, limit=PAGE, after=after))).kvs:
+            if keys := [kv.key for kv in kvs if kv.value == id.encode()]:
+                return keys
+            after = kvs[-1].key
+        return []
+
+
+def listed(items: Iterable[T]) -> list[T]:
+    """Return the items of a generator that checks them. Its error gets a note with the index."""
+    found: list[T] = []
+    try:
+        found.extend(items)
+    except Exception as error:
+        error.add_note(f"This concerns the item at index {len(found)}. Nothing was added.")
+        raise
+    return found
+
+
+def checked_json(what: str, value: object, limit: int = MAX_JSON_BYTES) -> str:
+    """Return a value as JSON, or raise ``ValueError`` if that is too long."""
+    if len(text := json.dumps(value)) > limit:
+        raise ValueError(f"{what}: {len(text)} bytes of JSON exceed the limit of {limit}")
+    return text
+
+
+def decode(value: bytes) -> Record:
+    """Return the record that is stored in a key."""
+    # The hook is needed if freezegun has replaced the ``datetime`` in the annotations.
+    fields = json.loads(value)
+    return msgspec.convert(fields, Record, dec_hook=lambda _, text: datetime.fromisoformat(text))
+
+
+def _if_held(id: str, write: Put | Delete) -> Transaction:
+    """Return a write of a unique key that happens only if a task holds that key."""
+    is_held = Compare(write.key, CompareTarget.VALUE, CompareResult.EQUAL, value=id.encode())
+    return Transaction((is_held,), (write,))
+
+
+def _dead_letter(record: Record, entry_id: str) -> DeadLetter:
+    workers = record.worker_ids
+    host, tries = (workers[-1], max(len(workers), record.retries + 1)) if workers else ("", 0)
+    return DeadLetter(entry_id, record.ticket(), record.cause(), record.finished_at, host, tries)

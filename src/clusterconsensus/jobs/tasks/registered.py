@@ -1,0 +1,313 @@
+"""The functions that ``Jobs.task`` has registered, and how a worker runs them.
+
+The tasks of a queue have different limits, and a worker may not know them all. So a task's record
+counts its failures, and the queue only counts the workers that were lost since the last one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from clusterconsensus.jobs import functions
+from clusterconsensus.jobs.attempts import logger
+from clusterconsensus.jobs.runner import OwnLimits, Plan, Registration
+from clusterconsensus.jobs.tasks.execution import Execution, Limits, Run
+from clusterconsensus.jobs.tasks.records import Record, Records, Ticket
+from clusterconsensus.jobs.tasks.running import (
+    PermanentError,
+    RetryLater,
+    RunningTask,
+    running_task,
+)
+from clusterconsensus.jobs.tasks.signature import Signature
+from clusterconsensus.jobs.tasks.steps import Work, drive
+from clusterconsensus.store.recipes.dead_letters import describe
+from clusterconsensus.store.recipes.queue import Entry, postpone, set_backoff
+from clusterconsensus.store.recipes.schedule import loops_of
+from clusterconsensus.store.running.loops import Loops
+from clusterconsensus.sync.wrapper import wrapped
+from clusterconsensus.util.affinity import is_in_event_loop
+
+NAME = "jobs-tasks"
+"""The start of the keys, of the names of the queues, and the name of the sweep's schedule."""
+
+SWEEP_SECONDS = 60
+CLAIM_SECONDS = 30.0
+
+MAX_LOSSES = 5
+"""The ``max_tries`` of the queues."""
+
+MAX_MISSES = 20
+MAX_MISS_SECONDS = 300.0
+"""A task that no worker can run is postponed this often, for an hour in total."""
+
+BRIEF_BYTES = 300
+"""The length of an error, as JSON, that fits into the room that each record reserves."""
+
+_UNKNOWN = Limits(None, False, MAX_LOSSES, 0, 0)
+
+
+class TaskAbandonedError(Exception):
+    """The error of a task that no worker has finished."""
+
+
+@dataclass(frozen=True)
+class Definition:
+    """One registered function, with its options."""
+
+    function: functions.Function
+    name: str
+    signature: Signature
+    is_async: bool
+    limits: Limits
+    queue: str
+    result_ttl: float
+
+
+@dataclass
+class _Call:
+    """A stored call that this process can run."""
+
+    definition: Definition
+    arguments: inspect.BoundArguments
+    running: RunningTask
+    delay: float = 0.0
+    """The backoff if this try fails."""
+
+
+class Tasks:
+    """The tasks of one ``Jobs`` object, whose store and context can be replaced at any time."""
+
+    def __init__(
+        self,
+        plan: Plan,
+        store_of: Callable[[], Any],
+        context_of: Callable[[], functions.JobContext | None],
+    ) -> None:
+        self.by_name: dict[str, Definition] = {}
+        self.queues: dict[str, dict[str, Any]] = {}
+        """The options that the tasks of each queue have given for it."""
+        self.context_of = context_of
+        self._plan = plan
+        self._store_of = store_of
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def execution(self, store: Any = None) -> TaskExecution:
+        """Return the steps on a store, by default on the current one."""
+        return TaskExecution(self, Records(store or self._store_of(), NAME, None, self._loop))
+
+    def call(self, what: str, work: Callable[[TaskExecution], Work[Any]]) -> Any:
+        """Do the work of a public method on a blocking store, or return it for an async one."""
+        if self._plan.is_blocking:
+            return drive(work(self.execution()))
+        if not is_in_event_loop():  # a task would be lost with a coroutine that is never awaited
+            raise RuntimeError(
+                f"the store is async, so {what}() must be awaited: call it from an async function, "
+                "or use clusterconsensus.sync.Store"
+            )
+        return work(self.execution())
+
+    def add(self, new: Definition, **options: Any) -> None:
+        """Register a task. ``options`` are those of its queue, and None if they were not given."""
+        plan, given = self._plan, dict(self.queues.get(new.queue, {}))
+        if plan.runner is not None and plan.runner.is_active:
+            raise RuntimeError(f"task {new.name!r} must be registered before the jobs are started")
+        if new.name in self.by_name:
+            raise ValueError(f"task {new.name!r} is already registered; pass another name=")
+        for key, value in options.items():
+            if value is not None and given.setdefault(key, value) != value:
+                raise ValueError(
+                    f"task {new.name!r} has {key}={value}, but another task of its queue has "
+                    f"{given[key]}; use one value, or pass another queue="
+                )
+        self.by_name[new.name], self.queues[new.queue] = new, given
+        plan.own_limits = OwnLimits(
+            any(each.limits.stops for each in self.by_name.values()),
+            lambda entry: self.limits_of(entry.value).release_after(),
+            lambda entry: entry.value.id,
+            lambda *timeout: self.execution().fail_blocked(*timeout),
+        )
+        plan.registrations[f"tasks of queue {new.queue!r}"] = Registration(
+            partial(self._loops, new.queue),
+            self.run,
+            is_async=False,
+            time_limit=None,
+            concurrency=given.get("concurrency"),
+            stops_at_limit=False,
+            has_own_limits=True,
+            is_async_for=None if plan.is_blocking else self.is_async,
+        )
+        plan.registrations["sweep of tasks"] = Registration(
+            lambda: loops_of(wrapped(self._store_of().schedule(NAME, every=SWEEP_SECONDS))),
+            lambda tick: self.call("sweep", TaskExecution.close_orphans),
+            is_async=not plan.is_blocking,
+            time_limit=None,
+            concurrency=1,
+            stops_at_limit=False,
+        )
+
+    def queue(self, name: str) -> Any:
+        """Return the store's queue for a queue of tasks."""
+        records, ttl = self.execution().records, self.queues[name].get("ttl", CLAIM_SECONDS)
+        return records.store.queue(records.queue_name(name), Ticket, ttl=ttl, max_tries=MAX_LOSSES)
+
+    def bind(self) -> None:
+        """Note the running event loop, through which the threads of tasks reach an async store."""
+        self._loop = None if self._plan.is_blocking else asyncio.get_running_loop()
+
+    def _loops(self, name: str) -> Loops:
+        self.bind()
+        loops: Loops = wrapped(self.queue(name)).internals
+        return loops
+
+    def limits_of(self, ticket: Ticket) -> Limits:
+        """Return the limits of a task."""
+        return known.limits if (known := self.by_name.get(ticket.path)) else _UNKNOWN
+
+    def is_async(self, entry: Entry[Ticket]) -> bool:
+        """Return whether the task of an entry needs no thread."""
+        return (known := self.by_name.get(entry.value.path)) is None or known.is_async
+
+    def run(self, entry: Entry[Ticket]) -> object:
+        """Run the task of an entry in this thread, or return a coroutine in an event loop."""
+        work = self.execution().perform(entry, in_loop=(in_loop := is_in_event_loop()))
+        return work if in_loop else drive(work)
+
+
+class TaskExecution(Execution):
+    """The steps for registered functions."""
+
+    logger = logger
+    abandoned_error = TaskAbandonedError
+    limit_name = "time limit"
+    resets_tries = True
+
+    def __init__(self, tasks: Tasks, records: Records) -> None:
+        super().__init__(records)
+        self.tasks = tasks
+
+    def now(self) -> datetime:
+        return datetime.now(UTC)
+
+    def limits_of(self, ticket: Ticket) -> Limits:
+        return self.tasks.limits_of(ticket)
+
+    def tries_of(self, record: Record, charged: int) -> tuple[int, int]:
+        most = self.limits_of(record).max_attempts
+        forgotten = record.status == "RUNNING" and record.misses > 0  # see ``postpone``
+        return charged + forgotten if most < MAX_LOSSES else 0, most
+
+    def resolve(self, record: Record) -> _Call:
+        if (known := self.tasks.by_name.get(record.path)) is None:
+            raise LookupError(f"this worker has no task {record.path!r:.200}")
+        return _Call(known, known.signature.load(record.args, record.kwargs), RunningTask())
+
+    async def postpone(self, run: Run, error: Exception) -> str:
+        record, entry = run.record.reopened(), run.entry
+        if record.misses >= MAX_MISSES and not run.record.finished_at:
+            return f"no worker could run it in {record.misses + 1} deliveries: {describe(error)}"
+        logger.warning("task %s (%r) is postponed: %.500r", record.id, record.path, error)
+        ready = replace(record, misses=record.misses + 1, token=entry.token)
+        if entry.tries == 1 and not record.misses:  # otherwise RUNNING stands for a lost worker
+            ready.status = "READY"
+        await self.records.start(ready, run.revision, entry.id, resets_tries=True)
+        postpone(entry, min(2.0**record.misses, MAX_MISS_SECONDS))
+        return ""
+
+    def started(self, record: Record, worker: str) -> Record:
+        return replace(record, worker_ids=[worker], misses=0)
+
+    def begin(self, run: Run) -> tuple[Callable[[], Any], bool]:
+        call, values = run.task, [None]  # a context can suppress the function's exception
+        known, limits, retries = call.definition, call.definition.limits, run.record.retries
+        if retries + 1 < limits.max_attempts:
+            longest = min(limits.backoff * 2.0 ** min(retries, 100), limits.max_backoff)
+            call.delay = longest * wrapped(self.records.store).chance.uniform(0.5, 1)
+        set_backoff(run.entry, call.delay, call.delay)
+        call.running = RunningTask(run, self.records)
+        running_task.set(call.running)
+
+        def invoke(_: object) -> Any:
+            values[0] = value = known.function(*call.arguments.args, **call.arguments.kwargs)
+            return value
+
+        async def invoke_async(_: object) -> None:
+            values[0] = await invoke(None)
+
+        job = functions.in_context(
+            invoke_async if known.is_async else invoke, known.is_async, self.tasks.context_of
+        )
+
+        async def in_loop() -> object:
+            await job(run)  # type: ignore[misc]
+            return values[0]
+
+        def in_thread() -> object:
+            (functions.in_own_event_loop(job) if known.is_async else job)(run)
+            return values[0]
+
+        return in_loop if is_in_event_loop() else in_thread, known.is_async
+
+    def succeeded(self, run: Run, value: object) -> Record:
+        known: Definition = run.task.definition
+        stored = known.signature.result.dump(value) if run.record.result_ttl else None
+        done = replace(run.record, status="SUCCESSFUL", return_value=stored, finished_at=self.now())
+        return replace(done, args=[], kwargs={}, errors=[])
+
+    def failed(self, record: Record, error: BaseException) -> Record:
+        cause = describe(error)
+        if isinstance(error, TaskAbandonedError):  # any reader must be able to save it
+            cause = _brief(cause)
+        return replace(record, status="FAILED", finished_at=self.now(), errors=[{"cause": cause}])
+
+    def for_retry(self, record: Record, error: BaseException, is_last: bool) -> Record | None:
+        if record.is_cancelled or isinstance(error, PermanentError):
+            return None
+        if isinstance(error, RetryLater):
+            return replace(record, status="READY")
+        ready = super().for_retry(record, error, is_last)
+        return ready and _shortened(ready)
+
+    def on_retry(self, run: Run, error: BaseException) -> None:
+        if isinstance(error, RetryLater):
+            return postpone(run.entry, error.seconds)
+        record, delay = run.record, run.task.delay
+        text = "try %d of task %s (%r) failed; the next one is in %.1f s"
+        logger.error(text, record.retries + 1, record.id, record.path, delay, exc_info=error)
+        return postpone(run.entry, delay)
+
+    def outcomes(self, run: Run, record: Record) -> list[Record]:
+        companion = run.task.running.internals
+        if companion.has_seen_request or (run.record.is_cancelled and record.status == "FAILED"):
+            record = self.cancelled(record)
+        forms = [replace(record, progress=companion.progress), _shortened(record)]
+        if record.return_value is not None:
+            error = ValueError("failed to store the result, because the store is full")
+            forms.append(self.failed(run.record, error))
+        return forms
+
+    def on_end(self, record: Record, task: Any) -> None:
+        # Without a running try, the caller logs the reason.
+        if record.status == "FAILED" and task is not None and task.running.id:
+            text = "task %s (%r) has failed: %r"
+            logger.error(text, record.id, record.path, record.cause(), exc_info=sys.exception())
+
+
+def _brief(text: str) -> str:
+    while len(json.dumps(text)) > BRIEF_BYTES:
+        text = text[: len(text) * 3 // 4] + "..."
+    return text
+
+
+def _shortened(record: Record) -> Record:
+    return replace(record, errors=[{"cause": _brief(each["cause"])} for each in record.errors])

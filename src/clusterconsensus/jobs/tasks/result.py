@@ -1,0 +1,214 @@
+"""``TaskResult``, through which a caller reads, awaits and cancels a task."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from typing import Any, Generic, Literal, TypeVar, overload
+
+from msgspec.structs import replace
+
+from clusterconsensus.errors import ConsensusError
+from clusterconsensus.jobs.tasks.records import Record
+from clusterconsensus.jobs.tasks.registered import TaskExecution, Tasks
+from clusterconsensus.jobs.tasks.steps import Work
+from clusterconsensus.store.api import BaseStore as AsyncStore
+from clusterconsensus.store.caller.waiting import (
+    OUTAGE_RETRY_SECONDS,
+    Deadline,
+    first_of,
+    is_transient,
+    next_change,
+)
+from clusterconsensus.store.model.errors import WaitTimeoutError
+from clusterconsensus.store.model.operations import Put, Range
+from clusterconsensus.sync.base_store import BaseStore as BlockingStore
+
+StoreT = TypeVar("StoreT", bound="AsyncStore | BlockingStore[Any]", covariant=True)
+ValueT = TypeVar("ValueT", covariant=True)
+
+TaskStatus = Literal["waiting", "running", "succeeded", "failed", "cancelled"]
+
+_STATUSES: dict[str, TaskStatus] = {
+    "READY": "waiting",
+    "RUNNING": "running",
+    "SUCCESSFUL": "succeeded",
+    "FAILED": "failed",
+    "CANCELLED": "cancelled",
+}
+
+
+class TaskFailedError(Exception):
+    """The task that ``wait`` was called for has failed, or was cancelled."""
+
+
+class TaskResult(Generic[StoreT, ValueT]):
+    """The state of a task when it was last read. With an async store, await the methods.
+
+    They update the attributes. ``refresh`` and ``wait`` raise ``LookupError`` after the expiry.
+    """
+
+    def __init__(self, tasks: Tasks, record: Record) -> None:
+        self.id = record.id
+        """32 hexadecimal digits, for ``Jobs.get_result``."""
+        self.name = record.path
+        """The name of the task."""
+        self._tasks = tasks
+        self._record = record
+
+    def __repr__(self) -> str:  # without the value, which may be large or secret
+        return f"<TaskResult {self.id} of {self.name!r}: {self.status}>"
+
+    @property
+    def status(self) -> TaskStatus:
+        """``"waiting"``, ``"running"``, ``"succeeded"``, ``"failed"`` or ``"cancelled"``."""
+        return _STATUSES[self._record.status]
+
+    @property
+    def value(self) -> ValueT | None:
+        """What the task has returned, or None. A process that lacks the task gets plain JSON."""
+        known, data = self._tasks.by_name.get(self.name), self._record.return_value
+        return data if known is None or data is None else known.signature.result.load(data)  # type: ignore[no-any-return]
+
+    @property
+    def error(self) -> str | None:
+        """The class and message of the latest failure, also while the task is retried."""
+        return self._record.cause() if self._record.errors else None
+
+    @property
+    def progress(self) -> Any:
+        """The latest value that the current or the final try has reported, or None."""
+        return self._record.progress
+
+    @overload
+    def refresh(self: TaskResult[AsyncStore, ValueT]) -> Work[None]: ...
+
+    @overload
+    def refresh(self: TaskResult[BlockingStore[Any], ValueT]) -> None: ...
+
+    def refresh(self) -> Any:
+        """Read the state again. The read is linearizable."""
+        return self._tasks.call("refresh", self._read)
+
+    @overload
+    def wait(
+        self: TaskResult[AsyncStore, ValueT], timeout: float | None = None
+    ) -> Work[ValueT]: ...
+
+    @overload
+    def wait(
+        self: TaskResult[BlockingStore[Any], ValueT], timeout: float | None = None
+    ) -> ValueT: ...
+
+    def wait(self, timeout: float | None = None) -> Any:
+        """Wait until the task has ended, and return its value. The wait outlasts outages.
+
+        A timeout or a cancellation of this call does not affect the task.
+
+        Raises:
+            TaskFailedError: the task has failed, or was cancelled.
+            WaitTimeoutError: it had not ended after ``timeout`` seconds.
+            ValueError: it keeps no result.
+        """
+
+        async def wait(execution: TaskExecution) -> object:
+            await execution.records.in_loop(lambda store: self._wait(store, timeout))
+            if self.status == "succeeded":
+                return self.value
+            end = f"failed: {self.error}" if self.status == "failed" else "was cancelled"
+            raise TaskFailedError(f"task {self.id} ({self.name!r}) {end}")
+
+        if not self._record.result_ttl:
+            raise ValueError(f"task {self.name!r} has result_ttl=0, so wait() has no result")
+        return self._tasks.call("wait", wait)
+
+    @overload
+    def cancel(self: TaskResult[AsyncStore, ValueT]) -> Work[bool]: ...
+
+    @overload
+    def cancel(self: TaskResult[BlockingStore[Any], ValueT]) -> bool: ...
+
+    def cancel(self) -> Any:
+        """Cancel the task, and return True if it is cancelled now and thus never runs again.
+
+        After False, ``status`` tells why. A task that is ``"running"`` can see the request, and is
+        not retried. If this call is itself cancelled, it may still take effect.
+        """
+        return self._tasks.call("cancel", self._cancel)
+
+    async def _read(self, execution: TaskExecution) -> None:
+        record, _ = await read(execution, self.id)
+        if record is None:
+            raise LookupError(f"the result of task {self.id} ({self.name!r}) has expired")
+        self._record = record
+
+    async def _cancel(self, execution: TaskExecution) -> bool:
+        records = execution.records
+        while True:
+            record, revision = await read(execution, self.id)
+            if record is None:
+                return False
+            self._record = record
+            if record.status == "READY":
+                entry_id = record.dead_letter or await records.entry_id(record.queue_name, self.id)
+                if await records.finish(ended := execution.cancelled(record), revision):
+                    self._record = ended
+                    with contextlib.suppress(ConsensusError):  # a worker and a sweep do it later
+                        await records.done(records.queue(record.queue_name).cancel(entry_id))
+                        await records.close(record.queue_name, self.id)
+                    return True
+            elif record.status != "RUNNING" or record.is_cancelled:
+                return record.status == "CANCELLED"
+            else:
+                asked = replace(record, is_cancelled=True, progress=None).padded()
+                if await records.write(self.id, revision, Put(records.key(self.id), asked)):
+                    return False
+
+    async def _wait(self, store: AsyncStore, timeout: float | None) -> None:
+        deadline, execution, outage = Deadline(timeout), self._tasks.execution(store), ""
+        try:
+            async with asyncio.timeout(deadline.request_timeout):
+                while True:
+                    try:
+                        return await self._watch(execution, deadline)
+                    except ConsensusError as error:
+                        if not is_transient(error):
+                            raise
+                        outage = f"; the store had failed: {error}"
+                    async with deadline.limit():
+                        await asyncio.sleep(OUTAGE_RETRY_SECONDS)
+        except TimeoutError:
+            raise WaitTimeoutError(
+                f"task {self.id} ({self.name!r}) had not ended after {timeout:g} s; it was last "
+                f"seen {self.status}{outage}"
+            ) from None
+
+    async def _watch(self, execution: TaskExecution, deadline: Deadline) -> None:
+        """Watch the record, and also the entry, which can leave its queue without a worker."""
+        records, queue = execution.records, self._record.queue_name
+        store, key, entries = records.store, records.key(self.id), records.queue(queue).entries
+        while True:
+            revision = (await store.ask(Range(key, keys_only=True))).revision
+            await self._read(execution)
+            if self._record.finished_at:
+                return
+            entry_id = self._record.dead_letter or await records.entry_id(queue, self.id)
+            entry = entries + entry_id.encode()
+            async with deadline.limit():
+                await first_of(*(next_change(store, each, b"", revision) for each in (key, entry)))
+
+
+async def read(execution: TaskExecution, id: str) -> tuple[Record | None, int]:
+    """Return the current record of a task with its progress, and its revision."""
+    records = execution.records
+    while True:
+        record, revision = await execution.inspect(id)
+        if record is None or (record.status == "SUCCESSFUL" and not record.result_ttl):
+            return None, 0
+        if record.status != "RUNNING":
+            return record, revision
+        if found := await records.done(records.store.get(records.key(id, "progress"))):
+            return replace(record, progress=json.loads(found)), revision
+        if (await records.load(id))[1] == revision:  # or its end has just deleted the progress
+            return record, revision

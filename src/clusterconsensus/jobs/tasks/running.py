@@ -1,0 +1,121 @@
+"""What a function sees of its task, and the exceptions with which it ends a try."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from contextvars import ContextVar
+from typing import Any
+
+from clusterconsensus.errors import ConsensusError
+from clusterconsensus.jobs.tasks.execution import Run
+from clusterconsensus.jobs.tasks.records import Records, decode
+from clusterconsensus.jobs.tasks.signature import Conversion
+from clusterconsensus.store.caller.arguments import Duration, time_until
+from clusterconsensus.store.caller.waiting import next_change, read_at_least
+from clusterconsensus.store.model.operations import Put, Range
+from clusterconsensus.store.recipes.queue import accompany
+from clusterconsensus.sync.wrapper import wrapped
+
+MAX_PROGRESS_BYTES = 4096
+
+PROGRESS_SECONDS = 0.25
+"""The least time between two writes of a task's progress."""
+
+WATCH_SECONDS = 0.05
+"""A try watches for a request to cancel only after this time, so a short one costs no watch."""
+
+_PROGRESS = Conversion("the progress of a task", Any)
+
+
+class RetryLater(Exception):  # noqa: N818 - it is a request, not an error
+    """Raised by a task to run again after ``seconds``. That uses no try."""
+
+    def __init__(self, seconds: Duration) -> None:
+        self.seconds = time_until("seconds", seconds)
+        super().__init__(self.seconds)
+
+
+class PermanentError(Exception):
+    """Raised by a task to fail without a further try."""
+
+
+class RunningTask:
+    """The current try of a task, as ``current_task`` returns it. Its members never block."""
+
+    def __init__(self, run: Run | None = None, records: Records | None = None) -> None:
+        self.id = run.record.id if run else ""
+        """The id of the task's result; empty in a direct call."""
+        self.tries = run.record.retries + 1 if run else 1
+        """The number of this try: one more than the tries that have failed."""
+        self.internals = Companion(run, records)
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether a caller has asked to cancel the task. After True, the task ends as cancelled."""
+        self.internals.has_seen_request |= self.internals.has_request
+        return self.internals.has_seen_request
+
+    def report(self, progress: object) -> None:
+        """Set the ``progress`` of the task's result. It is written in the background.
+
+        Raises:
+            TypeError, ValueError: the value is not JSON, or exceeds 4 KiB.
+        """
+        self.internals.report(_PROGRESS.dump(progress, MAX_PROGRESS_BYTES))
+
+
+class Companion:
+    """Watches the record of a try and writes its progress, in the event loop of the store."""
+
+    def __init__(self, run: Run | None, records: Records | None) -> None:
+        self.progress: Any = None
+        self.has_request = self.has_seen_request = False
+        self._entry, self._is_writing = run and run.entry, False
+        if run and records:
+            self._records = Records(wrapped(records.store), records.name, None)
+            self._record, self._revision = run.record, run.revision
+            accompany(run.entry, WATCH_SECONDS, self._watch)
+
+    def report(self, progress: Any) -> None:
+        """Replace the progress. Callable from any thread."""
+        self.progress = progress
+        if self._entry and not self._is_writing:
+            self._is_writing = True
+            accompany(self._entry, 0, self._write)
+
+    async def _write(self) -> None:
+        id, written = self._record.id, None
+        while True:  # until the claim ends
+            if (latest := self.progress) != written:
+                put = Put(self._records.key(id, "progress"), json.dumps(latest).encode())
+                with contextlib.suppress(ConsensusError):  # the store is unavailable or full
+                    if await self._records.write(id, self._revision, put):
+                        written = latest
+            await asyncio.sleep(PROGRESS_SECONDS)
+
+    async def _watch(self) -> None:
+        store, key = self._records.store, self._records.key(self._record.id)
+        revision = self._revision
+        with contextlib.suppress(ConsensusError):  # the store is closing
+            while not self.has_request:
+                changed = await next_change(store, key, b"", revision)
+                [found] = await read_at_least(store, [Range(key)], changed)
+                if not found.kvs or (record := decode(found.kvs[0].value)).status != "RUNNING":
+                    return
+                if record.token != self._record.token:
+                    return
+                revision, self._revision = found.revision, found.kvs[0].mod_revision
+                self.has_request = record.is_cancelled
+
+
+running_task = ContextVar[RunningTask]("clusterconsensus.task")
+
+
+def current_task() -> RunningTask:
+    """Return the task that the calling function runs as.
+
+    Outside a task, as in a direct call, the result has an empty id and discards its progress.
+    """
+    return running_task.get(None) or RunningTask()

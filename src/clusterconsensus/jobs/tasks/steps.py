@@ -1,0 +1,64 @@
+"""Lets one coroutine serve blocking and async stores, in an event loop or in a job's thread.
+
+The coroutine passes each call of its store through ``Steps.done``. In an event loop, that awaits
+the call. In a thread it blocks instead, so the coroutine never suspends, and ``drive`` runs it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar, cast
+
+from clusterconsensus.errors import ParticipantClosedError
+from clusterconsensus.store.api import BaseStore
+from clusterconsensus.sync.wrapper import BlockingWrapper, bridge_of, wrapped
+from clusterconsensus.util.affinity import is_in_event_loop
+
+ValueT = TypeVar("ValueT")
+Work = Coroutine[Any, Any, ValueT]
+
+
+def drive(work: Work[ValueT]) -> ValueT:
+    """Run a coroutine that never suspends, and return its result."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        return cast(ValueT, end.value)
+    raise RuntimeError("a task's step was suspended outside an event loop")
+
+
+class Steps:
+    """The calls of one store. A thread can use an async store only if ``loop`` is its loop."""
+
+    def __init__(self, store: Any, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        self.store: BaseStore = store
+        """It has the type of an async store, whose methods a blocking one shares."""
+        self.is_blocking = isinstance(store, BlockingWrapper)
+        self._loop = loop
+
+    async def done(self, call: Work[ValueT]) -> ValueT:
+        """Return the result of a call of the store, or of one of its recipes."""
+        if self.is_blocking:
+            return cast(ValueT, call)
+        if is_in_event_loop():
+            return await call
+        if self._loop is None or not self._loop.is_running():
+            call.close()
+            raise ParticipantClosedError("the event loop of the store has ended")
+        return asyncio.run_coroutine_threadsafe(call, self._loop).result()
+
+    async def in_loop(self, work: Callable[[BaseStore], Work[ValueT]]) -> ValueT:
+        """Call a coroutine function with the async store, in the event loop of that store."""
+        store: Any = self.store
+        if self.is_blocking:
+            return bridge_of(store).wait_for(lambda: work(wrapped(store)))
+        return await self.done(work(store))
+
+    async def pause(self, seconds: float) -> None:
+        """Sleep, without blocking an event loop."""
+        if is_in_event_loop():
+            await asyncio.sleep(seconds)
+        else:
+            time.sleep(seconds)  # noqa: ASYNC251

@@ -1,0 +1,218 @@
+"""``Task``, the registered function through which a program enqueues calls."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import hashlib
+import json
+import sys
+import uuid
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, overload
+
+from msgspec.structs import replace
+
+from clusterconsensus.errors import ConsensusError, Outcome
+from clusterconsensus.jobs.functions import Function
+from clusterconsensus.jobs.tasks.records import Record
+from clusterconsensus.jobs.tasks.registered import Definition, TaskExecution, Tasks
+from clusterconsensus.jobs.tasks.result import StoreT, TaskResult, ValueT
+from clusterconsensus.jobs.tasks.steps import Work
+from clusterconsensus.store.api import BaseStore as AsyncStore
+from clusterconsensus.store.caller.arguments import Duration, time_until
+from clusterconsensus.store.model.errors import PartlyAddedError
+from clusterconsensus.store.recipes.bulk_put import checked_iterable, checked_priority
+from clusterconsensus.sync.base_store import BaseStore as BlockingStore
+
+Params = ParamSpec("Params")
+ReturnT = TypeVar("ReturnT", covariant=True)
+T = TypeVar("T")
+
+Calls = Iterable[Sequence[Any] | Mapping[str, Any]]
+"""The arguments of several calls: for each, a tuple, or a dict of keyword arguments."""
+
+
+class Task(Generic[StoreT, Params, ValueT, ReturnT]):
+    """A function whose calls a worker runs. ``enqueue`` adds one; a call runs the function now.
+
+    With an async store, await ``enqueue`` and ``enqueue_many``.
+    """
+
+    __wrapped__: Function
+
+    def __init__(self, tasks: Tasks, definition: Definition) -> None:
+        functools.update_wrapper(self, definition.function, updated=())
+        self.name = definition.name
+        """The name under which its calls are stored."""
+        self.internals = tasks
+        self._definition = definition
+        self._delay, self._priority, self._unique = 0.0, 100, ""
+
+    def __repr__(self) -> str:
+        return f"<Task {self.name}>"
+
+    def __call__(self, /, *args: Params.args, **kwargs: Params.kwargs) -> ReturnT:
+        return self._definition.function(*args, **kwargs)  # type: ignore[return-value]
+
+    @property
+    def queue(self) -> Any:
+        """The store's queue, which it shares with other tasks, for example to read its size."""
+        return self.internals.queue(self._definition.queue)
+
+    def using(
+        self,
+        *,
+        delay: Duration | None = None,
+        priority: int | None = None,
+        unique: str | None = None,
+    ) -> Self:
+        """Return a copy that enqueues with other options.
+
+        Arguments:
+            delay: Seconds until a call can run, as for ``Queue.put``.
+            priority: From 0 to 999. A lower one runs first; the default is 100.
+            unique: While a call with this key waits or runs, ``enqueue`` returns its result.
+        """
+        task = copy.copy(self)
+        if delay is not None:
+            task._delay = time_until("delay", delay)
+        if priority is not None:
+            task._priority = checked_priority(priority)
+        if unique is not None:
+            if not isinstance(unique, str):
+                raise TypeError(f"unique must be a str, got {unique!r:.80}")
+            task._unique = hashlib.sha256(json.dumps([self.name, unique]).encode()).hexdigest()
+        return task
+
+    @overload
+    def enqueue(
+        self: Task[AsyncStore, Params, T, Any], /, *args: Params.args, **kwargs: Params.kwargs
+    ) -> Work[TaskResult[AsyncStore, T]]: ...
+
+    @overload
+    def enqueue(
+        self: Task[BlockingStore[Any], Params, T, Any],
+        /,
+        *args: Params.args,
+        **kwargs: Params.kwargs,
+    ) -> TaskResult[BlockingStore[Any], T]: ...
+
+    def enqueue(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Store a call and return its result. If this is cancelled, the task may still run.
+
+        Raises:
+            TypeError, ValueError: an argument does not fit its parameter, or exceeds 512 KiB.
+            OutcomeUnknownError: the task may run. The error's ``task_ids`` holds its id.
+        """
+
+        async def enqueue(execution: TaskExecution) -> TaskResult[Any, Any]:
+            record, records = self._record(args, kwargs), execution.records
+            if not self._unique:
+                with naming_tasks([record]):
+                    await records.add(record, self._delay)
+                return TaskResult(self.internals, record)
+            key = {records.key(self._unique, "unique"): record.id.encode()}
+            while True:
+                holder, revisions = await execution.holder_of(self._unique)
+                with naming_tasks([record]):
+                    if holder or await records.add_if(record, self._delay, revisions, key):
+                        return TaskResult(self.internals, holder or record)
+
+        return self.internals.call("enqueue", enqueue)
+
+    @overload
+    def enqueue_many(
+        self: Task[AsyncStore, Params, T, Any], arguments: Calls
+    ) -> Work[list[TaskResult[AsyncStore, T]]]: ...
+
+    @overload
+    def enqueue_many(
+        self: Task[BlockingStore[Any], Params, T, Any], arguments: Calls
+    ) -> list[TaskResult[BlockingStore[Any], T]]: ...
+
+    def enqueue_many(self, arguments: Calls) -> Any:
+        """Store a call for each tuple or dict of arguments, in order, and return their results.
+
+        All calls are checked first. If this is cancelled, the first ones may have been added.
+
+        Raises:
+            PartlyAddedError: the store failed after it had added calls, or may have. After any
+                other error, none was added.
+        """
+
+        def checked() -> Iterator[Record]:
+            for args, kwargs in calls_of(arguments):
+                added.append(self._record(args, kwargs))
+                yield added[-1]
+
+        async def enqueue(execution: TaskExecution) -> list[TaskResult[Any, Any]]:
+            queue, priority = self._definition.queue, 100 - self._priority
+            with naming_tasks(added):
+                await execution.records.add_many(checked(), queue, priority, self._delay)
+            return [TaskResult(self.internals, each) for each in added]
+
+        if self._unique:
+            raise ValueError("enqueue_many cannot be used with unique; call enqueue for each key")
+        added: list[Record] = []
+        return self.internals.call("enqueue_many", enqueue)
+
+    def _record(self, args: Sequence[object], kwargs: Mapping[str, object]) -> Record:
+        known = self._definition
+        start = uuid.uuid4().hex, known.name, known.queue, 100 - self._priority, None
+        record = Record(*start, *known.signature.dump(args, kwargs), datetime.now(UTC))
+        return replace(record, unique=self._unique, result_ttl=known.result_ttl)
+
+
+class TaskDecorator(Protocol[StoreT]):
+    """The result of ``Jobs.task`` with options."""
+
+    @overload
+    def __call__(
+        self, function: Callable[Params, Coroutine[Any, Any, T]], /
+    ) -> Task[StoreT, Params, T, Coroutine[Any, Any, T]]: ...
+
+    @overload
+    def __call__(self, function: Callable[Params, T], /) -> Task[StoreT, Params, T, T]: ...
+
+
+def calls_of(arguments: Calls) -> Iterator[tuple[Sequence[Any], Mapping[str, Any]]]:
+    """Yield the positional and the keyword arguments of each call for ``enqueue_many``."""
+    for each in checked_iterable("arguments", arguments):
+        if not isinstance(each, (tuple, Mapping)):
+            raise TypeError(
+                f"the arguments of each call must be a tuple or a dict, such as (7,); "
+                f"got {each!r:.80}"
+            )
+        yield (each, {}) if isinstance(each, tuple) else ((), each)
+
+
+@contextlib.contextmanager
+def naming_tasks(records: Sequence[Record]) -> Iterator[None]:
+    """Give the error of an enqueue the ids of the tasks that were added, or may have been."""
+    try:
+        yield
+    except PartlyAddedError as error:
+        error.task_ids = [each.id for each in records[: error.added + error.uncertain]]
+        error.ids = list(error.task_ids[: error.added])
+        raise
+    except ConsensusError as error:
+        if error.outcome is Outcome.UNKNOWN:
+            error.task_ids = [each.id for each in records]
+            error.add_note(f"If the task was added, its id is {records[0].id}.")
+        raise
+
+
+def default_name(function: Function) -> str:
+    """Return a function's module and name, which is the same in a script and in its worker."""
+    module, name = getattr(function, "__module__", ""), getattr(function, "__name__", None)
+    if name is None:
+        raise TypeError(f"a task without a __name__ needs name=, got {function!r:.80}")
+    if module in ("__main__", "__mp_main__"):
+        main = sys.modules[module]
+        spec, path = getattr(main, "__spec__", None), getattr(main, "__file__", module)
+        module = spec.name if spec else Path(path).stem
+    return f"{module}.{name}"
