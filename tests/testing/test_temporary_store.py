@@ -24,6 +24,11 @@ store = BlockingTemporaryStore()  # it is never started
 jobs, logins, sent, reports = Jobs(store), store.counter("logins", ttl=60), [], []
 
 
+@jobs.task
+def export(user: int, format: str = "csv") -> str:
+    return f"{user}.{format}"
+
+
 @jobs.queue("mails")
 def send_mail(address: str):
     sent.append(address)
@@ -142,4 +147,4 @@ def test_both_documented_fixtures_give_the_stated_summary(run_pytest):
 def test_documented_tests_pass_with_the_blocking_fixture(run_pytest):
     blocking, _ = tabs("docs/unit-tests.md")
     later = [code for indent, code in FENCE.findall(read(DOCS / "unit-tests.md")) if not indent]
-    assert run_pytest(SHOP, "\n".join([blocking, *later])) == "4 passed"
+    assert run_pytest(SHOP, "\n".join([blocking, *later])) == "5 passed"
