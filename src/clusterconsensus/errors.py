@@ -170,6 +170,8 @@ class WrongClusterError(ConsensusError):
     """
 
     code = "wrong_cluster"
+    is_permanent = False
+    """Whether every address belongs to another cluster, to which the client will not move."""
 
 
 class InvalidChangeError(ConsensusError):

@@ -54,6 +54,19 @@ async def test_each_tick_runs_once_and_on_time(cluster):
     assert not cluster.state.leases
 
 
+@at_levels(4)
+async def test_tick_that_was_missed_in_a_suspend_runs_soon_after_it(cluster):
+    runners = Runners(cluster, 1, every=3600)
+    await at(5)
+    cluster.reset_counts()
+    await at(100)
+    assert cluster.reads == 0
+    cluster.epoch += 7200  # all clocks have run, but no timer
+    runners.stores[0].now = lambda: now() + 7200
+    await at(116)
+    assert [due for due, _ in runners.runs] == [7200]
+
+
 @pytest.mark.slow
 @at_levels(4)
 async def test_most_of_a_thousand_runners_write_nothing_for_a_tick(cluster):

@@ -51,8 +51,9 @@ def is_transient(error: ConsensusError) -> bool:
 
 def may_pass(error: ConsensusError) -> bool:
     """Return whether a background loop should start over after an error."""
-    passing = (LeaseLostError, QuotaExceededError, WrongClusterError)  # the last after a restore
-    return is_transient(error) or isinstance(error, passing)
+    if isinstance(error, WrongClusterError):
+        return not error.is_permanent
+    return is_transient(error) or isinstance(error, (LeaseLostError, QuotaExceededError))
 
 
 class Deadline:
