@@ -1,0 +1,131 @@
+"""The modules that may reach into the interpreter, so that each new use is a decision.
+
+An effect on an application's process also needs a row in ``docs/design.md``.
+"""
+
+import ast
+from pathlib import Path
+
+import pytest
+
+import clusterconsensus
+
+NAMES = {
+    "frames": {
+        *("_getframe", "_current_frames", "currentframe", "extract_stack", "walk_stack", "walk_tb"),
+        *("frame_of", "FrameType", "f_back", "f_code", "f_globals", "f_locals"),
+        *("ag_frame", "cr_frame", "gi_frame", "tb_frame", "inspect.stack"),
+    },
+    "ctypes": {"ctypes"},
+    "gc": {"gc"},
+    "hooks": {"setprofile", "settrace", "addaudithook", "sys.monitoring", "CallDetector"},
+    "modules": {"sys.modules"},
+}
+
+ALLOWED = {
+    "calls/refusals": ("modules", "finds a refusal's class in a script"),
+    "cli/demo/child": ("ctypes", "ends the demo's members with their parent"),
+    "cli/main": ("gc", "starts commands sooner"),
+    "cli/reloading": ("modules", "finds the files that --reload watches"),
+    "cli/supervisor": ("ctypes", "adopts and ends the descendants of a command or job"),
+    "cli/worker_child": ("modules", "runs manage.py again after it has changed directory"),
+    "codec/models": ("modules", "supports pydantic without importing it"),
+    "codec/records": ("modules", "supports pydantic without importing it"),
+    "django/stores": ("modules", "checks settings without an import that starts a store"),
+    "job_hooks": ("frames modules", "serves Django, asgiref and Sentry without configuration"),
+    "jobs/tasks/task": ("modules", "gives a script's task the name that its worker knows"),
+    "jobs/thread_stop": ("ctypes frames gc hooks", "stops a job's thread outside its cleanup"),
+    "jobs/time_limit": ("frames", "logs where a job hangs"),
+    "machine/calls/sameness": ("hooks", "logs a default that comes from a clock"),
+    "machine/protection/forbidden_calls": ("frames gc hooks", "names a nondeterministic line"),
+    "machine/snapshots/clock_checks": ("hooks", "names a validator that reads a clock"),
+    "machine/snapshots/corrections": ("modules", "restores an enum without importing by name"),
+    "runtime/collector": (
+        "ctypes gc",
+        "bounds the pauses and the memory of a member's own process",
+    ),
+    "runtime/monitors/determinism_monitor": ("hooks", "observes live calls"),
+    "runtime/sliced_steps": ("gc", "keeps a snapshot from causing full collections"),
+    "runtime/tracebacks": ("frames", "gives a caller the traceback of apply"),
+    "runtime/versions/replay/fingerprint": (
+        "modules",
+        "tells the application's code from libraries",
+    ),
+    "runtime/watchdog": ("frames", "logs the stack of a call that does not return"),
+    "runtime/worker": ("modules", "refuses green threads, which would block the loop"),
+    "simulation/runner/seeds": ("gc", "makes a seed reproducible"),
+    "simulation/state_checks/loading": ("modules", "loads a state in another process by its name"),
+    "simulation/state_checks/result_checks": ("hooks", "names a nondeterministic line"),
+    "simulation/state_checks/suite": ("hooks", "names a nondeterministic line"),
+    "simulation/world/guard": ("hooks", "refuses real sockets and threads in a simulation"),
+    "storage/disk_thread": ("ctypes", "syncs without the GIL"),
+    "store/released_paths": ("modules", "keeps released import paths"),
+    "store/running/executor": ("frames", "tells a signal handler's exit from a job's"),
+    "store/shared/process/member": ("gc", "keeps imported modules out of collections"),
+    "sync/exits": ("modules", "closes stores at the exits of uvicorn and Celery"),
+    "sync/job_loops": ("frames", "drains jobs at exit, before a pool's threads end"),
+    "sync/job_thread": ("frames", "logs where a job hangs"),
+    "sync/owner": ("frames", "finds the generator that holds a lock"),
+    "sync/threads": ("modules", "blocks only a greenlet under gevent"),
+    "sync/uwsgi": ("modules", "follows uWSGI's forks"),
+    "testing/harness": ("frames gc", "reports a transport's leaks in the test that made them"),
+    "transport/resolver": ("modules", "resolves names in real threads under gevent"),
+    "util/footprint": ("ctypes", "measures the memory on macOS"),
+    "util/frames": ("frames gc", "reads another thread's stack without a deadlock"),
+    "util/lazy": ("modules", "defers a package's imports"),
+    "util/memory": ("gc", "builds and frees a large state without a long pause"),
+    "util/os_threads": ("modules", "starts real threads under gevent"),
+    "util/short_collections": ("gc", "divides a full collection into steps"),
+    "util/tracking": ("ctypes", "keeps a store's keys out of collections"),
+}
+"""For each module, its kinds of access, and what they buy."""
+
+
+def names_in(source):
+    """Yield the imported names and the attributes of a module, also with what precedes them."""
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Import(names=names):
+                yield from (each.name.partition(".")[0] for each in names)
+            case ast.ImportFrom(module=str(module), names=names):
+                yield module.partition(".")[0]
+                for each in names:
+                    yield from (each.name, f"{module}.{each.name}")
+            case (
+                ast.Attribute(value=owner, attr=name)
+                | ast.Call(
+                    func=ast.Name(id="getattr"), args=[owner, ast.Constant(value=str(name)), *_]
+                )
+            ):
+                yield from (name, f"{getattr(owner, 'id', '')}.{name}")
+
+
+def access_of(source):
+    names = set(names_in(source))
+    return {kind for kind, signs in NAMES.items() if names & signs}
+
+
+@pytest.mark.parametrize(
+    ("source", "kinds"),
+    [
+        ("import sys, inspect; inspect.signature(f); task.modules; stack.monitoring", set()),
+        ("sys._getframe(1)", {"frames"}),
+        ("from inspect import stack", {"frames"}),
+        ("def f():\n import ctypes.util", {"ctypes"}),
+        ("from gc import freeze", {"gc"}),
+        ("getattr(sys, 'monitoring', None)", {"hooks"}),
+        ("from sys import modules, settrace", {"hooks", "modules"}),
+    ],
+)
+def test_access_is_recognized(source, kinds):
+    assert access_of(source) == kinds
+
+
+def test_only_the_listed_modules_reach_into_the_interpreter():
+    package = Path(clusterconsensus.__path__[0])
+    found = {
+        path.relative_to(package).with_suffix("").as_posix(): kinds
+        for path in package.rglob("*.py")
+        if (kinds := access_of(path.read_text(encoding="utf-8")))
+    }
+    assert found == {module: set(kinds.split()) for module, (kinds, _) in ALLOWED.items()}
