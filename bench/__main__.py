@@ -17,7 +17,7 @@ from typing import NoReturn
 
 import msgspec
 
-from bench import etcd, expiry, growth, large, limits, many, ours, pauses, restart, theirs
+from bench import etcd, expiry, growth, large, limits, many, ours, pauses, restart, theirs, workers
 from bench.django import scenarios as django
 from bench.figures import Figures
 from bench.processes import BenchError
@@ -40,6 +40,7 @@ STAGES = (
     "store",
     "web",
     "django",
+    "workers",
     "limits",
     "pysyncobj",
     "etcd",
@@ -103,6 +104,8 @@ class Benchmark:
                 self._attempt("web", partial(self._web, path))
             if "django" in self._stages:
                 self._attempt("django", partial(self._django, path))
+            if "workers" in self._stages:
+                self._attempt("workers", partial(self._workers, path))
             if "limits" in self._stages:
                 self._attempt("limits", partial(self._limits, path))
             if "pysyncobj" in self._stages:
@@ -140,6 +143,9 @@ class Benchmark:
 
     def _django(self, path: Path) -> None:
         django.measure(self.figures, path / "django", self._plan.load_seconds / 12, self._disk)
+
+    def _workers(self, path: Path) -> None:
+        workers.measure(self.figures, path / "workers", quick=self._plan.rounds == 1)
 
     def _limits(self, path: Path) -> None:
         limits.measure(self.figures, path / "limits", quick=self._plan.rounds == 1)

@@ -34,6 +34,14 @@ RATIOS: list[tuple[str, list[str], list[str]]] = [
         ["submit.master.1.median"],
         ["limit.fdatasync_written_ahead.median", "limit.tcp_round_trip_two_cores.median"],
     ),
+    *(
+        (
+            f"ratio.{jobs}.processes_vs_{other}",
+            [f"workers.{jobs}.processes"],
+            [f"workers.{jobs}.{other}"],
+        )
+        for jobs, other in (("cpu_jobs", "threads"), ("empty_jobs", "rq"))
+    ),
     ("ratio.throughput_512.vs_futures", ["submit.master.512.per_second"], ["limit.futures"]),
     (
         "ratio.latency_of_one.vs_bare_quorum",

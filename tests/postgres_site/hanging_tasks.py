@@ -14,6 +14,7 @@ from bench.django import postgres
 from tests.django_backends.hosts import FILES, SERVICES, Host
 from tests.documents import read
 from tests.harness.ports import Ports
+from tests.harness.processes import is_alive, read_text
 from tests.harness.waiting import until
 from tests.monitoring.alerts import Alerts
 from tests.patience import PATIENCE
@@ -41,6 +42,14 @@ urlpatterns += [path("idle", idle)]
 OLDEST_TRANSACTION = """
 select coalesce(extract(epoch from max(clock_timestamp() - xact_start)), 0)
 from pg_stat_activity where backend_type = 'client backend' and backend_xid is not null
+"""
+BUSY_SESSIONS = """
+select count(*) from pg_stat_activity
+where backend_type = 'client backend' and state <> 'idle' and pid <> pg_backend_pid()
+"""
+ONE_ATTEMPT = """
+TASKS["default"]["OPTIONS"] |= {"MAX_ATTEMPTS": 1}
+TASKS["default"]["OPTIONS"]["PER_TASK"] = {"shop.tasks.healthy": {"TIME_LIMIT": 3600}}
 """
 
 
@@ -93,7 +102,7 @@ print(json.dumps([[r.status, *(e.exception_class.__name__ for e in r.errors)] fo
 
 
 @contextlib.contextmanager
-def running_site(directory, threads, **options):
+def running_site(directory, threads, tasks="tasks.py", more_settings="", **options):
     with contextlib.ExitStack() as stack:
         _, settings = postgres.start(directory, stack)
         names = {"dbname": "NAME", "user": "USER", "password": "PASSWORD", "host": "HOST"}
@@ -108,11 +117,11 @@ def running_site(directory, threads, **options):
         # One lost connection for each thread would exhaust this pool.
         pool = {"min_size": 1, "max_size": threads}
         settings |= {"CONN_MAX_AGE": 0, "OPTIONS": {"pool": pool, **options}}
-        own = SETTINGS.format(database=settings, limit=LIMIT, attempts=ATTEMPTS)
+        own = SETTINGS.format(database=settings, limit=LIMIT, attempts=ATTEMPTS) + more_settings
         files = FILES | {
             "shop/settings.py": FILES["shop/settings.py"] + own,
             "shop/views.py": FILES["shop/views.py"] + IDLE_VIEW,
-            "shop/tasks.py": read(Path(__file__).with_name("tasks.py")),
+            "shop/tasks.py": read(Path(__file__).with_name(tasks)),
         }
         ports = stack.enter_context(Ports())
         address = ports.take()
@@ -162,3 +171,37 @@ def test_tasks_in_queries_and_short_steps_end_without_a_new_process(tmp_path):
         until(lambda: not site.value(OLDEST_TRANSACTION), "no row is locked", seconds=BOUND)
         assert site.value("select sum(paid) from orders") == 2
         assert len({each.partition(":")[2] for each in site.host.started_tasks()}) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_processes_end_forty_hanging_tasks_with_their_transactions_and_commands(tmp_path):
+    check = "-c client_connection_check_interval=1s"
+    kinds = itertools.product(
+        ["django", "sqlalchemy"], ["steps", "query", "command", "recv", "regex"]
+    )
+    with running_site(tmp_path, 1, "process_tasks.py", ONE_ATTEMPT, options=check) as site:
+        home = site.host.home
+        hung = [f"hang.enqueue{number, *kind}" for number, kind in enumerate([*kinds] * 4)]
+        ids = site.enqueue(["healthy.enqueue()", *hung])
+        worker = site.host.start("python manage.py clusterconsensus_worker --processes 6")
+        until(
+            lambda: (
+                site.host.log().count("exceeded its TIME_LIMIT") >= len(hung)
+                and len(site.host.started_tasks()) == len(hung)
+                and not any(is_alive(int(pid)) for pid in read_text(home / "pids").split())
+            ),
+            "all hanging tasks have ended with their processes",
+            seconds=10 * PATIENCE,
+            pause=0.5,
+        )
+        until(lambda: not site.value(BUSY_SESSIONS), "no transaction or query is left", seconds=5)
+        assert read_text(home / "healthy").split() == ["began"]
+        (home / "release").touch()
+        site.wait_until_idle(PATIENCE)
+        assert site.outcomes(ids) == ["SUCCESSFUL"] + ["FAILED TimeoutError"] * 40
+        assert read_text(home / "healthy").split() == ["began", "finished"]
+        assert sorted(map(int, site.host.started_tasks())) == [*range(40)]
+        assert site.value("select sum(paid) from orders") == 0
+        worker.terminate()
+        assert worker.wait(PATIENCE) == 0

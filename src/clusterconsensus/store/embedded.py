@@ -163,7 +163,11 @@ class Store(LocalStore):
 
         member: Callable[..., Any] = cls  # which returns a SharedStore if it is shared
         make: Callable[[], BaseStore] = functools.partial(create, member, _client, shared)
-        return LazyStore(make) if lazy else make()
+        if not lazy:
+            return make()
+        store = LazyStore(make)
+        store.internals.may_run_member = shared != "process"
+        return store
 
     @classmethod
     def __subclasshook__(cls, other: type) -> bool:
