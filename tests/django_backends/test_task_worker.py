@@ -393,7 +393,7 @@ def test_reload_finishes_the_running_task_survives_an_error_and_loads_the_new_co
     run(site, "hold.enqueue()")
     until(lambda: site.lines("began"))
     # The watcher may not have seen the file yet.
-    until(lambda: site.logged("`check` failed") or save("settings.py", "syntax error"))
+    until(lambda: site.logged("keeping the old code") or save("settings.py", "syntax error"))
     save("shop.py", TASKS.replace("no luck", "new code"))
     save("settings.py", settings)
     until(lambda: site.logged("for the running jobs"))
@@ -443,5 +443,21 @@ def test_documented_project_runs_on_the_store_of_the_environment(site, capfd):
         wait = f"import time\nwhile not ({get_result}(result.id)).is_finished: time.sleep(0.02)"
         run(site, wrap(source.replace("# Later", f"{wait}\n# Later")))
         assert capfd.readouterr().out == stated_output(source) == "SUCCESSFUL 5\n"
+    process.terminate()
+    assert process.wait(PATIENCE) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("attempts", [1, 3])
+def test_crash_with_processes_uses_one_try_of_its_task_in_a_discovered_queue(site, attempts):
+    configure(site, queues=[], MAX_TRIES=2, MAX_ATTEMPTS=attempts, BACKOFF=0)
+    process = worker(site, "--processes", "2")
+    run(site, "hold.enqueue()\ncrash.using(queue_name='later').enqueue()")
+    until(lambda: site.lines("began") and site.logged("has crashed") == 2)
+    until(lambda: site.logged("is a dead letter") or "FAILED" in statuses(site))
+    site.write("release", "")
+    until(lambda: "SUCCESSFUL" in statuses(site))
+    assert sorted(len(each["worker_ids"]) for each in records(site)) == [1, 2]
+    assert site.logged("has crashed: its process exited with status 9") == 2
     process.terminate()
     assert process.wait(PATIENCE) == 0

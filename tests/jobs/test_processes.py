@@ -231,6 +231,47 @@ def test_job_beyond_a_limit_that_does_not_stop_it_keeps_its_process_for_the_grac
     assert site.logged("so its process takes no other job")
 
 
+TASKS = """
+@jobs.task(max_tries=2, backoff=0, **STOP)
+{kind}def task(how: str):
+    note("task", survivors())
+    if how == "await":
+        subprocess.run(["sh", "-c", "sleep 1000 & echo $! >> tree"])
+        await_or_not
+    misbehave(how)
+
+@jobs.queue("submit")
+{kind}def submit(how: str):
+    try:
+        result = {wait}task.enqueue(how)
+        {wait}result.wait(timeout=600)
+    except Exception as error:
+        note("outcome", error)
+"""
+
+
+@slow
+@needs_linux
+@pytest.mark.parametrize(
+    ("how", "text"),
+    [
+        ("loop", "time limit"),
+        ("lock", "time limit"),
+        ("await", "time limit"),
+        ("SIGKILL", "SIGKILL"),
+    ],
+)
+def test_task_has_exactly_its_tries_and_no_retry_beside_its_descendants(site, how, text):
+    is_async = how == "await"
+    more = TASKS.format(kind="async " * is_async, wait="await " * is_async)
+    more = more.replace("await_or_not", "await asyncio.sleep(1000)" if is_async else "pass")
+    start(site, 2, more=more, is_async=is_async, limit=600 if how == "SIGKILL" else 0.5)
+    site.store.queue("submit", str).put(how)
+    [outcome] = until(lambda: site.lines("outcome"))
+    assert text in outcome
+    assert [each[0] for each in noted(site, "task")] == [0, 0]
+
+
 # -- sharing the work
 
 
@@ -391,8 +432,9 @@ def test_keeper_recognizes_the_script_of_a_member():
 @slow
 def test_member_that_a_child_has_started_survives_the_end_of_that_child(site):
     [port] = free_ports(1)
-    members, directory = f"dict(a='127.0.0.1:{port}')", site.directory / "own"
-    store = f"sync.Store('a', members={members}, directory='own', shared='process')"
+    store, directory = "sync.Store.from_env(lazy=True)", site.directory / "own"
+    variables = {"NAME": "a", "MEMBERS": f"a=127.0.0.1:{port}", "DIRECTORY": str(directory)}
+    site.environment |= {f"CLUSTERCONSENSUS_{name}": value for name, value in variables.items()}
     site.callback(stop_member, directory)
     start(site, 2, store=store, more="if not os.path.exists('bad'): bad.put('loop')")
     until(lambda: site.lines("bad"))

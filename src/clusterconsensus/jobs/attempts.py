@@ -61,22 +61,22 @@ class Attempt:
     def running(self) -> Iterator[Attempt]:
         """Enclose the job, in its own context."""
         current_attempt.set(self)
-        self._announce()
+        self.announce()
         try:
             yield self
         finally:
             self.is_running = False
-            self._announce()
+            self.announce()
 
     def limit(self, deadline: float | None, reason: str) -> None:
         """Note the start of the time limit with the text of its error, or its end with None."""
         self.deadline, self.reason, self.hangs = deadline, reason, False
-        self._announce()
+        self.announce()
 
     def add_thread(self) -> None:
         """Note that the job also runs in the calling thread, so that it is blamed for a block."""
         self.threads.append(threading.get_native_id())
-        self._announce()
+        self.announce()
 
     def report_hang(self, error: TimeoutError) -> None:
         """Log where the job hangs, and replace its loop unless an observer replaces the process."""
@@ -90,6 +90,7 @@ class Attempt:
             with contextlib.suppress(RuntimeError):  # the event loop is closed
                 self.replace_loop()
 
-    def _announce(self) -> None:
+    def announce(self) -> None:
+        """Show the observer a change, such as a new backoff."""
         if Attempt.observer is not None:
             Attempt.observer.on_change(self)

@@ -19,14 +19,14 @@ from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.model.atomic_operations import Applied, Reject, Settle, Verdict
 from clusterconsensus.store.model.errors import LeaseNotFoundError
 from clusterconsensus.store.model.operations import RevokeLease
-from clusterconsensus.store.recipes.dead_letters import log_dead_letter
+from clusterconsensus.store.recipes.dead_letters import describe, log_dead_letter
 from clusterconsensus.store.recipes.queue import Entry, failure_of
 from clusterconsensus.store.recipes.tick_claimer import UnfinishedTick, UnfinishedTicks, unfinished
 
 SETTLE_SECONDS = 5.0
 
-OnTimeout = Callable[[str, int, TimeoutError], None]
-"""Saves the failure of a blocked job, given its attempt's ``id`` and its fencing token."""
+OnTimeout = Callable[[str, int, Exception], None]
+"""Saves the failure of a blocked or crashed job, given its attempt's ``id`` and its token."""
 
 
 class Claim(msgspec.Struct):
@@ -85,11 +85,12 @@ async def settle(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) ->
 
 
 async def _fail_sole_job(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) -> None:
-    change, error = claim.failure, claim.crash or f"TimeoutError: {claim.reason}"
+    cause = ChildProcessError(claim.crash) if claim.crash else TimeoutError(claim.reason)
+    change, error = claim.failure, describe(cause)
     if not claim.is_logged:
         logger.error("%s failed: %s", claim.title, error)
-    if on_timeout is not None and claim.id and not claim.crash:
-        await asyncio.to_thread(on_timeout, claim.id, claim.token, TimeoutError(claim.reason))
+    if on_timeout is not None and claim.id:
+        await asyncio.to_thread(on_timeout, claim.id, claim.token, cause)
     if claim.tick is not None:
         with contextlib.suppress(LeaseNotFoundError):
             await store.change(RevokeLease(claim.tick.lease), timeout=SETTLE_SECONDS)

@@ -58,6 +58,12 @@ class SoleJob:
 
     def on_change(self, attempt: Attempt) -> None:
         """Report the start of the job, and the start and the timely end of its limit."""
+        if (
+            self.stops
+            and attempt.deadline is None
+            and steady_seconds() >= self.ends_at - END_SECONDS
+        ):
+            attempt.loop.overdue = attempt.reason  # a limit in the event loop does not note that
         if not attempt.is_running or attempt.loop.overdue:
             return
         is_new, self.attempt = attempt is not self.attempt, attempt
@@ -88,11 +94,16 @@ class SoleJob:
 
 
 class SoleExecutor(Executor):
-    """Wraps the executor of a loop, and keeps the process from other jobs while its job runs."""
+    """Wraps the executor of a loop, and keeps the process from other jobs while its job runs.
 
-    def __init__(self, inner: Executor, job: SoleJob) -> None:
+    ``release_after`` returns the time limit of an entry or a tick, if that does not stop its job.
+    """
+
+    def __init__(
+        self, inner: Executor, job: SoleJob, release_after: Callable[[Any], float | None]
+    ) -> None:
         super().__init__(inner.job, None)
-        self._inner, self._job = inner, job
+        self._inner, self._job, self._release_after = inner, job, release_after
 
     @property
     def is_running(self) -> bool:
@@ -110,14 +121,13 @@ class SoleExecutor(Executor):
 
     async def perform(self, argument: Any, lease: Any) -> None:
         inner, job, began = self._inner, self._job, steady_seconds()
-        limit = inner.time_limit if inner.limit_of is None else inner.limit_of(argument)
-        job.release_after = None if inner.keeps_lease else limit
+        job.release_after = self._release_after(argument)
         has_expired = False
         try:
             await inner.perform(argument, lease)
         except TimeoutError:  # the executor itself cancels a job in the store's event loop
             elapsed = steady_seconds() - began + TIMER_SECONDS
-            has_expired = job.stops and limit is not None and elapsed > limit
+            has_expired = inner.keeps_lease and elapsed > (inner.time_limit or math.inf)
             raise
         finally:
             if job.attempt is not None and (has_expired or job.attempt.loop.overdue):

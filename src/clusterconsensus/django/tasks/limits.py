@@ -31,7 +31,7 @@ class TaskLimits:
         """Return the limits of a task."""
         return self.by_path.get(ticket.path, self.common)
 
-    def apply(self, jobs: Jobs[Any], on_timeout: Callable[[str, int, TimeoutError], None]) -> None:
+    def apply(self, jobs: Jobs[Any], on_timeout: Callable[[str, int, Exception], None]) -> None:
         """Make jobs enforce the limits. ``on_timeout`` fails a task that has blocked its worker."""
         if self.common.time_limit or self.by_path:
             own = OwnLimits(self.stops, self._release_after, lambda each: each.value.id, on_timeout)
@@ -54,6 +54,7 @@ class TaskLimits:
             checks.Warning(
                 f"{name} can be retried while an attempt is still running beyond TIME_LIMIT; "
                 "set STOP_AT_LIMIT to True",
+                hint="Also run the worker with --processes, which ends such a task and no other.",
                 obj=f"TASKS[{self._alias!r}]",
                 id="clusterconsensus.W010",
             )

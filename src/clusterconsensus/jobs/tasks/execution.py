@@ -23,7 +23,8 @@ import msgspec
 from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError, OutcomeUnknownError
-from clusterconsensus.jobs.attempts import STAY_SECONDS, current_attempt
+from clusterconsensus.jobs.attempts import STAY_SECONDS, Attempt, current_attempt
+from clusterconsensus.jobs.sole_job import SoleJob
 from clusterconsensus.jobs.tasks.records import Record, Records, Revisions, Ticket
 from clusterconsensus.jobs.tasks.steps import Work, drive
 from clusterconsensus.jobs.time_limit import TimeLimit
@@ -157,6 +158,8 @@ class Execution(ABC):
             return
         run.delivered = delivered
         call, is_async = self.begin(run)
+        if (attempt := current_attempt.get()) is not None:
+            attempt.announce()  # the task's own backoff also follows a crash
         try:
             value = await self._await(run, call) if in_loop else self._call(run, call, is_async)
             has_returned = True  # an invalid return value is no reason to repeat the work
@@ -261,7 +264,8 @@ class Execution(ABC):
                 raise LeaseLostError(f"the entry of task {id} was lost before the task started")
             if record.token == entry.token:  # a request that timed out has started it
                 return Run(record, revision, task, entry)
-            if record.status != "READY" and tries > (max(most, LEAST_DEATHS) if most > 1 else 1):
+            is_exact = most == 1 or isinstance(Attempt.observer, SoleJob)
+            if record.status != "READY" and tries > (most if is_exact else max(most, LEAST_DEATHS)):
                 reason = f"its worker was lost in try {tries - 1}"
                 await self._abandon(fenced, revision, reason, entry)
                 continue
@@ -365,8 +369,10 @@ class Execution(ABC):
 
     # -- for tasks that are not running in this process
 
-    def fail_blocked(self, id: str, token: int, error: TimeoutError) -> None:
-        """Save the failure of an attempt whose worker was killed because the task blocked it."""
+    def fail_blocked(self, id: str, token: int, error: Exception) -> None:
+        """Save the failure of an attempt that has blocked or crashed its process."""
+        if isinstance(error, ChildProcessError) and not self.resets_tries:
+            return  # a lost worker uses a try of the queue, and no attempt
         record, revision = drive(self.records.load(id))
         if record is None or (record.status, record.token) != ("RUNNING", token):
             return
