@@ -4,6 +4,9 @@ Normally a hold belongs to a thread. But a web framework resumes a generator, su
 or a stream, on any thread of its pool, and meanwhile gives the first thread to other requests. So a
 hold that began in a generator follows that generator, and its thread keeps it only in the same
 ``contextvars`` context.
+
+Released programs depend on these rules about frames, so they stay, but they are not to be extended.
+A block's view and the result of ``holding`` need none of them: answer a new case with those.
 """
 
 from __future__ import annotations
