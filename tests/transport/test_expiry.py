@@ -2,9 +2,10 @@
 
 import asyncio
 import gc
+import ssl
 import time
 import weakref
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
@@ -337,3 +338,24 @@ def test_table_and_report_are_bounded_and_keep_the_urgent_clients(seen):
     assert len(seen.table._reported_until) == MAX_CERTIFICATES
     seen.note("x" * 10_000, 0.5)
     assert len(seen.names()[0]) < 200
+
+
+def test_connection_attempts_do_not_parse_the_bundle(tmp_path, monkeypatch):
+    monkeypatch.setattr(expiry, "LOOK_SECONDS", PATIENCE)
+    tls, parsed = write(tmp_path, CLIENT, believes=["ours"] * 10), []
+    convert = ssl.PEM_cert_to_DER_cert
+
+    async def main():
+        with closing(Ports()) as ports:
+            address = ports.take()
+            connector = HttpConnector([address], "shop", tls)
+            monkeypatch.setattr(
+                ssl, "PEM_cert_to_DER_cert", lambda pem: parsed.append(pem) or convert(pem)
+            )
+            for _ in range(5):
+                with pytest.raises(ConnectError):
+                    await connector.get(address, "/status")
+            await connector.aclose()
+
+    run(main())
+    assert parsed == [tls.pem().certificate.decode().strip()]

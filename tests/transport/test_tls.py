@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import pkcs7, pkcs12
 
 from clusterconsensus.calls import Permission
-from clusterconsensus.cli.ca import make_authority
+from clusterconsensus.cli.ca import make_authority, read_certificates
 from clusterconsensus.errors import SettingsError, TransportError
 from clusterconsensus.transport import certificate_files
 from clusterconsensus.transport.certificate_files import periods
@@ -323,6 +323,14 @@ def test_self_check_explains_why_peers_would_reject_certificate(tmp_path: Path) 
     [
         pytest.param(lambda old, new: old.rstrip("\n") + new, id="cat without a last line break"),
         pytest.param(lambda old, new: textwrap.indent(old + new, "    "), id="pasted from YAML"),
+        pytest.param(lambda old, new: old + textwrap.indent(new, "  "), id="second indented"),
+        pytest.param(lambda old, new: textwrap.indent(new, "\t") + old, id="first indented"),
+        pytest.param(lambda old, new: f"{old}\ufeff{new}", id="second with a byte order mark"),
+        pytest.param(lambda old, new: old + new.replace("\n", " \r\n"), id="second from Windows"),
+        pytest.param(lambda old, new: old + new.replace("\n", "\r"), id="second from a Mac"),
+        pytest.param(lambda old, new: old + new.replace("\n", " "), id="second on one line"),
+        pytest.param(lambda old, new: old + new.replace("\n", "\n\n"), id="second double-spaced"),
+        pytest.param(lambda old, new: f"# Büro\n{old}\nNew\n===\n{new}", id="titles"),
     ],
 )
 def test_loosely_formatted_ca_bundles_are_accepted(
@@ -330,10 +338,45 @@ def test_loosely_formatted_ca_bundles_are_accepted(
 ) -> None:
     tls = write(tmp_path, names_of("a"), signed_by="theirs")
     old, new = (authority(name).certificate_pem() for name in ("ours", "theirs"))
-    Path(tls.authority).write_text(save(old, new))
+    Path(tls.authority).write_bytes(save(old, new).encode())
     assert handshake(*contexts(tls)) == [frozenset(names_of("a"))] * 2
     assert len(periods(tls.pem().authority)) == 2
     assert tls.pem().authority.startswith(b"-----BEGIN")
+
+
+@pytest.mark.parametrize("marker", ["#", "  # ", "; ", "// "])
+def test_ca_that_is_commented_out_is_not_trusted(tmp_path, marker):
+    tls = write(tmp_path, names_of("a"))
+    ours, theirs = (authority(name).certificate_pem() for name in ("ours", "theirs"))
+    Path(tls.authority).write_text(textwrap.indent(theirs, marker) + ours)
+    assert len(tls.client_context().get_ca_certs()) == 1
+    assert tls.pem().authority.decode() == ours
+    assert len(read_certificates(Path(tls.authority))) == 1
+
+
+def test_ca_in_the_form_of_openssl_is_trusted_beside_an_indented_one(tmp_path):
+    tls = write(tmp_path, names_of("a"))
+    ours, theirs = (authority(name).certificate_pem() for name in ("ours", "theirs"))
+    trusted = theirs.replace(" CERTIFICATE", " TRUSTED CERTIFICATE")
+    Path(tls.authority).write_text(trusted + textwrap.indent(ours, " "))
+    assert len(tls.client_context().get_ca_certs()) == 2
+
+
+@pytest.mark.parametrize(
+    ("save", "reason"),
+    [
+        (lambda pem: pem[:200].encode(), "truncated"),
+        (lambda pem: pem.encode("utf-16"), "UTF-16"),
+        (lambda pem: pem.replace("\n", "\\n").encode(), "line breaks"),
+        (lambda pem: pem.replace(pem.splitlines(True)[2], "").encode(), "cannot be used for TLS"),
+    ],
+)
+def test_bundle_with_a_corrupt_ca_is_refused(tmp_path, save, reason):
+    tls = write(tmp_path, names_of("a"))
+    with open(tls.authority, "ab") as bundle:
+        bundle.write(save(authority("theirs").certificate_pem()))
+    with pytest.raises(TransportError, match=reason):
+        tls.client_context()
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,12 @@ from cryptography.hazmat.primitives.serialization import pkcs12
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from clusterconsensus.errors import TransportError
-from clusterconsensus.transport.certificate_files import CERTIFICATE, KEY, fault_in
+from clusterconsensus.transport.certificate_files import (
+    CERTIFICATE,
+    KEY,
+    fault_in,
+    without_comments,
+)
 
 CLOCK_TOLERANCE = timedelta(minutes=10)
 """Certificates are backdated by this much, for hosts whose clocks are slow."""
@@ -153,7 +158,7 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
         TransportError: the file is unreadable or contains no certificate.
     """
     try:
-        return x509.load_pem_x509_certificates(path.read_bytes())
+        return x509.load_pem_x509_certificates(without_comments(path.read_bytes()))
     except OSError as error:
         raise TransportError(f"{path} cannot be read: {error.strerror}") from error
     except ValueError as error:

@@ -48,9 +48,8 @@ class ExpiryTimer:
         self._handle: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Check the files now, and then periodically in the running event loop."""
-        self.stop()
-        if self._tls is not None:
+        """Check the files now, and then periodically in the running event loop. Idempotent."""
+        if self._tls is not None and self._handle is None:
             # The loop must keep neither an abandoned client's timer nor its caller's context.
             self._handle = asyncio.get_running_loop().call_later(
                 LOOK_SECONDS, _restart, weakref.ref(self), context=Context()
@@ -67,6 +66,7 @@ class ExpiryTimer:
 
 def _restart(reference: weakref.ref[ExpiryTimer]) -> None:
     if (timer := reference()) is not None:
+        timer.stop()
         timer.start()
 
 

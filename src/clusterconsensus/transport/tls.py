@@ -26,6 +26,7 @@ within ``LONGEST_CONNECTION_SECONDS``.
 from __future__ import annotations
 
 import os
+import re
 import ssl
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -371,12 +372,7 @@ class Tls:
             # The empty password stops OpenSSL from prompting on the terminal.
             context.load_cert_chain(certificate, key, password="")
             read = ((authority, CERTIFICATE),)
-            try:
-                context.load_verify_locations(authority)
-            except ssl.SSLError:
-                if not (found := certificates(Path(authority).read_bytes())):
-                    raise
-                context.load_verify_locations(cadata=b"".join(found))
+            _trust(context, authority)
         except (OSError, ValueError) as error:
             for path, wanted in read:
                 if fault := fault_in(path, wanted):
@@ -389,6 +385,15 @@ class Tls:
                     "certificate must come first, followed by any CA certificates"
                 )
             raise TransportError(f"{files} cannot be used for TLS: {fault}") from error
+
+
+def _trust(context: ssl.SSLContext, path: str) -> None:
+    """Load every CA of a file. OpenSSL alone would silently skip one that is indented."""
+    data = Path(path).read_bytes()
+    for der in (found := certificates(data)):
+        context.load_verify_locations(cadata=der)  # in a series, a corrupt one can pass for the end
+    if not found or re.search(rb"BEGIN (TRUSTED|X509) CERTIFICATE", data):  # OpenSSL's other forms
+        context.load_verify_locations(path)
 
 
 def _period_of(pem: Pem) -> Validity | None:
