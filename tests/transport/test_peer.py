@@ -49,6 +49,9 @@ class Line(Connection):
     def close(self, channel: Channel) -> None:
         self.closed.append(channel.number)
 
+    def retire(self) -> None:
+        self.finish()
+
     def finish(self) -> None:
         self.wake()
         self.abort()
@@ -282,3 +285,26 @@ def test_connections_that_fail_at_once_do_not_reset_the_backoff(is_welcomed: boo
 def test_contacts_of_the_peer_do_not_remove_the_pause_between_dials() -> None:
     """The shortest pause after a failure is half a backoff."""
     assert 50 <= count_dials(False, lambda cluster: cluster.peer.hurry()) <= 200
+
+
+@pytest.mark.parametrize("between", ["welcome", "refusal"])
+def test_only_consecutive_unanswered_handshakes_suggest_tls(between):
+    async def check(cluster):
+        async def suggests_tls():
+            cluster.peer.watch()
+            cluster.peer.lost(await cluster.line(len(cluster.lines)), None)
+            return "require TLS" in cluster.peer.obstacle
+
+        cluster.peer._delay = lambda _: 0.0
+        assert [await suggests_tls(), await suggests_tls()] == [False, True]
+        cluster.error = ConnectionRefusedError() if between == "refusal" else None
+        cluster.peer.watch()
+        if cluster.error:
+            await until(lambda: "failed to connect" in cluster.peer.obstacle)
+        else:
+            (line := await cluster.line(2)).welcome()
+            cluster.peer.lost(line, None)
+        cluster.error = None
+        assert [await suggests_tls(), await suggests_tls()] == [False, True]
+
+    with_cluster(check)

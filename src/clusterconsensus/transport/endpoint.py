@@ -32,6 +32,8 @@ REPEAT_SECONDS = 60.0
 """The minimum interval between identical warnings about one peer."""
 NOT_ATTACHED = "not attached here"
 """The phrase by which peers recognize the refusal of an unattached cluster. It must not change."""
+WRONG_MEMBER = "its address leads to member"
+"""How the obstacle begins if another member listens at an address."""
 MAX_REMEMBERED_LINES = 256
 """The number of distinct warnings tracked for rate limiting. The oldest is evicted first."""
 

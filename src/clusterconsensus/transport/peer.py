@@ -15,6 +15,11 @@ Each transport supplies its wire protocol as a ``Connection``.
 connection that lasts a second resets the backoff, as does incoming contact from the peer. When a
 dial fails, messages older than ``STALE_SECONDS`` are dropped.
 
+**The wrong process.** A name can lead to another member, or to a process without the cluster, for
+as long as a cache keeps an old address. Each listener therefore reports its member's id. While
+messages are sent on a channel with such an ``obstacle``, the connection is replaced periodically,
+which looks the name up again. Another member still gets them, because it answers discovery (I2).
+
 **Failure detection (E13).** Each cluster with a channel to the peer receives ``disconnected`` on
 EOF or reset, when a dial is refused (at most once per attempt), and when the peer rejects the
 cluster or the connection. Timeouts, unreachable networks and unknown names prove nothing and are
@@ -32,7 +37,13 @@ from typing import Any
 
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.transport.address import reason_to_fail
-from clusterconsensus.transport.endpoint import NOT_ATTACHED, Attachment, Endpoint, logger
+from clusterconsensus.transport.endpoint import (
+    NOT_ATTACHED,
+    WRONG_MEMBER,
+    Attachment,
+    Endpoint,
+    logger,
+)
 from clusterconsensus.transport.frames import Fault, FrameError
 from clusterconsensus.transport.send_queue import SendQueue
 from clusterconsensus.transport.tls import reason_of
@@ -43,6 +54,10 @@ STABLE_SECONDS = 1.0
 """How long a connection must last to reset the backoff."""
 STALE_SECONDS = 5.0
 """The age at which queued messages are dropped when a dial fails."""
+RENEW_SECONDS = 2.0
+"""How often a connection is replaced if all of its channels have an obstacle."""
+RENEW_SHARED_SECONDS = 20.0
+"""The same if only some have, because a replacement can lose messages of the others."""
 
 
 class Channel:
@@ -59,13 +74,19 @@ class Channel:
         """The time at which to retry a refused channel, or 0 if it is not refused."""
         self.failures = 0
         self.obstacle = ""
-        """Why the peer currently refuses the channel, or ""."""
+        """Why the connection does not lead to the channel's member, or ""."""
 
-    def is_taken(self) -> None:
-        """Mark the channel as accepted by the peer, and reset its backoff."""
+    def on_accepted(self, member_id: str) -> None:
+        """Reset the backoff, because the peer has accepted the channel.
+
+        Arguments:
+            member_id: The cluster's member in that process; empty from releases before 0.9.0.
+        """
         self.refused_until = 0.0
         self.failures = 0
         self.obstacle = ""
+        if member_id and self.member.id and member_id != self.member.id:
+            self.obstacle = f"{WRONG_MEMBER} {member_id[:200]!r}"
 
 
 class Connection(ABC):
@@ -108,6 +129,10 @@ class Connection(ABC):
     @abstractmethod
     def abort(self) -> None:
         """Close immediately."""
+
+    def retire(self) -> None:
+        """Close, because another connection takes over. Messages in flight may be lost."""
+        self.abort()
 
 
 class SocketConnection(Connection):
@@ -239,6 +264,8 @@ class Peer:
             size: The message size in bytes, for the queue limit and statistics.
             parts: The message in the transport's wire format.
         """
+        if channel.obstacle:
+            self._renew_if_due()
         if channel.refused_until and not self._retry_refused(channel):
             self._counters.dropped_refused += 1
             return
@@ -285,6 +312,13 @@ class Peer:
         if self._dial is None and self._greeting is None:
             self._begin_dial()
 
+    def _renew_if_due(self) -> None:
+        age = self._loop.time() - self._last_dial_at
+        if self.connection is None or age < RENEW_SECONDS:
+            return
+        if age >= RENEW_SHARED_SECONDS or all(each.obstacle for each in self.channels.values()):
+            self.renew()
+
     def hurry(self) -> None:
         """Reset the dial and channel backoffs, because the peer has just made contact.
 
@@ -312,7 +346,7 @@ class Peer:
             self._next_dial = None
 
     def _begin_dial(self) -> None:
-        self._next_dial = None
+        self._cancel_next_dial()
         self._last_dial_at = self._loop.time()
         self._counters.dials += 1
         self._dial = self._loop.create_task(self._connect(self), name=f"dial {self.address}")
@@ -358,7 +392,10 @@ class Peer:
     def welcomed(self, connection: Connection) -> None:
         """Make a connection the active one after its handshake."""
         if self.connection is not None:
-            self.connection.finish()  # earlier messages are still sent on the old connection
+            self.connection.retire()
+        for channel in self.channels.values():
+            if self.leads_to(connection, channel):  # an earlier refusal was another connection's
+                channel.refused_until, channel.obstacle = 0.0, ""
         self.connection = connection
         self._greeting = None
         self._ready_since = self._loop.time()
@@ -431,7 +468,7 @@ class Peer:
         """
         self._forget(connection)
         self._next_dial_at = self._loop.time()
-        if not self.is_finishing:
+        if self.is_idle and not self.is_finishing:
             self._dial_when_due(0.0 if self.queue else pause)
 
     def failed(
@@ -454,9 +491,6 @@ class Peer:
         was_ready = connection is not None and connection is self.connection
         self._forget(connection)
         now, log = self._loop.time(), self.endpoint.log
-        for channel in self.channels.values():
-            channel.refused_until = 0.0  # the next connection announces all channels again
-            channel.obstacle = ""
         if was_ready and now - self._ready_since >= STABLE_SECONDS:
             self._failures = 0
             self._next_dial_at = now
@@ -475,6 +509,9 @@ class Peer:
                 log.warn(self.address, "dial", detail)
         if self.connection is not None:
             return  # only the replacement failed; the active connection continues
+        for channel in self.channels.values():
+            channel.refused_until = 0.0  # the next connection announces all channels again
+            channel.obstacle = ""
         self.obstacle = detail
         if self.is_finishing:
             self._end_if_finished()

@@ -23,6 +23,7 @@ from clusterconsensus.runtime.monitors.clock_monitor import ClockMonitor
 from clusterconsensus.runtime.monitors.name_conflict_monitor import RivalMonitor
 from clusterconsensus.runtime.monitors.transfer_monitor import TransferMonitor
 from clusterconsensus.runtime.requests.membership_requests import JoinRequests
+from clusterconsensus.transport.endpoint import WRONG_MEMBER
 from clusterconsensus.util.printable import printable
 
 TOLERANT_VOTERS = 3
@@ -168,6 +169,9 @@ class QuorumMonitor:
             )
         if left >= needed:
             here = f"{left} of {len(voters)} voters are reachable, but"
+            if wrong := [seat for seat in voters if self._is_misaddressed(seat, now)]:
+                who = "; ".join(self._described(self._messenger.address(seat)) for seat in wrong)
+                return f"messages do not reach {who}. Check those addresses and their host names"
             if any(seat.priority for seat in voters if seat not in missing):
                 return f"{here} have not elected a master yet: check their disks and logs"
             eligible = "; ".join(
@@ -225,6 +229,11 @@ class QuorumMonitor:
         return name == self._local.name or (
             last_contact_at is not None and now - last_contact_at < self._silent_seconds
         )
+
+    def _is_misaddressed(self, seat: Seat, now: float) -> bool:
+        """Return whether another member has this one's address, or only its own messages arrive."""
+        reason = self._messenger.reason(self._messenger.address(seat))
+        return reason.startswith(WRONG_MEMBER) or (bool(reason) and self._is_reachable(seat, now))
 
     def _described(self, member: Member) -> str:
         reason = self._messenger.reason(member)

@@ -263,18 +263,21 @@ class IncomingCall:
             )
             self._refuse(channel, NOT_HERE)
         else:
-            self._register(channel)
+            self._accept(channel, channel.attachment)
         return channel
 
-    def _register(self, channel: PeerChannel) -> None:
+    def _accept(self, channel: PeerChannel, attachment: Attachment) -> None:
         """Make this the member's current call, and report a restart if its run number changed."""
+        channel.attachment = attachment
+        accepting = pb.Accepting(cluster=channel.cluster, member=attachment.member.id)
+        self._notify(pb.Notice(accepting=accepting))
         key = (channel.cluster, channel.member.id)
         earlier = self._calls.holders.get(key)
         is_another = earlier is not None and earlier.run != self.run
         if not is_another or earlier not in self._calls.calls:
             self._calls.holders[key] = self
-            if is_another and channel.attachment is not None:
-                channel.attachment.disconnected(channel.member)  # it was restarted
+            if is_another:
+                attachment.disconnected(channel.member)  # it was restarted
         # Otherwise the caller was started with the id of a member that is still running.
         self._endpoint.on_contact(channel.member.address)
 
@@ -283,9 +286,7 @@ class IncomingCall:
     def attached(self, attachment: Attachment) -> None:
         channel = self._channels.get(attachment.cluster)
         if channel is not None and channel.attachment is None and not channel.is_impostor:
-            channel.attachment = attachment
-            self._notify(pb.Notice(accepting=pb.Accepting(cluster=channel.cluster)))
-            self._register(channel)
+            self._accept(channel, attachment)
 
     def detached(self, attachment: Attachment) -> None:
         channel = self._channels.get(attachment.cluster)

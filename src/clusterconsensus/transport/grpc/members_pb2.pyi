@@ -125,10 +125,12 @@ class Refusing(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Accepting(_message.Message):
-    __slots__ = ("cluster",)
+    __slots__ = ("cluster", "member")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_FIELD_NUMBER: _ClassVar[int]
     cluster: str
-    def __init__(self, cluster: _Optional[str] = ...) -> None: ...
+    member: str
+    def __init__(self, cluster: _Optional[str] = ..., member: _Optional[str] = ...) -> None: ...
 
 class Heard(_message.Message):
     __slots__ = ()

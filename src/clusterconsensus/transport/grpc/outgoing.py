@@ -79,6 +79,8 @@ class OutgoingCall(Connection):
         self._wakeup = asyncio.Event()
         """Wakes the sending task."""
         self._next_ping = 0.0
+        self._members: dict[str, str] = {}
+        """The id of the member that has accepted each cluster's messages on this call."""
         self._deadline = asyncio.timeout(None)
         """The deadline for the outstanding hello or ping."""
         self._task = self._loop.create_task(self._run(found), name=f"send to {peer.address}")
@@ -89,7 +91,9 @@ class OutgoingCall(Connection):
         return self._peer.connection is self
 
     def open(self, channel: Channel) -> None:
-        """Do nothing: each message names its cluster, so channels need no announcement."""
+        """Check the channel's member. Each message names its cluster, so nothing is announced."""
+        if member_id := self._members.get(channel.attachment.cluster):
+            channel.on_accepted(member_id)
 
     def close(self, channel: Channel) -> None:
         if self._is_ready:
@@ -217,10 +221,12 @@ class OutgoingCall(Connection):
                 self._wait_until(None)
             case "refusing":
                 for channel in self._channels_of(notice.refusing.cluster):
+                    self._members.pop(notice.refusing.cluster, None)
                     self._peer.refused(channel, notice.refusing.reason)
             case "accepting":
                 for channel in self._channels_of(notice.accepting.cluster):
-                    channel.is_taken()
+                    self._members[notice.accepting.cluster] = notice.accepting.member
+                    channel.on_accepted(notice.accepting.member)
 
     def _welcomed(self, run: int) -> None:
         self._wait_until(None)

@@ -38,6 +38,8 @@ from clusterconsensus.util.checksum import crc32
 T = TypeVar("T")
 
 CHECKSUM_HEADER = "Clusterconsensus-Checksum"
+MEMBER_HEADER = b"clusterconsensus-member"
+"""In a response: the URL-encoded id of the member, which shows the sender whom it has reached."""
 NO_CHECKSUM = "none"
 
 SEVERAL = "messages"

@@ -19,11 +19,13 @@ from collections import deque
 from collections.abc import Sequence
 from http import HTTPStatus
 from typing import cast
+from urllib.parse import unquote
 
 from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.frames import Fault, FrameError
 from clusterconsensus.transport.http.bodies import (
     CHECKSUM_HEADER,
+    MEMBER_HEADER,
     SEVERAL,
     PackedMessage,
     Reader,
@@ -57,6 +59,7 @@ class Response:
     def __init__(self) -> None:
         self.status = 0
         self.checksum = b""
+        self.member_id = ""
         self.body = bytearray()
         self.is_last = False
         """Whether the server closes the connection after this response."""
@@ -182,6 +185,8 @@ class OutgoingConnection(SocketConnection, asyncio.Protocol):
     def on_header(self, name: bytes, value: bytes) -> None:
         if name.lower() == CHECKSUM_HEADER.lower().encode():
             self._response.checksum = value
+        elif name.lower() == MEMBER_HEADER:
+            self._response.member_id = unquote(value)
 
     def on_headers_complete(self) -> None:
         self._response.status = self._parser.get_status_code()
@@ -226,7 +231,7 @@ class OutgoingConnection(SocketConnection, asyncio.Protocol):
         if not self._is_ready:
             peer.welcomed(self)
         if response.status in (HTTPStatus.OK, HTTPStatus.NO_CONTENT):
-            channel.is_taken()
+            channel.on_accepted(response.member_id)
             if body:
                 answers = self._reader.read(SEVERAL, body)
                 if impostor(answers, endpoint.tls, self.names) is None:

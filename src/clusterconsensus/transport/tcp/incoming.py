@@ -415,10 +415,12 @@ class IncomingConnection(asyncio.BufferedProtocol):
             self._endpoint.log.note(self.host, "cluster", f"{reason}: refused")
             self._refuse_channel(channel, reason)
         else:
-            self._register(channel)
+            self._accept_channel(channel, attachment)
 
-    def _register(self, channel: IncomingChannel) -> None:
-        """Register this connection for the channel's member."""
+    def _accept_channel(self, channel: IncomingChannel, attachment: Attachment) -> None:
+        """Confirm a channel, and register this connection for its member."""
+        channel.attachment = attachment
+        self._reply(Accepted(channel.number, attachment.member.id))
         holders = self._server.holders.setdefault((channel.cluster, channel.member.id), {})
         for earlier in holders:
             if earlier is not self and earlier.run == self.run:
@@ -450,9 +452,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
         for channel in self._channels.values():
             is_here = channel.attachment is not None or channel.is_impostor
             if channel.cluster == attachment.cluster and not is_here:
-                channel.attachment = attachment
-                self._reply(Accepted(channel.number))
-                self._register(channel)
+                self._accept_channel(channel, attachment)
 
     def detached(self, attachment: Attachment) -> None:
         for channel in self._channels.values():

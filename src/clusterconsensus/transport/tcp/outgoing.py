@@ -174,10 +174,10 @@ class OutgoingConnection(SocketConnection, asyncio.BufferedProtocol):
             case Refused(channel=number, reason=reason):
                 if (channel := peer.channels.get(number)) is not None:
                     peer.refused(channel, reason)
-            case Accepted(channel=number):
+            case Accepted(channel=number, id=member_id):
                 channel = peer.channels.get(number)
                 if channel is not None and peer.leads_to(self, channel):
-                    channel.is_taken()
+                    channel.on_accepted(member_id)
             case _:
                 raise FrameError(
                     Fault.MALFORMED, f"received an unexpected {type(message).__name__}"
@@ -192,6 +192,9 @@ class OutgoingConnection(SocketConnection, asyncio.BufferedProtocol):
             return
         self.timer = self._loop.call_later(CONNECTION_SECONDS / 10, self._grown_old)
         self._peer.renew()
+
+    def retire(self) -> None:
+        self.finish()  # earlier messages are still sent
 
     def finish(self) -> None:
         queue = self._peer.queue
