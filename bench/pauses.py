@@ -32,6 +32,12 @@ QUICK_SESSIONS = 40_000
 """There are a quarter as many queue entries, of which half are delayed, and as many results."""
 
 MAX_BLOCK_MS = 100
+LIMITED = (
+    "longest_block",
+    "snapshots.longest_block_with_threads",
+    "clear.longest_block_with_threads",
+)
+"""The figures with that target. A snapshot's copy is freed in a thread, so those count there."""
 MAX_MEMORY_RATIO = 1.1
 
 SESSION, TICKET, RESULT = b"s" * 200, b"t" * 80, b"r" * 400
@@ -56,7 +62,7 @@ def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
     ratio = "ratio.pauses.memory.current_vs_baseline"
     figures.ratio(ratio, ["pauses.current.memory"], [f"pauses.{BASELINE}.memory"])
     for each in figures.summaries():
-        is_block = each.name.startswith("pauses.current.") and each.name.endswith("longest_block")
+        is_block = each.name.startswith("pauses.current.") and each.name.endswith(LIMITED)
         limit = MAX_BLOCK_MS if is_block else MAX_MEMORY_RATIO
         if (is_block or each.name == ratio) and each.max > limit:
             figures.fail(each.name, f"{each.max:.2f} {each.unit} exceeds the target of {limit}")
@@ -150,7 +156,10 @@ class Scenario:
         found = cluster.running["a"].call(Command("version"), str)
         if (found == BASELINE) != (self._version == BASELINE):
             raise BenchError(f"the members for {self._version} run version {found}")
-        phases = self.fill, self.catch_up, self.restart, self.election, self.writes, self.clear
+        phases = (
+            *(self.fill, self.catch_up, self.restart, self.election),
+            *(self.writes, self.snapshots, self.clear),
+        )
         async with self._store:
             for phase in phases:
                 await phase()
@@ -160,10 +169,6 @@ class Scenario:
 
     async def fill(self) -> None:
         """Fill the store while a follower is down, which saves a third of the work."""
-
-        async def put_sessions(number: int) -> None:
-            numbers = range(number * SESSIONS_AT_ONCE, (number + 1) * SESSIONS_AT_ONCE)
-            await self._cache.set(dict.fromkeys(map(_key, numbers), SESSION), ttl=TTL_SECONDS)
 
         async def put_entries(number: int) -> None:
             """Write the keys of ``Queue.put`` in bulk. The delayed entries come first."""
@@ -180,7 +185,7 @@ class Scenario:
 
         tasks, queue, due = self._sessions // 4, QueueKeys(b"tasks"), time.time() + TTL_SECONDS
         self._cluster.kill(self._cluster.catch_up()[0])
-        await _repeat(put_sessions, self._sessions // SESSIONS_AT_ONCE, 2)
+        await _repeat(self._put_sessions, self._sessions // SESSIONS_AT_ONCE, 2)
         await _repeat(put_entries, tasks // ENTRIES_AT_ONCE, 4)
         await _repeat(put_result, tasks, 256)
 
@@ -212,12 +217,29 @@ class Scenario:
         members = self._cluster.running.values()
         self._add("memory", max(resident_bytes(each.pid) for each in members) / 2**20, "MiB")
 
+    async def snapshots(self) -> None:
+        """Grow to a million keys. Then overwrite sessions all over the store during snapshots."""
+        batches = self._sessions // SESSIONS_AT_ONCE
+        await _repeat(lambda number: self._put_sessions(batches + number), 3 * batches // 4, 2)
+        await self._during_snapshots(_repeat(self._put_sessions, batches // 4, 2))
+
     async def clear(self) -> None:
-        """Clear the sessions, and write until the history of that has been compacted."""
-        await self._cache.clear()
+        """Clear the sessions during snapshots, and write until that history has been compacted."""
+        await self._during_snapshots(self._cache.clear())
         if left := (await self._store.range(".caches/", limit=1)).count:
             raise BenchError(f"clear has left {left} sessions")
         await self._work(self._sessions // 400)
+
+    async def _during_snapshots(self, work: Awaitable[object]) -> None:
+        """Let the members take one snapshot after another until the work has ended."""
+        working = asyncio.ensure_future(work)
+        while not working.done():
+            await asyncio.to_thread(self._cluster.snapshot)
+        await working
+
+    async def _put_sessions(self, number: int) -> None:
+        numbers = range(number * SESSIONS_AT_ONCE, (number + 1) * SESSIONS_AT_ONCE)
+        await self._cache.set(dict.fromkeys(map(_key, numbers), SESSION), ttl=TTL_SECONDS)
 
     async def _work(self, count: int) -> None:
         """Overwrite this many sessions. Every tenth also enqueues a task, and finishes one."""

@@ -438,6 +438,14 @@ def test_snapshot_retries_back_off(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         assert tried == [(0, 1), (100, 2), (300, 3), (600, 4), (900, 5)]
         with pytest.raises(SnapshotError, match="raised ValueError"):
             await stand.snapshots.request()  # an explicit request is not delayed
+        state.answer, clock = None, 5_000.0
+        stand.snapshots.take()
+        stand.hand.steps()
+        state.answer, failed = ValueError("again"), stand.snapshots.failed
+        stand.apply(7)
+        clock += 100  # after a success, the delay starts again
+        stand.snapshots.take()
+        assert stand.snapshots.failed == failed + 2
         stand.snapshots.stop()
 
     run(main())
@@ -630,5 +638,28 @@ def test_snapshot_writer_pauses_frequently(tmp_path: Path) -> None:
         stand.hand.step()
         await wanted
         assert len(stand.pauses) > 20
+
+    run(main())
+
+
+def test_abandoned_snapshot_frees_its_copy_in_the_worker(tmp_path):
+    ended = []
+
+    def chunks():
+        try:
+            for _ in range(100):
+                yield bytes(2**20)
+        finally:
+            ended.append(True)
+
+    async def main():
+        state = Failing()
+        state.answer = chunks()
+        stand = Stand(tmp_path, state, snapshot_entries=2)
+        stand.apply(2)
+        stand.snapshots.abandon()
+        stand.hand.steps()
+        assert (ended, stand.taken) == ([True], [])
+        stand.snapshots.stop()
 
     run(main())

@@ -22,7 +22,7 @@ from clusterconsensus.machine.digests.sample import START, Path, Sample
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.replicated_data import started
 from clusterconsensus.runtime.sliced_steps import SlicedSteps
-from clusterconsensus.runtime.snapshots.snapshotter import Pacer
+from clusterconsensus.runtime.snapshots.snapshotter import Pacer, closing_chunks
 from clusterconsensus.storage import snapshot_store
 from clusterconsensus.util.clock import duration_clock
 from clusterconsensus.util.printable import LONGEST_ERROR, printable
@@ -182,8 +182,9 @@ class Digester:
         def consume() -> Digests:
             chunks: Iterable[bytes] = [content] if isinstance(content, bytes) else content
             digest = blake2b(digest_size=8)
-            for chunk in snapshot_store.given(WHOLE_STATE, chunks, snapshot_store.Pacer(pacer)):
-                digest.update(chunk)
+            with closing_chunks(content):
+                for chunk in snapshot_store.given(WHOLE_STATE, chunks, snapshot_store.Pacer(pacer)):
+                    digest.update(chunk)
             return {WHOLE_STATE: int.from_bytes(digest.digest(), "big")}
 
         def done(digests: Digests | None, error: Exception | None) -> None:
