@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import cast
 
+import pytest
+
 from clusterconsensus.consensus.types import SnapshotId
 from clusterconsensus.errors import DamagedError
 from clusterconsensus.runtime.snapshots.scrubber import SLICE_BYTES, Scrubber
@@ -224,3 +226,17 @@ def test_idle_scrubber_uses_one_timer_per_pass(tmp_path: Path) -> None:
 
     world.run(main())
     assert world.events < 60 + 60 + 10, "a timer each, and what the fake tells of each"
+
+
+@pytest.mark.parametrize("error", [MemoryError(), RuntimeError("can't start new thread")])
+def test_lack_of_memory_or_threads_is_not_corruption(tmp_path, error):
+    async def main():
+        stand = Stand(snapshots_in(tmp_path, 1), 100, 100)
+        stand.journal.damage = error
+        stand.scrubber.start()
+        await stand.pass_once()
+        await stand.pass_once()
+        stand.scrubber.stop()
+        assert stand.damage == []
+
+    run(main())

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from unittest.mock import Mock
 
 import pytest
 
 from clusterconsensus.runtime.worker import ThreadWorker, Worker, call
-from tests.patience import until
+from tests.patience import PATIENCE, until
 from tests.runtime.helpers import run
 
 
@@ -149,6 +150,36 @@ def test_thread_start_failure_is_tolerated_only_at_interpreter_shutdown(
         else:
             with pytest.raises(RuntimeError, match="can't start"):
                 await call(worker, lambda: 3)
+        await worker.aclose()
+
+    run(main())
+
+
+def test_result_is_delivered_once_there_is_memory_again(monkeypatch):
+    monkeypatch.setattr("clusterconsensus.runtime.worker.RETRY_SECONDS", 0.0)
+
+    async def main():
+        loop, worker = asyncio.get_running_loop(), ThreadWorker("eight")
+
+        def fail_once(*_):
+            del loop.call_soon_threadsafe
+            raise MemoryError
+
+        loop.call_soon_threadsafe = fail_once
+        assert await asyncio.wait_for(call(worker, lambda: 3), PATIENCE) == 3
+        await worker.aclose()
+
+    asyncio.run(main())
+
+
+def test_thread_that_cannot_start_fails_only_its_call(monkeypatch):
+    async def main():
+        worker, errors = ThreadWorker("nine"), []
+        with monkeypatch.context() as patch:
+            patch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("no thread")))
+            worker.call(lambda: 3, lambda _, error: errors.append(str(error)))
+        assert await call(worker, lambda: 4) == 4
+        assert errors == ["no thread"]
         await worker.aclose()
 
     run(main())

@@ -2,7 +2,8 @@
 
 A system call on a stuck disk cannot be cancelled, and any step of startup or shutdown may be
 waiting for one. So the limit runs on its own thread and ends the process without cleanup, which the
-journal treats like any crash.
+journal treats like any crash. The thread starts early, because a process that has run out of memory
+cannot start one.
 """
 
 from __future__ import annotations
@@ -26,19 +27,22 @@ class ExitDeadline:
         self._cause = cause
         self._seconds = seconds
         self._status = status
-        self._timer = threading.Timer(seconds, self._exit)
-        self._timer.daemon = True
+        self._started, self._cancelled = threading.Event(), threading.Event()
+        threading.Thread(target=self._run, name="exit deadline", daemon=True).start()
 
     def start(self) -> None:
         """Start the countdown. Later calls do nothing."""
-        if self._timer.ident is None:
-            self._timer.start()
+        self._started.set()
 
     def cancel(self) -> None:
         """Stop the countdown."""
-        self._timer.cancel()
+        self._cancelled.set()
+        self._started.set()
 
-    def _exit(self) -> None:
+    def _run(self) -> None:
+        self._started.wait()
+        if self._cancelled.wait(self._seconds):
+            return
         text = (
             f"shutdown timed out after {self._seconds:g} s; {self._cause}. Exiting "
             "now; no acknowledged change is lost"

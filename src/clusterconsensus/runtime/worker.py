@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+import time
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from typing import Protocol, TypeVar
@@ -15,6 +16,8 @@ ResultT = TypeVar("ResultT")
 
 IDLE_SECONDS = 10.0
 """A thread that has had nothing to do for this long ends; the next call starts another one."""
+RETRY_SECONDS = 0.1
+"""How long a thread waits for the memory that it needs to report a result."""
 
 
 _GREEN = (
@@ -91,10 +94,14 @@ class ThreadWorker:
                 outcome: tuple[ResultT | None, Exception | None] = (None, error)
             else:
                 outcome = (result, None)
-            try:
-                loop.call_soon_threadsafe(done, *outcome)
-            except RuntimeError:
-                # The loop was closed while the participant ran; the result has no receiver.
+            while True:
+                try:
+                    loop.call_soon_threadsafe(done, *outcome)
+                except MemoryError:  # without the result, the member would wait for ever
+                    time.sleep(RETRY_SECONDS)
+                    continue
+                except RuntimeError:
+                    pass  # the loop was closed while the participant ran; there is no receiver
                 return
 
         with self._lock:
@@ -103,8 +110,9 @@ class ThreadWorker:
                 try:
                     thread.start()
                 except RuntimeError as error:
-                    if "shutdown" not in str(error):
-                        raise
+                    if "shutdown" not in str(error):  # no memory, or too many threads
+                        loop.call_soon(done, None, error)
+                        return
                 else:
                     self._thread = thread
             if self._thread is not None:

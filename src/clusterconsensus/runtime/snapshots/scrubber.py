@@ -107,7 +107,9 @@ class Scrubber:
     def _on_read(self, count: int | None, error: Exception | None) -> None:
         if self._stopped:
             return
-        if error is not None:
+        if isinstance(error, MemoryError | RuntimeError):
+            self._left = []  # a lack of memory or threads is not corruption; the next pass retries
+        elif error is not None:
             self._note(error)
         elif count is not None:
             self.bytes += count
@@ -140,7 +142,7 @@ class Scrubber:
 
     def _note(self, error: Exception) -> None:
         snapshot = self._reading
-        # Treat any read error as corruption.
+        # Treat any other read error as corruption.
         detail = str(error)
         if not isinstance(error, ConsensusError):
             detail = f"{type(error).__name__}: {error}"

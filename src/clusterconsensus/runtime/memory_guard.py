@@ -1,0 +1,68 @@
+"""Ends a process that runs nothing but a member when it has run out of memory.
+
+Under ``ulimit -d`` or ``-v``, or without overcommit, the kernel refuses memory instead of killing
+the process. Any allocation can then fail, also those of a clean stop. The event loop drops a
+callback that fails, and ``Thread.start`` waits for ever for a thread that fails early. So the
+process exits without cleanup, which the journal treats like any crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import mmap
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+CHECK_SECONDS = 1.0
+SPARE_BYTES = 2 * 1024 * 1024
+"""A process that cannot get this much is out of memory: Python takes it in pieces of 1 MiB."""
+REASON = (
+    b"clusterconsensus: the member ran out of memory; raise its limit (ulimit -d, -v) or lower the "
+    b"quota. Exiting now; no acknowledged change is lost\n"
+)
+
+
+@contextmanager
+def memory_guard(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Exit with status 1 at an unhandled ``MemoryError``, or when no memory is left."""
+    ended, earlier_hook = threading.Event(), threading.excepthook
+
+    def on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        _exit_for(context.get("exception"))
+        loop.default_exception_handler(context)
+
+    def on_thread_error(details: threading.ExceptHookArgs) -> None:
+        _exit_for(details.exc_value)
+        earlier_hook(details)
+
+    loop.set_exception_handler(on_loop_error)
+    threading.excepthook = on_thread_error
+    threading.Thread(target=_watch, args=[ended], name="memory guard", daemon=True).start()
+    try:
+        yield
+    finally:
+        threading.excepthook = earlier_hook
+        ended.set()
+
+
+def _watch(ended: threading.Event) -> None:
+    try:
+        while not ended.wait(CHECK_SECONDS):
+            mmap.mmap(-1, SPARE_BYTES, mmap.MAP_PRIVATE).close()  # no page is touched
+    except (MemoryError, OSError, RuntimeError):  # the last for a lock that cannot be allocated
+        _exit()
+
+
+def _exit_for(error: object) -> None:
+    if isinstance(error, MemoryError):
+        _exit()
+
+
+def _exit() -> None:
+    try:
+        os.write(2, REASON)  # logging needs memory
+    finally:
+        os._exit(1)

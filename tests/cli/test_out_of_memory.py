@@ -1,0 +1,77 @@
+"""A process that runs nothing but a member exits when it has run out of memory."""
+
+import sys
+from contextlib import closing
+
+import pytest
+
+from tests.harness.ports import Ports
+from tests.harness.processes import Process
+from tests.patience import PATIENCE
+
+PROGRAM = """
+import asyncio, os, re, resource, signal, sys, threading
+from clusterconsensus.cli import main
+from clusterconsensus.cli.commands import serve
+from clusterconsensus.runtime import memory_guard
+
+def fail(kind):
+    raise kind
+
+def in_callback(kind=MemoryError):
+    asyncio.get_running_loop().call_soon(fail, kind)
+
+def in_thread(kind=MemoryError):
+    thread = threading.Thread(target=fail, args=[kind])
+    thread.start()
+    thread.join()
+
+def while_blocked():
+    with open("/proc/self/status") as file:
+        used = 1024 * int(re.search(r"VmData:\\s*(\\d+)", file.read())[1])
+    resource.setrlimit(resource.RLIMIT_DATA, (used, used))
+    threading.Event().wait()
+
+def other_errors():
+    in_callback(KeyError)
+    in_thread(IndexError)
+    threading.Thread.start = lambda _: fail(RuntimeError("can't start new thread"))
+    os.kill(os.getpid(), signal.SIGTERM)
+
+memory_guard.CHECK_SECONDS = 0.05
+serve.notify_service_manager = lambda text: "READY" in text and globals()[sys.argv[1]]()
+sys.exit(main(sys.argv[2:]))
+"""
+
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs the data limit of Linux")
+
+
+def serve(tmp_path, fault):
+    with closing(Ports()) as ports:
+        options = ["--name=a", f"--members=a={ports.take()}", f"--client={ports.take()}"]
+        command = [sys.executable, "-c", PROGRAM, fault, "serve", *options]
+        with Process([*command, "--directory", tmp_path / "a"], tmp_path / "log") as process:
+            return process.wait(PATIENCE), process.logged(100_000)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param("in_callback", marks=pytest.mark.slow),
+        pytest.param("in_thread", marks=pytest.mark.slow),
+        pytest.param("while_blocked", marks=on_linux),
+    ],
+)
+def test_serve_exits_with_the_reason(tmp_path, fault):
+    status, log = serve(tmp_path, fault)
+    assert status == 1
+    assert "the member ran out of memory" in log
+
+
+@pytest.mark.slow
+def test_other_errors_are_logged_and_a_stop_needs_no_new_thread(tmp_path):
+    _, log = serve(tmp_path, "other_errors")
+    assert "KeyError" in log
+    assert "IndexError" in log
+    assert "out of memory" not in log
+    assert "timed out" not in log
