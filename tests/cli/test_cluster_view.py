@@ -161,3 +161,39 @@ def test_silent_listener_is_in_text_and_json_unless_the_master_reports_it(other,
     texts = [each["text"] for each in view.as_dict()["findings"]]
     assert [text.partition(" (")[0] for text in texts] == [other] + ["b did not answer"] * is_shown
     assert all(text in headline(view).plain for text in texts)
+
+
+def without_listener(view, *names):
+    for name in names:
+        view.take("silent", {"cluster": "s", "member": name, "reason": "?", "has_listener": False})
+    return [view.cells(view.members[name])["role"][0] for name in names]
+
+
+@pytest.mark.parametrize(
+    ("change", "role"),
+    [
+        ({}, "connected"),
+        ({"followers": {"b": 0}}, "unreachable"),
+        ({"followers_seconds": {"b": 9.0}}, "unreachable"),
+        ({"connection_errors": {"b": "refused"}}, "unreachable"),
+    ],
+)
+def test_member_without_a_listener_is_shown_as_the_master_sees_it(change, role):
+    view, data = ClusterView(), state("a", "a", "a", "b")
+    data["status"] |= {"followers": {"b": 7}, "followers_seconds": {"b": 0.1}, "last_sequence": 7}
+    data["status"] |= change
+    view.take("state", data)
+    assert without_listener(view, "b") == [role]
+    assert view.is_complete
+    assert view.problems == []
+
+
+@pytest.mark.parametrize(
+    ("seconds", "role"), [(0.1, "master"), (9.0, "unreachable"), (None, "unreachable")]
+)
+def test_follower_shows_its_master_and_does_not_vouch_for_the_others(seconds, role):
+    view, data = ClusterView(), state("a", "b", "a", "b", "c")
+    data["status"]["master_seconds"] = seconds
+    view.take("state", data)
+    assert without_listener(view, "b", "c") == [role, "unknown"]
+    assert "the status of c is unknown (?). Run this on the master's host" in headline(view).plain

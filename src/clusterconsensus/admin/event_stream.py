@@ -4,7 +4,7 @@
 * ``state``: a member's status. Sent every second, and after each of its events.
 * ``notice``: the description of a member's event.
 * ``silent``: why a member's listener is unreachable. Sent after each attempt, with ``findings`` if
-  the cause needs an operator.
+  the cause needs an operator. Sent once with ``has_listener`` false if its address is unknown.
 
 One stream covers the whole cluster, because ``relay`` forwards the other members' events.
 """

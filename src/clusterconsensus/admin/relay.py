@@ -96,6 +96,9 @@ async def _relay(
         follow: Yields the events of the listener at an address.
         own_id: Returns the local cluster's id, to detect another cluster with the same name.
     """
+    if not address:
+        await put(encode("silent", source, reason="no admin listener is known", has_listener=False))
+        return
     beginning = b"data: " + msgspec.json.encode(source).removesuffix(b"}")
     while True:
         reason, found = "the connection was closed", []

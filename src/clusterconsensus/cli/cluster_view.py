@@ -12,12 +12,14 @@ from clusterconsensus.client.admin import AdminClient
 from clusterconsensus.errors import NotAppliedError
 from clusterconsensus.monitoring.health import Rank
 from clusterconsensus.runtime.logger import duration
+from clusterconsensus.runtime.monitors.quorum_monitor import SILENT_SECONDS
 
 COMPLETE_SECONDS = 5.0
 """Time to wait for the other members after the first one has reported."""
 KEPT_SECONDS = 300
 KEPT_NOTICES = 100
 GONE_SECONDS = 20.0
+ASK_MASTER = "Run this on the master's host, or give each member an admin listener"
 UNREPORTED_VERSION = "0.1.0"
 """The version of every release whose status has none."""
 
@@ -44,6 +46,8 @@ class MemberView:
         self.status: dict[str, Any] | None = None
         self.findings: list[dict[str, Any]] = []
         self.silent = ""
+        self.has_listener = True
+        """False if no address of an admin listener is known, so that silence proves nothing."""
         self.fields: list[str] = []
         self.last_contact_at = 0.0
         self.row: dict[str, Any] = {}
@@ -79,6 +83,7 @@ class ClusterView:
         elif event == "silent":
             member.status, member.silent = None, data["reason"]
             member.findings = data.get("findings", [])
+            member.has_listener = data.get("has_listener", True)
         self._forget(member.last_contact_at)
 
     def lose(self) -> None:
@@ -147,10 +152,33 @@ class ClusterView:
         found = self.findings
         lost = {each["text"].partition(" has not answered the master")[0] for each in found}
         for each in self.members.values():
-            if each.silent and not each.findings and each.id not in lost:
+            if not each.silent or each.findings or each.id in lost:
+                continue
+            if each.has_listener:
                 text = f"{each.id} did not answer ({each.silent}). {step}"
-                found.append({"level": "warning", "text": text, "rank": Rank.OTHER})
+            elif self.master is None:
+                text = f"the status of {each.id} is unknown ({each.silent}). {ASK_MASTER}"
+            else:
+                continue  # the master reports on it
+            found.append({"level": "warning", "text": text, "rank": Rank.OTHER})
         return found
+
+    def _role_without_status(self, member: MemberView) -> tuple[str, bool]:
+        """Return a member's role as the others see it, and whether that is a problem."""
+        if not member.silent:
+            return "connecting", False
+        if (master := self.master) is not None:
+            has_answered = master["followers"].get(member.id) and (
+                master["followers_seconds"][member.id] <= SILENT_SECONDS
+                and member.id not in master.get("connection_errors", ())
+            )
+            return ("connected", False) if has_answered else ("unreachable", True)
+        for each in self._statuses():
+            if each["master"] and each["master"]["id"] == member.id:
+                if each["master_seconds"] is not None and each["master_seconds"] <= SILENT_SECONDS:
+                    return "master", False
+                return "unreachable", True
+        return ("unreachable", True) if member.has_listener else ("unknown", False)
 
     @property
     def summary(self) -> str:
@@ -183,7 +211,7 @@ class ClusterView:
             lag = master["last_sequence"] - held
         cells = {"member": (member.id, False), "behind": (_number(lag), False)}
         if status is None:
-            cells["role"] = ("unreachable", True) if member.silent else ("connecting", False)
+            cells["role"] = self._role_without_status(member)
             if silent is not None:
                 cells["master seen"] = (f"silent for {duration(silent)}", silent > 1)
             cells["address"] = (member.silent, False)

@@ -12,6 +12,7 @@ from clusterconsensus.errors import (
     NotAppliedError,
     Outcome,
     OutcomeUnknownError,
+    ParticipantClosedError,
     ReadFailedError,
     SettingsError,
 )
@@ -31,6 +32,7 @@ HINTS: tuple[tuple[type[ConsensusError], str], ...] = (
     (MembershipPendingError, "run 'member list' to see whether the change has completed"),
     (OutcomeUnknownError, "the change may still be applied: check its effect before you repeat it"),
     (NoMasterError, RUN_STATUS),
+    (ParticipantClosedError, "try again later; if that fails too, read the member's log"),
     (ReadFailedError, RUN_STATUS),
     (NotAppliedError, "check that the member is running, and the address, TLS and timeout options"),
 )
@@ -48,4 +50,5 @@ def explain(error: ConsensusError) -> int:
         return INVALID_OPTIONS
     if error.outcome is Outcome.UNKNOWN or isinstance(error, MembershipPendingError):
         return OUTCOME_UNKNOWN
-    return UNAVAILABLE if error.retryable else REJECTED
+    # A member that is starting or stopping has not rejected the request.
+    return UNAVAILABLE if error.retryable or isinstance(error, ParticipantClosedError) else REJECTED

@@ -50,8 +50,8 @@ const handlers = {
   notice(from, { notice }) {
     notices.push(notice);
   },
-  silent(from, { reason, findings = [] }) {
-    Object.assign(from, { status: undefined, findings, silent: reason });
+  silent(from, { reason, findings = [], has_listener: hasListener = true }) {
+    Object.assign(from, { status: undefined, findings, silent: reason, hasListener });
   },
 };
 
@@ -125,6 +125,7 @@ function problemsOf(all) {
   const step = "Check that it runs, and that its admin address is right (--others)";
   const unexplained = all
     .filter(({ id, silent, findings }) => silent && !findings.length && !lost.includes(id))
+    .filter(({ hasListener }) => hasListener || !masterOf(all)) // otherwise the master reports on it
     .map(({ id, silent }) => ({ level: "warning", text: `${id} did not answer (${silent}). ${step}` }));
   return [...problems, ...unexplained].sort((a, b) => rankOf(a) - rankOf(b));
 }
@@ -186,6 +187,17 @@ function cells(one, master) {
   ];
 }
 
+/** Return a member's role as the others see it; as `ClusterView` does. */
+function roleWithoutStatus({ id, hasListener = true }, master) {
+  if (master) {
+    const { followers, followers_seconds: seconds, connection_errors: errors = {} } = master.status;
+    return followers[id] && seconds[id] <= SILENT_SECONDS && !(id in errors) ? "connected" : "unreachable";
+  }
+  const follower = [...members.values()].find(({ status }) => status?.master?.id === id)?.status;
+  if (follower) return (follower.master_seconds ?? Infinity) <= SILENT_SECONDS ? "master" : "unreachable";
+  return hasListener ? "unreachable" : "unknown";
+}
+
 function drawMember(one, master) {
   const row = make("tr", "");
   const name = make("th", "");
@@ -195,7 +207,7 @@ function drawMember(one, master) {
   name.append(dot, one.id, " ", make("small", one.seat?.address ?? ""));
   const role = make("td", "");
   role.role = "cell";
-  const word = one.status?.stopped ? "stopped" : (one.status?.role ?? "unreachable");
+  const word = one.status?.stopped ? "stopped" : (one.status?.role ?? roleWithoutStatus(one, master));
   role.append(make("span", word, `role ${word}`));
   row.append(name, role);
   for (const [head, text, bad] of cells(one, master)) {

@@ -1,0 +1,51 @@
+"""Commands that meet a member which is still starting, or has no admin listener."""
+
+import asyncio
+from contextlib import closing
+
+import pytest
+
+from clusterconsensus.admin import Admin
+from clusterconsensus.cli.main import main
+from clusterconsensus.store import Store
+from tests.harness.ports import Ports
+from tests.participant.helpers import cluster, run
+from tests.patience import PATIENCE, until
+
+
+@pytest.mark.parametrize("options", [[], ["--cluster=store"]])
+@pytest.mark.parametrize(
+    "command", ["kv put k v", "kv get k", "member remove b", "snapshot save FILE", "store locks"]
+)
+def test_command_to_a_starting_member_asks_to_try_again(tmp_path, capsys, command, options):
+    async def scenario(ports):
+        store = Store("a", members={"a": ports.take()}, directory=tmp_path / "a")
+        words = command.replace("FILE", str(tmp_path / "backup")).split()
+        async with Admin(store, address=ports.take()) as admin:
+            seconds = 0.3 if options else PATIENCE  # with a name, the command retries until then
+            given = [*words, f"--address={admin.address}", f"--timeout={seconds}s", *options]
+            return await asyncio.to_thread(main, given)
+
+    with closing(Ports()) as ports:
+        status = asyncio.run(scenario(ports))
+    error = capsys.readouterr().err
+    assert status == 3, error
+    assert "--cluster" not in error
+    assert options or "still starting" in error
+    assert options or "options" not in error
+
+
+def test_status_of_members_without_a_listener_is_well(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(Admin, "_default_admin_address", lambda *_: "")
+
+    async def scenario():
+        async with cluster(tmp_path, "abc") as held:
+            master = await held.has_master()
+            await until(lambda: all(master.status().followers.values()))
+            async with Admin(master, address=held.ports.take()) as admin:
+                return await asyncio.to_thread(main, ["status", f"--address={admin.address}"])
+
+    assert run(scenario()) == 0
+    shown = capsys.readouterr().out
+    assert "all is well" in shown
+    assert shown.count("connected") == 2
