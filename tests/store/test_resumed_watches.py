@@ -41,6 +41,27 @@ async def test_map_reports_each_change_once_across_timeouts(cluster):
 
 
 @at_levels(4)
+async def test_map_remembers_what_its_events_reported_across_a_compaction(cluster):
+    store = cluster.process()
+    numbers = store.map("x", int)
+    await numbers.set("early", 0)
+    async with contextlib.aclosing(numbers.watch()) as watch:
+        await drain(watch)
+        reader = asyncio.create_task(drain(watch))  # these changes arrive as events
+        for key in ("late", "unchanged"):
+            await numbers.set(key, 1)
+        await numbers.delete("early")
+        assert len(await reader) == 3
+        for old, new in (("late", "new"), ("new", "last")):  # the second starts from a reread
+            await numbers.delete(old)
+            await store.compact(await numbers.set(new, 2))
+            assert [(each.key, each.value) for each in await drain(watch)] == [
+                (old, None),
+                (new, 2),
+            ]
+
+
+@at_levels(4)
 async def test_group_and_election_continue_across_timeouts(cluster):
     store = cluster.process()
     members, leaders = WATCHES["group"](store), WATCHES["election"](store)
@@ -48,6 +69,18 @@ async def test_group_and_election_continue_across_timeouts(cluster):
     async with store.group("x").join("a"), store.election("x").lead("a"):
         assert (await drain(members), await drain(leaders)) == ([{"a": b""}], [b"a"])
         assert (await drain(members), await drain(leaders)) == ([], [])
+
+
+@at_levels(4)
+async def test_group_and_election_notice_a_departure_across_a_compaction(cluster):
+    store = cluster.process()
+    members, leaders = WATCHES["group"](store), WATCHES["election"](store)
+    for name in ("a", "b"):
+        readers = asyncio.gather(drain(members), drain(leaders))
+        async with store.group("x").join(name), store.election("x").lead(name):
+            assert [items[-1] for items in await readers] == [{name: b""}, name.encode()]
+        await store.compact(await store.map("y", int).set("a", 1))
+        assert (await drain(members), await drain(leaders)) == ([{}], [None])
 
 
 @pytest.mark.parametrize("kind", WATCHES)
