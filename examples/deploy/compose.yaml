@@ -26,4 +26,5 @@ services:
 
   worker:
     <<: *shop
-    command: clusterconsensus worker shop
+    # A time limit or a crash ends only its own job. Each process loads the whole application.
+    command: clusterconsensus worker shop --processes 2

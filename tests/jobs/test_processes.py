@@ -381,6 +381,14 @@ def test_killed_parent_leaves_no_child_and_no_descendant(site, kill):
 
 
 @slow
+def test_program_with_only_schedules_keeps_no_process_for_queues(site):
+    only = "jobs = Jobs(jobs.store)\njobs.schedule('ticks', every=1)(lambda: note('ticks'))"
+    start(site, 4, more=only)
+    until(lambda: site.lines("ticks") and not is_alive(pids(site, "imports")[0]))
+    assert len(site.lines("imports")) == 2
+
+
+@slow
 def test_forwarded_signal_that_kills_the_children_ends_the_worker(site):
     worker = start(site, 2)
     until_started(site, 2)

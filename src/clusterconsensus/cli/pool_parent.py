@@ -34,9 +34,6 @@ BEAT_SECONDS = 0.25
 SILENT_SECONDS = 1.0
 """A child that is silent for this long is blocked, and cannot log where its job hangs."""
 
-SPARE_SECONDS = 600.0
-"""An additional child for schedules is stopped when it has not been needed for this long."""
-
 STABLE_SECONDS = 5.0
 """An idle child that exits within this time after its start is replaced after a backoff."""
 
@@ -147,7 +144,6 @@ class _Pool:
         self._status: int | None = None
         """The exit status so far, once the worker is stopping."""
         self._start_at, self._backoff = 0.0, BACKOFF_SECONDS
-        self._spare_needed_at = 0.0
 
     def run(self) -> int:
         """Run the children until a stop, and return the exit status, or minus a signal."""
@@ -249,28 +245,22 @@ class _Pool:
             child.handed, self._claims = recent | {now: self._claims}, []
 
     def _resize(self) -> None:
-        """Start the missing children, and stop those that are not needed."""
+        """Start the missing children. For schedules, one must be free unless all of them run."""
         if self._program is None:
             return
+        now = steady_seconds()
         for role in (QUEUES, SCHEDULES):
             children = [each for each in self._children if each.role == role]
-            wanted = self._wanted(role, self._program[role], children)
-            if len(children) < wanted and steady_seconds() >= self._start_at:
-                for _ in range(wanted - len(children)):
-                    self._start(role)
-            if sum(not each.is_stopping for each in children) > wanted:
-                for child in [each for each in children if each.is_idle][:1]:
+            if role == SCHEDULES:
+                busy = sum(now - each.busy_since >= BEAT_SECONDS for each in children)
+                wanted = min(self._program[role], busy + 1)
+            else:
+                wanted = self._size if self._program[role] else 0
+            for _ in range(wanted - len(children) if now >= self._start_at else 0):
+                self._start(role)
+            for child in children:
+                if child.is_idle and not wanted:
                     child.stop()
-
-    def _wanted(self, role: str, registered: int, children: list[_Child]) -> int:
-        if role == QUEUES:
-            return self._size if registered else 0
-        now = steady_seconds()
-        busy = sum(now - each.busy_since >= BEAT_SECONDS for each in children)
-        if busy + 1 >= len(children):
-            self._spare_needed_at = now
-        spares = len(children) if now < self._spare_needed_at + SPARE_SECONDS else 0
-        return min(registered, max(busy + 1, spares))
 
     def _start(self, role: str) -> None:
         try:

@@ -34,6 +34,8 @@ DIRECTORY = os.getcwd()  # before the program is imported
 class Parent:
     """The connection to the parent process. It observes this process's attempts."""
 
+    remedy = "replacing the worker unless it ends"
+
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         self._lock = threading.Lock()

@@ -24,6 +24,9 @@ current_attempt = ContextVar["Attempt | None"]("clusterconsensus.attempt", defau
 class Observer(Protocol):
     """The worker command, which can replace its process. It is called from any thread."""
 
+    remedy: str
+    """What happens to a job that hangs, for the log."""
+
     def on_change(self, attempt: Attempt) -> None: ...
 
 
@@ -82,10 +85,8 @@ class Attempt:
         """Log where the job hangs, and replace its loop unless an observer replaces the process."""
         self.hangs, self.loop.overdue = True, self.reason
         observer = Attempt.observer
-        remedy = "replacing the worker unless" if observer else "it is not retried until"
-        logger.error(
-            "%s hangs after its time limit; %s it ends", self.title, remedy, exc_info=error
-        )
+        remedy = observer.remedy if observer else "it is not retried until it ends"
+        logger.error("%s hangs after its time limit; %s", self.title, remedy, exc_info=error)
         if observer is None:
             with contextlib.suppress(RuntimeError):  # the event loop is closed
                 self.replace_loop()

@@ -42,6 +42,8 @@ class SoleJob:
         report: Sends this state to the parent process. It is called from any thread.
     """
 
+    remedy = "ending its process"
+
     def __init__(self, permit: Permit, runs_schedules: bool, report: Callable[[], None]) -> None:
         self.permit = permit
         self.runs_schedules = runs_schedules
