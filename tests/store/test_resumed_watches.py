@@ -24,6 +24,12 @@ async def drain(watch):
     return items
 
 
+async def unsubscribed(cluster, others=0):
+    """Let unread watches close their streams, so that they miss what a compaction removes."""
+    await asyncio.sleep(5)
+    assert len(cluster.state.watches) == others
+
+
 @at_levels(4)
 async def test_map_reports_each_change_once_across_timeouts(cluster):
     store = cluster.process()
@@ -53,6 +59,7 @@ async def test_map_remembers_what_its_events_reported_across_a_compaction(cluste
         await numbers.delete("early")
         assert len(await reader) == 3
         for old, new in (("late", "new"), ("new", "last")):  # the second starts from a reread
+            await unsubscribed(cluster)
             await numbers.delete(old)
             await store.compact(await numbers.set(new, 2))
             assert [(each.key, each.value) for each in await drain(watch)] == [
@@ -79,6 +86,7 @@ async def test_group_and_election_notice_a_departure_across_a_compaction(cluster
         readers = asyncio.gather(drain(members), drain(leaders))
         async with store.group("x").join(name), store.election("x").lead(name):
             assert [items[-1] for items in await readers] == [{name: b""}, name.encode()]
+            await unsubscribed(cluster, others=2)  # each holder watches its own key
         await store.compact(await store.map("y", int).set("a", 1))
         assert (await drain(members), await drain(leaders)) == ([{}], [None])
 
