@@ -48,6 +48,7 @@ def test_failed_task_fires_the_alert_for_a_week_and_then_leaves_nothing(app):
     assert (letter.error, letter.tries) == ("ValueError: no luck 2", 2)
     assert letter.host == refreshed(result).worker_ids[1]
     assert result.id.encode() in letter.value
+    assert (letter.task_name, letter.task_id) == (result.task.module_path, result.id)
     app.store.advance(7 * DAY - 600)
     finding = in_store(app, problems)[1][0]
     assert (alerts(app), listed()) == (["QueueHasDeadLetters"], {result.id})

@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import Put
 from clusterconsensus.store.member.scans import Scanner
 from tests.store.virtual import at_levels, hold, inspector, only_at_levels, started, stop
@@ -36,6 +37,24 @@ async def test_running_job_is_listed_with_its_host_until_it_ends(cluster):
     await asyncio.sleep(40)
     assert await running(cluster) == []
     await stop(*holders)
+
+
+@at_levels(9)
+async def test_registered_task_is_named_while_it_runs_and_after_it_has_failed(cluster):
+    jobs = Jobs(cluster.process())
+
+    @jobs.task(name="shop.export", max_tries=1)
+    async def export():
+        await asyncio.sleep(10)
+        raise KeyError
+
+    result = await export.enqueue()
+    async with jobs:
+        await asyncio.sleep(5)
+        [row] = await running(cluster)
+        await asyncio.sleep(10)
+    [letter] = await export.queue.dead_letters()
+    assert {(each.task_name, each.task_id) for each in (row, letter)} == {(export.name, result.id)}
 
 
 @only_at_levels(3, 8, reason="their claims name no consumer")
