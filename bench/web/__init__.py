@@ -2,5 +2,5 @@
 
 Every variant has three hosts of four worker processes (``deployments``). The workers (``child``)
 execute the same ``scenarios`` through an interface that hides the client library (``backends``,
-``jobs``).
+``jobs``, ``bulk``).
 """

@@ -12,6 +12,7 @@ from functools import partial
 from time import monotonic, sleep
 
 from bench.processes import BenchError, Command, die_with_parent, serve_blocking
+from bench.web import bulk
 from bench.web.backends import VALUE, RedisBackend, StoreBackend
 from bench.web.jobs import KINDS, STOP
 
@@ -97,6 +98,10 @@ class Worker:
         """Put ``count`` jobs, and then stop ``outstanding`` consumers."""
         for value in [VALUE] * command.count + [STOP] * command.outstanding:
             self._jobs.put(value)
+
+    def produce_in_bulk(self, command: Command) -> float:
+        """Enqueue ``count`` jobs with the function ``path`` of ``bulk``, and return the seconds."""
+        return getattr(bulk, command.path)(self._backend, command.count)
 
     def consume(self, command: Command) -> list[float]:
         """Return the time at which each job ran."""

@@ -23,6 +23,7 @@ from bench.web.deployments import HOSTS, OURS, VARIANTS, Deployment, ask_all, re
 TURNS = 5
 """How often each variant is measured for one figure."""
 CONSUMERS = 4
+BULK_JOBS = 10_000
 FAILURES = {"failover_killed": signal.SIGKILL, "failover_frozen": signal.SIGSTOP}
 FAILOVERS = 3
 """How often each failure is measured for one figure."""
@@ -94,6 +95,12 @@ class _JobRate:
         return Turn([rate], count)
 
 
+def _in_bulk(ours: str, system: Deployment, seconds: float) -> Turn:
+    function = ours if system.variant in OURS else "rq_enqueue_many"
+    command = Command("produce_in_bulk", path=function, count=BULK_JOBS)
+    return Turn([ask_all(system.workers[:1], command, float)[0] * 1e3])
+
+
 def _beside_computation(hosts: int, percent: int, system: Deployment, seconds: float) -> Turn:
     """Time 120 increments a second at the followers, while one worker of ``hosts`` computes."""
     end = monotonic() + 3 * seconds
@@ -148,7 +155,12 @@ TIMED = {
     "busy_thread": Row(_beside_thread),
     "start": Row(_new_worker),
 }
-ROWS = (*TIMED, "memory", "idle", "failover")
+BULK = {
+    "bulk_tasks": Row(partial(_in_bulk, "enqueue_many"), variants=[*OURS, "redis"]),
+    "bulk_values": Row(partial(_in_bulk, "put_many"), variants=[*OURS, "redis"]),
+}
+"""These come last, because their history would count as memory, and be compacted while idle."""
+ROWS = (*TIMED, "memory", "idle", "failover", *BULK)
 """The names by which rows can be selected."""
 
 
@@ -171,8 +183,7 @@ def measure(
             _add_memory(figures, systems)
         for name, row in TIMED.items():
             if name in rows:
-                chosen = [system for system in systems if system.variant in row.variants]
-                _take_turns(figures, name, chosen, seconds)
+                _take_turns(figures, name, row, systems, seconds)
         if "memory" in rows:
             for system in systems:
                 size = resident_bytes(system.servers[0]) / MIB
@@ -184,10 +195,15 @@ def measure(
             for system in systems:
                 if system.variant in OURS:
                     _add_failovers(figures, system)
+        for name, row in BULK.items():
+            if name in rows:
+                _take_turns(figures, name, row, systems, seconds)
 
 
-def _take_turns(figures: Figures, name: str, systems: list[Deployment], seconds: float) -> None:
-    row = TIMED[name]
+def _take_turns(
+    figures: Figures, name: str, row: Row, systems: list[Deployment], seconds: float
+) -> None:
+    systems = [system for system in systems if system.variant in row.variants]
     samples, costs = defaultdict(list), defaultdict(list)
     for number in range(TURNS):
         for index in range(number, number + len(systems)):

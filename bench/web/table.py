@@ -29,6 +29,10 @@ SECTIONS = {
         "jobs_rq_4": "four producers",
         "jobs_rq_backlog": "a backlog",
     },
+    "time to enqueue 10,000: ratio to RQ's enqueue_many on default Redis": {
+        "bulk_tasks": "enqueue_many, target at most 2",
+        "bulk_values": "put_many, target below 1",
+    },
     "time of an increment at a follower when the master fails": {
         "failover_killed": "",
         "failover_frozen": "",
@@ -66,7 +70,7 @@ SECTIONS = {
 
 
 def _baseline(row: str) -> str:
-    return f"web.{row}.{'redis' if row.startswith('jobs_rq') else 'durable'}"
+    return f"web.{row}.{'redis' if row.startswith(('jobs_rq', 'bulk_')) else 'durable'}"
 
 
 def add_ratios(figures: Figures) -> None:
