@@ -4,6 +4,7 @@ An effect on an application's process also needs a row in ``docs/design.md``.
 """
 
 import ast
+import re
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,11 @@ NAMES = {
     "hooks": {"setprofile", "settrace", "addaudithook", "sys.monitoring", "CallDetector"},
     "modules": {"sys.modules"},
 }
+
+MAY_HAVE_ACCESS = re.compile(
+    r"\b({})\b".format("|".join(each.split(".")[-1] for kind in NAMES.values() for each in kind))
+)
+"""Saves parsing most modules."""
 
 ALLOWED = {
     "calls/refusals": ("modules", "finds a refusal's class in a script"),
@@ -101,7 +107,7 @@ def names_in(source):
 
 
 def access_of(source):
-    names = set(names_in(source))
+    names = set(names_in(source)) if MAY_HAVE_ACCESS.search(source) else set()
     return {kind for kind, signs in NAMES.items() if names & signs}
 
 
