@@ -1,6 +1,7 @@
-"""The Django and FastAPI examples of jobs.md run in real processes, and stay short."""
+"""The examples of jobs.md run in real processes, and the calls in its table work."""
 
 import contextlib
+import json
 import re
 import shlex
 import signal
@@ -8,34 +9,38 @@ from http.client import HTTPConnection
 
 import pytest
 
-from tests.documents import DOCS, read
+from clusterconsensus.jobs import Jobs, current_task
+from clusterconsensus.testing import BlockingTemporaryStore
+from tests.documents import DOCS, FENCE, read
+from tests.harness.ports import Ports, is_listening
 from tests.jobs.processes import Site
 from tests.manual.pages import tabs
 from tests.patience import PATIENCE
 from tests.sync.helpers import served, until
 
 PAGE = read(DOCS / "jobs.md")
-DJANGO, FASTAPI = tabs("docs/jobs.md")
-CALL, OUTPUT = re.search(r"a view calls `(.+?)`, one process prints `(.+?)`", PAGE).groups()
+FLASK, FASTAPI = tabs("docs/jobs.md")
+[NIGHTLY] = [source for _, source in FENCE.findall(PAGE) if "@jobs.schedule" in source]
+_, *WORKER = shlex.split(re.search(r"```sh\n(.*)\n", PAGE)[1])
+PATH, VALUE = re.search(r"`POST (.+?)` returns .*? with the value `(.+?)`", PAGE, re.S).groups()
+OUTPUT = re.search(r"one prints `(.+?)`", PAGE)[1]
 
-MAIL = """
-import dataclasses, os
-{imports}
+DJANGO = """
+import os
+from django.contrib.contenttypes import models
+from django.db import connection
 
-@dataclasses.dataclass
-class Mail:
-    to: str
+from clusterconsensus.jobs import Jobs
+from clusterconsensus.sync import Store
 
-def build_report(time):
-    return Mail(f"{{time:%H:%M}}")
+jobs = Jobs(Store.from_env(lazy=True))
 
-def deliver(mail):
-    {query}
-    if mail.to == "ada" and not os.path.exists("failed"):
+def deliver():
+    connection.cursor().execute("select 1")
+    connection.connection.close()
+    if not os.path.exists("failed"):
         open("failed", "w").close()
         raise OSError("the mail server is down")
-    with open("sent", "a") as file:
-        print(repr(mail), file=file)
 """
 
 SETTINGS = """
@@ -50,56 +55,76 @@ def site(tmp_path):
         site.environment["CLUSTERCONSENSUS_ADDRESS"] = address
         site.environment["PYTHONUNBUFFERED"] = "1"
         site.store = store
-        store.put(".schedules/report", '{"rule": "0 3 * * * Europe/Berlin"}')  # overdue
         yield site
 
 
-def install(site, path, source, **mail):
-    assert len([line for line in source.splitlines() if line]) <= 12
-    source = source.replace("max_tries=10", "max_tries=10, backoff=0.01")
-    source = source.replace("    print(", "    deliver(mail)\n    print(")  # fails at first
-    site.write(path, f"from shop.mail import deliver\n{source}")
-    site.write("shop/mail.py", MAIL.format(**mail))
+def request(address, method, path):
+    with contextlib.closing(HTTPConnection(address, timeout=PATIENCE)) as web:
+        web.request(method, path)
+        response = web.getresponse()
+        return json.load(response) if response.status == 200 else response.status
 
 
-def check_mails(site, process, capfd):
-    until(lambda: len(site.lines("sent")) == 2)
-    process.terminate()
-    assert process.wait(PATIENCE) in (0, -signal.SIGTERM)  # uvicorn raises the signal again
-    assert sorted(site.lines("sent")) == ["Mail(to='03:00')", "Mail(to='ada')"]
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", ["flask", "fastapi"])
+def test_first_example_enqueues_a_task_and_serves_its_result(site, framework):
+    def status(id):
+        return request(address, "GET", f"/exports/{id}")
+
+    address = site.enter_context(Ports()).take()
+    host, port = address.split(":")
+    site.write("app.py", FLASK if framework == "flask" else FASTAPI)
+    server = ("flask", "run") if framework == "flask" else ("uvicorn", "app:app")
+    runner = site.python("-m", *server, "--host", host, "--port", port)
+    until(lambda: is_listening(address))
+    id = request(address, "POST", PATH)["id"]
+    assert re.fullmatch("[0-9a-f]{32}", id)
+    if framework == "flask":
+        assert status(id) == {"status": "waiting", "progress": None, "value": None}
+        runner = site.python("-m", "clusterconsensus", *WORKER)
+    until(lambda: status(id)["status"] == "succeeded")
+    assert status(id) == {"status": "succeeded", "progress": {"percent": 50}, "value": VALUE}
+    assert (status("0" * 32), status("nothing")) == (404, 404)
+    runner.terminate()
+    assert runner.wait(PATIENCE) in (0, -signal.SIGTERM)  # uvicorn raises the signal again
+
+
+@pytest.mark.slow
+def test_nightly_example_runs_under_django_and_retries_its_mail(site, capfd):
+    source = NIGHTLY.replace("max_tries=10", "max_tries=10, backoff=0.01")
+    source = source.replace("    print(", "    deliver()\n    print(")
+    site.write("app.py", DJANGO + source.replace("to)\n", "to); open('sent', 'w').write(to)\n"))
+    site.write("settings.py", SETTINGS)
+    site.environment["DJANGO_SETTINGS_MODULE"] = "settings"
+    site.store.put(".schedules/report", '{"rule": "0 3 * * * Europe/Berlin"}')  # overdue
+    worker = site.python("-m", "clusterconsensus", *WORKER)
+    until(lambda: site.lines("sent") == ["ada"])
+    worker.terminate()
+    assert worker.wait(PATIENCE) == 0
     assert capfd.readouterr().out.count(OUTPUT) == 1
     assert site.logged("OSError: the mail server is down") == 1
+    assert site.logged("running queue 'mails', 4 at a time")
     assert not site.store.queue("mails").size()
 
 
-@pytest.mark.slow
-def test_django_example_retries_a_typed_job_and_runs_the_nightly_one(site, capfd):
-    install(
-        site,
-        "shop/jobs.py",
-        DJANGO,
-        imports="from django.contrib.contenttypes import models\nfrom django.db import connection",
-        query="connection.cursor().execute('select 1'); connection.connection.close()",
-    )
-    site.write("shop/settings.py", SETTINGS)
-    _, *command = shlex.split(re.search(r"```sh\n(.*)\n", PAGE)[1])
-    site.environment["DJANGO_SETTINGS_MODULE"] = "shop.settings"
-    view = f"import django; django.setup(); from shop.jobs import *; {CALL}"
-    assert site.python("-c", view).wait(PATIENCE) == 0
-    assert (site.store.queue("mails").size(), site.logged("try 1")) == (1, 0)
-    check_mails(site, site.python("-m", "clusterconsensus", *command), capfd)
-    assert site.logged("running queue 'mails', 4 at a time")
+def test_calls_in_the_table_for_users_of_celery_work():
+    cells = [row.split("|")[-2] for row in PAGE.splitlines() if row.startswith("| ")]
+    calls = re.findall(r"`([\w.]+\(.*?)`", " ".join(cells))
+    with BlockingTemporaryStore() as store:
+        jobs = Jobs(store)
+        export = jobs.task(name="export")(lambda user: user)
+        result = export.enqueue(1)
+        names = {"jobs": jobs, "export": export, "current_task": current_task}
+        with jobs:
+            returned = [eval(call, names | {"result": result, "id": result.id}) for call in calls]
+            one, many, delayed, unique, found, *rest = returned
+            assert [each.wait(PATIENCE) for each in (one, *many, unique, found)] == [7, 7, 8, 7, 1]
+            assert (rest, delayed.cancel()) == ([1, None, False], True)
 
 
-@pytest.mark.slow
-def test_fastapi_example_retries_a_typed_job_and_runs_the_nightly_one(site, capfd):
-    endpoint = "\n@app.post('/')\nasync def order(mail: Mail):\n    await send_mail.put(mail)\n"
-    install(site, "shop/app.py", FASTAPI, imports="", query="")
-    site.write("shop/app.py", "\n".join(site.lines("shop/app.py")) + endpoint)
-    server = site.python("-m", "uvicorn", "shop.app:app", "--host", "127.0.0.1", "--port", "0")
-    until(lambda: site.logged("Uvicorn running on"))
-    address = re.search(r"running on http://(\S+)", "\n".join(site.lines("log")))[1]
-    with contextlib.closing(HTTPConnection(address, timeout=PATIENCE)) as web:
-        web.request("POST", "/", '{"to": "ada"}', {"Content-Type": "application/json"})
-        assert web.getresponse().status == 200
-    check_mails(site, server, capfd)
+def test_defaults_in_the_table_are_those_of_a_task():
+    defaults = Jobs.task.__kwdefaults__
+    assert f"| {defaults['max_tries']}: `max_tries` |" in PAGE
+    assert (defaults["time_limit"], defaults["result_ttl"]) == (None, 86400)
+    assert "| none: `time_limit` |" in PAGE
+    assert "| a day: `result_ttl` |" in PAGE

@@ -12,6 +12,7 @@ from http.client import HTTPConnection
 
 import pytest
 
+from clusterconsensus.jobs import Jobs
 from tests.documents import DOCS, read
 from tests.jobs.processes import Site
 from tests.manual.pages import tabs
@@ -38,7 +39,7 @@ with create_app().app_context():
     db.session.add_all(Order(id=id) for id in range(30))
     db.session.commit()
     for id in range(30):
-        ship.put(id)
+        ship.enqueue(id)
 """
 
 FEED = """
@@ -82,7 +83,7 @@ def test_flask_factory_runs_jobs_with_sqlalchemy_and_the_variables_of_its_env_fi
     site.environment["PATH"] = os.path.dirname(sys.executable) + os.pathsep + os.environ["PATH"]
     assert site.python("-m", "dotenv", "run", "--", "python", "-c", VIEW).wait(PATIENCE) == 0
     worker = site.python("-m", *shlex.split(example("jobs.md", "dotenv run")), "--threads", "4")
-    until(lambda: not site.store.queue("orders").size())
+    until(lambda: not Jobs(site.store).task(name="any")(lambda: None).queue.size())
     worker.terminate()
     assert (worker.wait(PATIENCE), site.logged("failed")) == (0, 0)
     with contextlib.closing(sqlite3.connect(database)) as connection:

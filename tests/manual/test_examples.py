@@ -161,12 +161,16 @@ def test_readme_programs_run_as_typed(page, monkeypatch, capsys):
     with page["store"] as store:
         store.map("settings", int).set("limit", 2)
         browser = page["app"].test_client()
-        assert [browser.post("/orders/ada").status_code for _ in range(3)] == [201, 201, 429]
-        assert page["confirm"].queue.size() == 2
+        order = re.search(r"POST [\d.:]+(\S+)\)", page.text)[1]
+        responses = [browser.post(order) for _ in range(3)]
+        assert [each.status_code for each in responses] == [202, 202, 429]
+        status = functools.partial(browser.get, f"/orders/{responses[0].text}")
+        assert status().json == {"status": "waiting", "value": None}
         with page["jobs"]:
-            until(lambda: page["confirm"].queue.size() == 0)
+            until(lambda: status().json["status"] == "succeeded")
+        assert f"```text\n{status().text}```" in page.text
+        assert browser.get("/orders/unknown").status_code == 404
     stop_member(Path("~/app-data").expanduser())
-    assert capsys.readouterr().out == "sending a mail to ada\n" * 2
 
 
 @pytest.mark.slow

@@ -25,7 +25,8 @@ jobs = Jobs(store)
 
 @jobs.queue("mails")
 def send(to: str):
-    open("sent", "w").write(to)
+    with open("sent", "a") as file:
+        print(to, file=file)
 
 @app.cli.command()
 def translate():
@@ -116,11 +117,12 @@ def test_flask_commands_and_the_worker_need_a_store_only_if_they_use_it(site, da
     assert site.worker("app").wait(PATIENCE) != 0
     assert (site.logged("found no store"), site.logged("Traceback")) == (1, 0)
     site.environment["CLUSTERCONSENSUS_DIRECTORY"] = str(data)
-    assert flask("invite") == 0
-    worker = site.worker("app")
-    until(lambda: site.lines("sent") == ["ada"])
-    worker.terminate()
-    assert worker.wait(PATIENCE) == 0
+    for count, options in enumerate([(), ("--processes", "1")], 1):
+        assert flask("invite") == 0
+        worker = site.worker("app", *options)
+        until(lambda count=count: site.lines("sent") == ["ada"] * count)
+        worker.terminate()
+        assert worker.wait(PATIENCE) == 0
 
 
 @pytest.mark.parametrize(

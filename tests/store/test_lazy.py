@@ -63,6 +63,7 @@ class Module:
         self.cache = store.cache("pages", max_entries=10, max_bytes=10_000)
         self.others = store.queue("q"), store.election("e"), store.group("g"), store.barrier("b")
         self.send = self.jobs.queue("mails", str)(lambda to: self.sent.append(to))
+        self.double = self.jobs.task(name="double")(lambda number: 2 * number)
         self.jobs.schedule("report", every=3600)(lambda: None)
 
 
@@ -109,6 +110,7 @@ def test_blocking_store_fails_without_variables_and_then_starts_once(role, confi
         with module.jobs:
             module.send.put("ada")
             until(lambda: module.sent == ["ada"])
+            assert module.double.enqueue(2).wait(PATIENCE) == 4
         assert reads == [1]
     finally:
         module.store.close()
@@ -190,6 +192,18 @@ def test_lifespan_starts_the_store_each_time(kind, configure, tmp_path):
     run(main("ada"))
     run(main("bob"))
     assert module.sent == ["ada", "bob"]
+
+
+@pytest.mark.parametrize("role", ["own"])
+def test_async_enqueue_as_the_first_use_starts_the_store(configure):
+    async def main():
+        result = await module.double.using(unique="two").enqueue(2)
+        async with module.jobs.lifespan():
+            return await result.wait()
+
+    module = Module(lazy(Store, "own"))
+    configure()
+    assert run(main()) == 4
 
 
 def test_watch_as_the_first_use_sees_the_next_write():
