@@ -145,20 +145,29 @@ def test_job_that_loses_its_entry_is_ended_before_its_limit(store, caplog):
 
 
 def test_async_job_that_loses_its_entry_and_blocks_is_ended(store, monkeypatch):
-    monkeypatch.setattr(time_limit, "STAY_SECONDS", 0.1)
+    looks = []  # each look of the watcher takes a tenth of a second
+    monkeypatch.setattr(time_limit, "steady_seconds", lambda: looks.append(0) or len(looks) / 10)
+    monkeypatch.setattr(time_limit, "HELD_CHECK_SECONDS", 0.001)
     jobs, began, ended = Jobs(store), threading.Event(), []
 
-    @jobs.queue("x", time_limit=3600, stop_at_limit=True)
+    @jobs.queue("x", max_tries=1, time_limit=1e6, stop_at_limit=True)
     async def job(value, entry):
-        if entry.tries == 1:
+        try:
             began.set()
-            endless(ended)
+            while entry.held:
+                time.sleep(0.002)  # noqa: ASYNC251
+            enough = len(looks) + 1000
+            while len(looks) < enough:
+                time.sleep(0.002)  # noqa: ASYNC251
+        finally:
+            ended.append(sys.exception())
 
     with jobs:
         job.put("a")
         assert began.wait(PATIENCE)
         store.expire_leases()
         until(lambda: ended)
+    assert isinstance(ended[0], JobStopped)
 
 
 @pytest.mark.parametrize("is_async", [False, True])
@@ -199,7 +208,13 @@ def test_context_is_left_wherever_the_limit_passes(store, monkeypatch, slow, is_
     assert events == ["enter", "exit", "left"]
 
 
-def test_finally_clause_that_runs_at_the_limit_is_completed(store, soon_hanging):
+def test_finally_clause_that_runs_at_the_limit_is_completed(store, soon_hanging, monkeypatch):
+    # The clause starts the clock, or a busy machine could reach the limit before it begins.
+    steady, has_begun = time_limit.steady_seconds, threading.Event()
+    start = steady()
+    monkeypatch.setattr(
+        time_limit, "steady_seconds", lambda: steady() if has_begun.is_set() else start
+    )
     jobs, ended = Jobs(store), []
 
     @jobs.queue("x", max_tries=1, **STOP)
@@ -207,6 +222,7 @@ def test_finally_clause_that_runs_at_the_limit_is_completed(store, soon_hanging)
         try:
             attempt = current_attempt.get()
         finally:
+            has_begun.set()
             until(lambda: attempt.hangs)
             ended.append("cleaned")
         endless(ended)

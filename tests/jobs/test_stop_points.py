@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from clusterconsensus.jobs import thread_stop
-from clusterconsensus.jobs.attempts import Attempt
+from clusterconsensus.jobs.attempts import Attempt, current_attempt
 from clusterconsensus.jobs.stop_points import stop_points
 from clusterconsensus.jobs.time_limit import TimeLimit
 from tests.jobs import stoppable
@@ -37,13 +37,20 @@ LOOPS = [
 
 
 class Block:
-    """Records the class of the exception with which each block ends."""
+    """Records the class of the exception with which each block ends.
+
+    Each second entry allows the stop, so that a slow start cannot make it come too early.
+    """
 
     def __init__(self):
         self.exits = []
+        self.attempt = None
+        self._entries = itertools.count()
 
     def __enter__(self):
-        return self
+        self.attempt = current_attempt.get()
+        if next(self._entries) % 2:
+            self.attempt.is_shielded = False
 
     def __exit__(self, kind, error, traceback):
         self.exits.append(kind)
@@ -51,7 +58,8 @@ class Block:
 
 def stop(function, *arguments):
     """Call a function that must exceed a short limit."""
-    with Attempt("job", None, 10, Mock(), Mock()).running(), pytest.raises(TimeoutError):
+    attempt = Attempt("job", None, 10, Mock(), Mock(), is_shielded=True)
+    with attempt.running(), pytest.raises(TimeoutError):
         TimeLimit(0.05, "late", stops=True, is_async=False).call(lambda: function(*arguments))
 
 
@@ -107,8 +115,9 @@ def test_block_whose_last_call_returns_late_fails_and_its_healthy_twin_goes_on(p
     late, healthy, lock = Block(), Block(), threading.Lock()
     with lock:
         stopped = pool.submit(stop, job, late, lock)
-        until(lambda: thread_stop._pending)
+        until(lambda: late.attempt and thread_stop._pending)
         until(lambda: sys.monitoring.get_local_events(thread_stop._tool(), job.__code__))
+        late.attempt.is_shielded = False
         job(healthy, threading.Lock())
     stopped.result(PATIENCE)
     assert (late.exits, healthy.exits) == ([thread_stop.JobStopped], [None])
@@ -119,6 +128,7 @@ def test_block_that_is_being_entered_is_left(pool, monkeypatch):
 
     class Slow(Block):
         def __enter__(self):
+            current_attempt.get().is_shielded = False
             until(lambda: thread_stop._pending)
             for _ in range(10):
                 time.sleep(0.005)
@@ -170,6 +180,7 @@ def test_tracer_sees_the_job_before_and_after_its_stop(pool):
 
 def test_job_is_stopped_even_if_other_tools_have_all_ids(pool, monkeypatch):
     def job():
+        current_attempt.get().is_shielded = False
         while True:
             time.sleep(0.002)
 
