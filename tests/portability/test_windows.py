@@ -375,6 +375,7 @@ def test_django_worker_runs_a_task_until_ctrl_c(windows, store):
 REFUSED_WORKERS = {
     "clusterconsensus worker blocking_shop": (4, REFUSAL),
     "clusterconsensus worker async_shop": (4, REFUSAL),
+    "clusterconsensus worker blocking_shop --processes 2": (2, "--processes does not work on"),
     "django clusterconsensus_worker": (1, REFUSAL),
     "django clusterconsensus_worker --reload": (1, "--reload does not work on Windows"),
 }

@@ -21,6 +21,7 @@ from clusterconsensus.cli import worker_child
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.jobs.attempts import Attempt
 from clusterconsensus.jobs.handover import Claim, claim_of
+from clusterconsensus.jobs.runner import Runner
 from clusterconsensus.jobs.sole_job import SoleJob
 from clusterconsensus.store.running.permit import Permit
 from clusterconsensus.util.platforms import IS_WINDOWS
@@ -37,6 +38,8 @@ sys.exit(main(sys.argv[2:]))"""
 class Pool:
     """The connection to the parent process."""
 
+    _runner: Runner
+
     def __init__(self, connection: socket.socket, locks: int, role: str) -> None:
         os.set_inheritable(locks, False)
         self._socket = connection
@@ -51,32 +54,33 @@ class Pool:
         self, jobs: Jobs[Any], on_stop: Callable[[], None], stop_seconds: float
     ) -> AsyncIterator[None]:
         """Run jobs during the block. ``on_stop`` is called for each stop signal of the parent."""
-        plan = jobs.internals
-        plan.claims, plan.sole_job = self._claims, self.job
-        listen = partial(self._listen, jobs, on_stop)
+
+        def on_start(runner: Runner) -> None:
+            self._runner, (queues, schedules) = runner, runner.counts()
+            self.report(
+                started={"queues": queues, "schedules": schedules, "stop_seconds": stop_seconds}
+            )
+
+        plan, listen = jobs.internals, partial(self._listen, on_stop)
+        plan.claims, plan.sole_job, plan.on_start = self._claims, self.job, on_start
         threading.Thread(target=listen, name="clusterconsensus parent", daemon=True).start()
         self.report()
         beats = asyncio.create_task(self._beat())
         try:
             async with jobs.lifespan():
-                assert plan.runner is not None
-                queues, schedules = plan.runner.counts()
-                self.report(
-                    started={"queues": queues, "schedules": schedules, "stop_seconds": stop_seconds}
-                )
                 yield
         finally:
             beats.cancel()
             Attempt.observer = None
             self.job.withdraw()
 
-    def _listen(self, jobs: Jobs[Any], on_stop: Callable[[], None]) -> None:
+    def _listen(self, on_stop: Callable[[], None]) -> None:
         with contextlib.suppress(ConnectionError):
             for line in self._lines:
                 if (claims := msgspec.json.decode(line, type=list[Claim] | None)) is None:
                     on_stop()
-                elif (runner := jobs.internals.runner) is not None:
-                    runner.settle(claims)
+                else:  # only after ``started``
+                    self._runner.settle(claims)
         os.kill(os.getpid(), signal.SIGKILL)
 
     async def _beat(self) -> None:

@@ -71,6 +71,8 @@ class _Child:
         self.busy_since = math.inf
         self.kill_at = math.inf
         self.was_killed = False
+        self.culprit = ""
+        """The title of the job for which it was killed."""
         self.handed: dict[float, list[Any]] = {}
         """The claims that it got while it could start jobs, by time."""
         self._silence = 0.0
@@ -79,6 +81,11 @@ class _Child:
     @property
     def is_idle(self) -> bool:
         return self.started_at < math.inf and self.run is None and not self.is_stopping
+
+    def unsettled(self) -> dict[float, list[Any]]:
+        """Return the items of ``handed`` that it may not have settled yet."""
+        oldest = steady_seconds() - SETTLE_SECONDS
+        return {time: claims for time, claims in self.handed.items() if time > oldest}
 
     def send(self, message: object) -> None:
         with contextlib.suppress(OSError):  # it has exited
@@ -119,10 +126,11 @@ class _Child:
             return
         is_blocked = self._silence >= SILENT_SECONDS
         if now >= run["ends_at"] or (is_blocked and self._silence >= run["max_silence"]):
-            self.was_killed, self.kill_at = True, now
+            self.was_killed, self.kill_at, self.culprit = True, now, run["claim"]["title"]
             if is_blocked:
-                title = run["claim"]["title"]
-                report(f"{title} has blocked its process for {self._silence:.0f} s; ending it")
+                report(
+                    f"{self.culprit} has blocked its process for {self._silence:.0f} s; ending it"
+                )
                 self.send_signal(worker_parent.DUMP_SIGNAL)
                 self.kill_at += BEAT_SECONDS
 
@@ -207,11 +215,12 @@ class _Pool:
         with child.socket, child.keeper, contextlib.suppress(OSError, ValueError):
             status = int(child.keeper.recv(64))
         self._children.remove(child)
-        self._claims += [
-            claim for at, all in child.handed.items() if now < at + SETTLE_SECONDS for claim in all
-        ]
+        for claims in child.unsettled().values():
+            self._claims += claims
         if child.run is not None:
-            claim = child.run["claim"] | {"is_alone": True}
+            claim = child.run["claim"]
+            # The culprit may have ended just before the kill. The next job then uses no try.
+            claim["is_alone"] = child.culprit in ("", claim["title"])
             if not (child.was_killed or child.run["is_overdue"]):
                 claim["crash"] = f"its process {_describe(status)}"
                 report(f"{claim['title']} has crashed: {claim['crash']}")
@@ -236,13 +245,11 @@ class _Pool:
 
     def _hand_over(self) -> None:
         """Give the claims to an idle child, which is quicker than a new one."""
-        if self._claims and (
-            child := next((each for each in self._children if each.is_idle), None)
-        ):
-            now = steady_seconds()
-            recent = {at: all for at, all in child.handed.items() if now < at + SETTLE_SECONDS}
-            child.send(self._claims)
-            child.handed, self._claims = recent | {now: self._claims}, []
+        for child in self._children:
+            if self._claims and child.is_idle:
+                child.send(self._claims)
+                child.handed = child.unsettled() | {steady_seconds(): self._claims}
+                self._claims = []
 
     def _resize(self) -> None:
         """Start the missing children. For schedules, one must be free unless all of them run."""
