@@ -9,11 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from clusterconsensus.admin import Admin
 from clusterconsensus.cli.demo.cluster import Cluster, ClusterMember
 from clusterconsensus.cli.demo.member import CLUSTER
 from clusterconsensus.client import Client
 from tests.admin.browser import CUT_OFF, browser, needs_browser, until_shown
 from tests.cluster_lifecycle.served import Served
+from tests.participant import helpers
 from tests.patience import PATIENCE
 
 LONG_NAMES = ("orders-consensus-0", "ip-10-0-12-117.eu-central-1.compute.internal", 64 * "x")
@@ -152,3 +154,26 @@ def test_disconnected_page_does_not_show_stale_healthy_verdict(tmp_path: Path) -
 
     with Served(tmp_path, "a") as served:
         asyncio.run(asyncio.wait_for(main(served), 140))
+
+
+@pytest.mark.slow
+@needs_browser
+def test_members_without_a_listener_are_shown_as_the_others_see_them(tmp_path, monkeypatch):
+    monkeypatch.setattr(Admin, "_default_admin_address", lambda *_: "")
+
+    async def main():
+        async with (
+            helpers.cluster(tmp_path, "abc") as held,
+            Admin(held["a"], address=held.ports.take()) as of_master,
+            Admin(held["b"], address=held.ports.take()) as of_follower,
+            browser(tmp_path / "browser") as page,
+        ):
+            await page.open(f"http://{of_follower.address}/")
+            await until_shown(page, "#members", "master", "unknown", without="unreachable")
+            await page.open(f"http://{of_master.address}/")
+            await until_shown(page, "#members", "connected", "no admin", without="unreachable")
+            await until_shown(page, "#verdict", "All is well")
+            await held.stop("c")
+            await until_shown(page, "#members", "connected", "unreachable")
+
+    asyncio.run(main())
