@@ -82,6 +82,17 @@ def test_root_recursive_and_deferred_models_are_searched():
     assert "root must be in the past" in next(dated_fields(RootModel[PastDate]))
 
 
+def test_models_without_a_schema_do_not_prevent_a_start(caplog):
+    class Draft(BaseModel):
+        parent: "DefinedLater | None" = None  # noqa: F821
+
+    class Rooms(Machine):
+        def describe(self, model: BaseModel, draft: Draft) -> None: ...
+
+    check_machine(Rooms())
+    assert caplog.messages == []
+
+
 def test_correct_models_are_not_reported(caplog):
     class Booking(BaseModel):
         start: AwareDatetime = Field(default_factory=lambda: datetime.now(UTC))

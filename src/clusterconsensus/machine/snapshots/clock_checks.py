@@ -53,7 +53,7 @@ def dated_fields(*annotations: Any) -> Iterator[str]:
     """
     pending: list[tuple[Any, str, str]] = []
     for model in filter(is_model, types_in(*annotations)):
-        with suppress(TypeError):  # the model is not fully defined
+        with suppress(TypeError, RuntimeError):  # ``BaseModel`` itself, or not fully defined
             pending.append((dict(model.__pydantic_core_schema__), model.__name__, "root"))
     seen = set()
     for node, owner, field in pending:  # the list grows
