@@ -213,7 +213,7 @@ class DescribedStock:
     item: str
     count: int = 1
     text: str = "a long text"
-    raw: bytes = b"raw"
+    raw: bytes = b""
     is_new: bool = True
     tags: list[str] = field(default_factory=list[str])
     recent: deque[int] = field(default_factory=deque)
@@ -245,6 +245,12 @@ def test_omitted_constants_are_not_logged_beside_an_id_of_the_same_record():
     fields = [("id", UUID, field(default_factory=uuid4))]
     [plain] = logged(taking(make_dataclass("Item", fields, bases=(DescribedStock,))), [APPLE])[1]
     assert plain.keys() == {"item", "id"}
+
+
+@pytest.mark.parametrize("slots", [False, True])
+def test_bytes_that_an_import_may_have_computed_are_logged(slots):
+    kind = make_dataclass("Key", [("item", str), ("salt", bytes, b"drawn")], slots=slots)
+    assert logged(taking(kind), [APPLE])[1] == [APPLE | {"salt": b"drawn"}]
 
 
 def test_constant_float_of_a_dataclass_is_checked_once_for_all_records(monkeypatch):

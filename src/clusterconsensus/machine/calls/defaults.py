@@ -45,7 +45,7 @@ from clusterconsensus.machine.snapshots.slots import Record, Slot
 from clusterconsensus.machine.snapshots.writer import Writer
 from clusterconsensus.state import Codec
 
-_TIMES_AND_IDS = (float, UUID, date, datetime, time)
+_TIMES_AND_IDS = (float, bytes, UUID, date, datetime, time)
 """The types of plain defaults that an import may compute, as in ``started: float = time()``."""
 
 _EMPTY_FACTORIES = (bool, list, dict, set, frozenset, tuple, *COLLECTIONS)
@@ -149,7 +149,7 @@ def _constants_of(method: Method) -> dict[str, list[Any]]:
             return {}  # some fields are unknown here, or missing from the encoded arguments
         for field in (each for each in record_fields(kind) or () if not each.is_required):
             may_be_computed = any(
-                each in _TIMES_AND_IDS and not (each is float and is_model(kind))
+                each in _TIMES_AND_IDS and not (each in SIMPLE and is_model(kind))
                 for each in types_in(field.annotation)
             )
             if not (declared := _declared(field)) or (may_be_computed and _decode(declared)):
