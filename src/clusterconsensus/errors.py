@@ -220,12 +220,9 @@ class Refusal(ApplyError):  # noqa: N818 (it is expected, and no fault)
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        if (own := cls.__str__) is not Exception.__str__:  # it may need what a copy lacks
-
-            def text(self: Refusal) -> str:
-                return str(vars(self)[RECEIVED].message) if RECEIVED in vars(self) else own(self)
-
-            cls.__str__ = text  # type: ignore[assignment, method-assign]
+        if cls.__str__ is not Exception.__str__:
+            _bypass_for_copies(cls, "__str__")
+        _bypass_for_copies(cls, "__repr__")  # always, or ``@dataclass`` would add its own later
 
     @cached_property
     def kind(self) -> str:  # type: ignore[override]
@@ -238,11 +235,17 @@ class Refusal(ApplyError):  # noqa: N818 (it is expected, and no fault)
         return str(self)
 
 
+def _bypass_for_copies(kind: type[Refusal], name: str) -> None:
+    """Give received refusals the method of ``Exception``, since their own may need attributes."""
+    own, plain = getattr(kind, name), getattr(Exception, name)
+    setattr(kind, name, lambda self: (plain if RECEIVED in vars(self) else own)(self))
+
+
 def blank_error(kind: type[_ErrorT], *args: object) -> _ErrorT:
     """Create an exception without its constructor, whose parameters need not be its ``args``."""
     base = OSError if issubclass(kind, OSError) else Exception
     error: _ErrorT = base.__new__(kind)
-    error.args = args
+    BaseException.__init__(error, *args)  # a frozen class refuses an assignment to ``args``
     return error
 
 

@@ -8,6 +8,7 @@ import sys
 from dataclasses import dataclass
 from types import SimpleNamespace
 
+import attrs
 import msgspec
 import pytest
 
@@ -118,6 +119,7 @@ def described(errors):
     assert not any(hasattr(error, "__notes__") for error in errors)
     for error in errors:
         assert (error.kind, error.detail) == (type(error).__name__, str(error))
+        assert repr(error) == f"{type(error).__name__}({str(error)!r})"
     return [(type(error), str(error)) for error in errors]
 
 
@@ -189,6 +191,42 @@ def test_custom_state_refuses_changes_and_awaited_queries(tmp_path):
             for send in (member.submit, client.submit, client.read):
                 with pytest.raises(SoldOut, match=r"^apples$"):
                     await send("apples")
+
+    run(main())
+
+
+@pytest.mark.parametrize("define", [dataclass(frozen=True), attrs.frozen, attrs.define])
+def test_record_classes_arrive_and_can_be_printed(tmp_path, define):
+    @define
+    class Closed(Refusal):
+        hour: int
+
+        def __str__(self):
+            return f"closed at {self.hour}"
+
+    class Shop(Machine):
+        @query
+        def enter(self) -> None:
+            raise Closed(hour=18)
+
+    async def main():
+        async with serving(tmp_path, Shop()) as (member, client):
+            sends = (member.call, client.call, client.read)
+            errors = [await error_of(send(Shop.enter)) for send in sends]
+            assert described(errors) == [(Closed, "closed at 18")] * 3
+
+    run(main())
+
+
+def test_other_exception_of_an_awaited_query_is_a_query_error(tmp_path):
+    class Stock(Book):
+        async def query(self, question):
+            raise KeyError(question)
+
+    async def main():
+        async with serving(tmp_path, Stock()) as (_, client):
+            with pytest.raises(QueryError, match="query raised KeyError: 'apples'"):
+                await client.read("apples")
 
     run(main())
 

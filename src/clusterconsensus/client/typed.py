@@ -7,8 +7,7 @@ travel as MessagePack, in base64.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -63,15 +62,14 @@ class TypedCall:
         except ApplyError as error:
             raise QueryError(error.detail) from None
 
-    @contextmanager
-    def naming_old_members(self) -> Iterator[None]:
+    def __enter__(self) -> None:
+        """Enclose the request. Not a ``contextmanager``, which fails for a frozen ``Refusal``."""
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         """Explain the error with which members before 0.8.0 refuse a packed call."""
-        try:
-            yield
-        except ConsensusError as error:
-            if error.code == ConsensusError.code and "unknown field `packed`" in str(error):
-                raise InvalidChangeError(
-                    "the member is too old for typed calls: upgrade all members to 0.8.0, "
-                    'or use submit(["method", [arguments], {}])'
-                ) from None
-            raise
+        is_general = isinstance(error, ConsensusError) and error.code == ConsensusError.code
+        if is_general and "unknown field `packed`" in str(error):
+            raise InvalidChangeError(
+                "the member is too old for typed calls: upgrade all members to 0.8.0, "
+                'or use submit(["method", [arguments], {}])'
+            ) from None

@@ -213,18 +213,13 @@ class ParticipantClientHandler(Responder):
                 timeout=call.timeout_seconds,
             )
             answer = convert(found)  # at once, because it may be a part of the state
-            if not isawaitable(answer):
-                return plain(answer)
+            return plain(await answer if isawaitable(answer) else answer)
         except Refusal as error:
             raise _refused_query(error) from None
         except ConsensusError:
             raise
         except Exception as error:
             raise QueryError(f"query raised {type(error).__name__}: {error}") from error
-        try:
-            return plain(await answer)
-        except Refusal as error:
-            raise _refused_query(error) from None
 
     async def _status(self, call: calls.Status) -> object:
         return plain(self._participant.status())
