@@ -6,7 +6,8 @@ import threading
 
 import pytest
 
-from clusterconsensus import BrokenInvariantError, Machine
+from clusterconsensus import BrokenInvariantError, Machine, query
+from clusterconsensus.machine.calls.queries import bind_query
 from clusterconsensus.runtime import watchdog
 from clusterconsensus.runtime.watchdog import Watchdog
 from tests.machine.deploys import LOG_ONLY, reopen
@@ -80,6 +81,24 @@ def test_custom_state_is_named(tmp_path, reports):
 
     run(main())
     assert reports.texts[0].startswith("a: Stuck.apply (change 0 of log entry")
+
+
+def test_query_is_named_with_its_stack(tmp_path, reports):
+    class Printer(Machine):
+        @query
+        def pages(self) -> bool:
+            return reports.arrived.acquire(timeout=PATIENCE)
+
+    async def main():
+        async with cluster(tmp_path, settings=LOG_ONLY) as members:
+            await members.form("a", state=Printer())
+            assert await members["a"].read(bind_query(members["a"].state, ["pages", [], {}]))
+            assert members["a"]._serving().parts.applier.watchdog.call is None
+
+    run(main())
+    assert re.match(r"a: the query \S*Printer.pages has not", reports.texts[0])
+    assert "in pages" in reports.texts[0]
+    assert "asyncio" not in reports.texts[0]
 
 
 class Waits:

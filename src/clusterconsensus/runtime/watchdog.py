@@ -1,7 +1,7 @@
-"""Reports a call of ``apply`` that does not return.
+"""Reports a call of ``apply``, or a query, that does not return.
 
 Such a call blocks the event loop, so a worker thread looks at it. The thread runs only while
-changes are applied. It counts its own waits instead of reading a clock, so the time for which a
+the state is in use. It counts its own waits instead of reading a clock, so the time for which a
 process was suspended does not count.
 """
 
@@ -21,6 +21,8 @@ from clusterconsensus.util.frames import frame_of
 
 REPORT_SECONDS = 10.0
 LOOK_SECONDS = 0.5
+
+_CALLERS = ("clusterconsensus.runtime.applier", "clusterconsensus.participant.participant")
 
 logger = logging.getLogger("clusterconsensus.runtime")
 
@@ -42,8 +44,8 @@ class Watchdog:
         self._describe = describe
         self._thread = threading.get_ident()
         self._closed = threading.Event()
-        self.call: tuple[object, Context] | None = None
-        """The change that is being applied. After setting it, ``wake`` unless ``will_look``."""
+        self.call: tuple[object, Context | None] | None = None
+        """The running change or query. After setting it, ``wake`` unless ``will_look``."""
         self.will_look = False
 
     def wake(self) -> None:
@@ -70,18 +72,20 @@ class Watchdog:
             if backoff.is_due(seconds):
                 self._report(call, seconds)
 
-    def _report(self, call: tuple[object, Context], seconds: float) -> None:
+    def _report(self, call: tuple[object, Context | None], seconds: float) -> None:
+        subject, context = call
+        query = f"the query {getattr(subject, '__qualname__', type(subject).__name__)}"
         frames = takewhile(
-            lambda each: each[0].f_globals.get("__name__") != "clusterconsensus.runtime.applier",
+            lambda each: each[0].f_globals.get("__name__") not in _CALLERS,
             traceback.walk_stack(frame_of(self._thread)),
         )
         stack = traceback.StackSummary.extract(frames, limit=MAX_FRAMES).format()
         logger.error(
-            "%s: %s has not returned after %s, and blocks this member. If it never returns, it "
-            "stops every member, also after a restart: see 'A call never returns' in the runbook. "
+            "%s: %s has not returned after %s, and blocks this member. An endless one can stop "
+            "every member: see 'A call never returns' in the runbook. "
             "Its stack (most recent call last):\n%s",
             self._member,
-            self._describe(*call),
+            query if context is None else self._describe(subject, context),
             duration(seconds),
             "".join(reversed(stack)).rstrip(),
         )
