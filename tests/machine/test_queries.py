@@ -204,6 +204,13 @@ def test_assignment_and_missing_key_are_refused_without_a_check(checks, ask, num
     assert is_unchanged(ask.machine)
 
 
+def test_one_missing_key_does_not_get_later_calls_checked(checks, ask):
+    with pytest.raises(InvalidChangeError, match=r"missing key of Chat\.seen"):
+        ask("changing", 1)
+    assert [ask("changing", None) for _ in range(3)] == [None] * 3
+    assert len(checks) == 1
+
+
 @pytest.mark.parametrize("number", range(len(READS)))
 def test_read_has_the_result_of_a_direct_call(ask, number):
     assert encode_canonical(ask("reading", number)) == encode_canonical(READS[number](chat()))

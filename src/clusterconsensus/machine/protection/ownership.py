@@ -72,9 +72,17 @@ class Ownership(WriteAccess):
             InvalidChangeError: the function changed the machine.
         """
         key, query = _key_of(query), unwrapped(query)
+        grown: list[str] = []
         if self._has_defaultdict:
-            query = partial(_without_new_keys, query)
-        result: T = self.run(key, query, (self._machine(),), {})
+            query = partial(_without_new_keys, query, grown)
+        try:
+            result: T = self.run(key, query, (self._machine(),), {})
+        finally:
+            if grown:  # outside ``run``, or one unknown key would get all later calls checked
+                raise InvalidChangeError(
+                    f"reading a missing key of {grown[-1]} would add it to only this member's "
+                    "defaultdict: use get"
+                )
         return result
 
     def run(
@@ -145,24 +153,18 @@ class Ownership(WriteAccess):
             self.budget.spend(thread_time() - began)
 
 
-def _without_new_keys(query: Callable[[Any], T], machine: Machine) -> T:
-    """Refuse the read of a missing key, which a query that has passed its check may still make."""
+def _without_new_keys(query: Callable[[Any], T], grown: list[str], machine: Machine) -> T:
+    """Remove the keys that a query adds by reading them, and name their attributes in ``grown``."""
     held = [
         (name, each, len(each)) for name, each in vars(machine).items() if type(each) is defaultdict
     ]
     try:
         return query(machine)
     finally:
-        grown = ""
         for name, each, size in held:
             while len(each) > size:
                 each.popitem()
-                grown = f"{type(machine).__name__}.{name}"
-        if grown:
-            raise InvalidChangeError(
-                f"reading a missing key of {grown} would add it to only this member's defaultdict: "
-                "use get"
-            )
+                grown.append(f"{type(machine).__name__}.{name}")
 
 
 def _refusal_of(call: partial[Any], machine: Machine) -> InvalidChangeError:
