@@ -95,12 +95,17 @@ def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
             _rq(figures, _Site(directory / "rq", stack), stack, server, counts[1])
 
 
+def _addresses() -> dict[str, str]:
+    return {name: f"127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
+
+
 def _ours(figures: Figures, site: _Site, stack: ExitStack, cpu_jobs: int, empty_jobs: int) -> None:
-    members = {name: f"127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
-    listed = ",".join(map("=".join, members.items()))
+    members, clients = _addresses(), _addresses()
+    listed, others = (",".join(map("=".join, each.items())) for each in (members, clients))
     for name in "bc":
         serve = ["serve", f"--name={name}", f"--members={listed}", f"--directory={name}"]
-        site.start(sys.executable, "-m", "clusterconsensus", *serve)
+        listen = [f"--client={clients[name]}", f"--others={others}"]
+        site.start(sys.executable, "-m", "clusterconsensus", *serve, *listen)
     data = site.directory / "a"
     stack.callback(stop_member, data)
     store = stack.enter_context(sync.Store("a", members=members, directory=data, shared="process"))
