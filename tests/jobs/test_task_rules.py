@@ -10,6 +10,7 @@ from clusterconsensus.jobs import Jobs, PermanentError, RetryLater, TaskFailedEr
 from clusterconsensus.store import UnsupportedOperationError, WaitTimeoutError
 from clusterconsensus.store.model.operations import SetQuota
 from tests.store.virtual import at_levels, inspector, only_at_levels, started, stop
+from tests.store_client.rig import simulate
 
 DAY = 86400
 
@@ -326,6 +327,26 @@ async def test_wait_makes_no_requests_and_outlasts_an_outage_and_a_compaction(cl
             await result.wait(5)
     jobs.store.is_partitioned = False
     assert await waiting == 1
+
+
+@pytest.mark.slow
+def test_wait_of_a_client_outlasts_the_death_of_its_member():
+    async def main(rig):
+        async def slow():
+            await asyncio.sleep(20)
+            return 1
+
+        await rig.cluster("abc")
+        master = await rig.master()
+        others = "abc".replace(master, "")
+        caller, worker = Jobs(await rig.client(master + others)), Jobs(await rig.client(others))
+        worker.task(slow)
+        async with worker:
+            waiting = await started((await caller.task(slow).enqueue()).wait())
+            await rig.stop(master)
+            assert await waiting == 1
+
+    simulate(main)
 
 
 @at_levels(7)

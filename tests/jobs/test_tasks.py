@@ -203,6 +203,18 @@ def test_threads_that_enqueue_a_unique_task_get_one(jobs):
         assert len(set(threads.map(lambda _: task.enqueue().id, range(32)))) == 1
 
 
+def test_cancelled_task_whose_process_has_crashed_ends_as_cancelled(jobs):
+    @jobs.task
+    def crash():
+        assert not result.cancel()
+        token = current_task().internals._record.token
+        jobs.internals.own_limits.on_timeout(result.id, token, ChildProcessError("SIGKILL"))
+
+    result = crash.enqueue()
+    jobs.store.run_until_empty(crash)
+    assert (jobs.get_result(result.id).status, crash.queue.dead()) == ("cancelled", [])
+
+
 def test_wait_times_out_without_affecting_the_task(jobs):
     task = jobs.task(name="t")(lambda: 1)
     result = task.enqueue()

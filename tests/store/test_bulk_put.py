@@ -132,6 +132,14 @@ def test_operation_beyond_a_limit_is_refused(entries, message):
         check(AppendMany(b"q", tuple(entries)))
 
 
+@pytest.mark.parametrize(
+    "revisions", [[(b"", 0)], [(b"k", -1)], [(b"k", 2**63)], [(b"k", 0)] * 101]
+)
+def test_invalid_condition_is_refused(revisions):
+    with pytest.raises(InvalidOperationError):
+        check(AppendMany(b"q", (NewEntry(b""),), revisions=tuple(revisions)))
+
+
 @at_levels(8)
 async def test_error_of_a_full_store_says_how_many_were_added(cluster):
     store = cluster.process()

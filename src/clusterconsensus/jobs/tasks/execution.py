@@ -379,6 +379,8 @@ class Execution(ABC):
         if (ready := self.for_retry(record, error, False)) is not None:
             entry_id = drive(self.records.entry_id(record.queue_name, id))
             drive(self._save_retry(ready, revision, entry_id))
+        elif record.is_cancelled:
+            drive(self._end(self.cancelled(record), revision, None))
         else:
             drive(self._fail(record, revision, error, None))
 

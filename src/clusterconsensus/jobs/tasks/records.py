@@ -162,6 +162,7 @@ class Records(Steps):
         self.name = name
         self._ttl = ttl
         self._pointers = f"{name}/unfinished/"
+        self._queues: dict[str, Queue[Ticket]] = {}
 
     def key(self, id: str, kind: str = "results") -> bytes:
         """Return the key of a record, or one under ``progress``, ``kept`` or ``unique``."""
@@ -173,7 +174,9 @@ class Records(Steps):
 
     def queue(self, name: str) -> Queue[Ticket]:
         """Return the store's queue for a queue of tasks."""
-        return self.store.queue(self.queue_name(name), Ticket)
+        if name not in self._queues:
+            self._queues[name] = self.store.queue(self.queue_name(name), Ticket)
+        return self._queues[name]
 
     def _pointer(self, queue_name: str, id: str) -> bytes:
         return f"{self._pointers}{quote(queue_name, safe='')}/{id}".encode()
