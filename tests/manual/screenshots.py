@@ -1,12 +1,10 @@
-"""Take the manual's screenshots: ``python -m tests.manual.screenshots``. It needs Chromium.
+"""Take the manual's screenshot: ``python -m tests.manual.screenshots``. It needs Chromium.
 
-``demo.png`` is the page of ``make demo``, and ``dashboard.png`` that of a store with a member down.
+``dashboard.png`` is the admin page of a store with a member down.
 """
 
 import asyncio
 import contextlib
-import re
-import sys
 import tempfile
 from pathlib import Path
 
@@ -17,26 +15,6 @@ from tests.documents import DOCS, free_ports
 
 WIDTH, HEIGHT = 1280, 800
 HISTORY_SECONDS = 40
-
-
-async def demo(page):
-    command = ["-m", "clusterconsensus", "demo", "--dashboard", "--seconds", "120", "--seed", "1"]
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, *command, stdout=asyncio.subprocess.PIPE
-    )
-    try:
-        failovers = 0
-        async for line in process.stdout:
-            if url := re.search(r"admin page of c: (\S+)", line.decode()):
-                await page.open(url[1])
-                await until_shown(page, "body", "has been master")
-            if (failovers := failovers + (b"acknowledges a transfer again" in line)) == 7:
-                break
-        await until_shown(page, "body", "has been master")
-        return await page.picture(WIDTH, HEIGHT)
-    finally:
-        process.terminate()
-        await process.communicate()
 
 
 async def work(store):
@@ -90,7 +68,6 @@ async def main():
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         async with browser(Path(folder, "profile")) as page:
             (DOCS / "dashboard.png").write_bytes(await dashboard(page, Path(folder)))
-            (DOCS / "demo.png").write_bytes(await demo(page))
 
 
 if __name__ == "__main__":
