@@ -18,9 +18,9 @@ FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 def query(method: FunctionT) -> FunctionT:
     """Mark a method of a ``Machine`` that only reads, so that ``Client.read`` can call it.
 
-    A query runs on one member and is not logged, so it has no ``context`` and need not be
-    deterministic. It must not change the state. As for a member's read, an assignment is always
-    refused, but a change of a nested object only when a check finds it.
+    A query runs on one member and is not logged, so it need not be deterministic. It must not use
+    ``context`` or change the state. As for a member's read, an assignment is always refused, but a
+    change of a nested object only when a check finds it.
 
     Raises:
         TypeError: this is not a plain method, or a parameter is named like an option of ``read``.

@@ -29,8 +29,12 @@ LIMIT_SECONDS = 0.005
 
 HAZARD = (
     "%s is validated against the clock (%s). Members validate saved data again, so a start or "
-    "another member can refuse data that was acknowledged. Remove that check, and compare with "
-    "self.context.time in the method"
+    "another member can refuse or lose data that was acknowledged. Remove that check, and compare "
+    "with self.context.time in the method"
+)
+HINT = (
+    " (if a validator reads a clock, as FutureDatetime does, move that check into the method: the "
+    "data then opens without loss)"
 )
 
 logger = logging.getLogger("clusterconsensus.machine")
@@ -38,12 +42,7 @@ logger = logging.getLogger("clusterconsensus.machine")
 
 def hint_for(error: Exception) -> str:
     """Return what to add to the error for saved data, if a record's own code has refused it."""
-    if isinstance(error, msgspec.ValidationError) and error.__cause__ is not None:
-        return (
-            " (if a validator reads a clock, as FutureDatetime does, move that check into the "
-            "method: the data then opens without loss)"
-        )
-    return ""
+    return HINT if isinstance(error, msgspec.ValidationError) and error.__cause__ else ""
 
 
 def dated_fields(*annotations: Any) -> Iterator[str]:

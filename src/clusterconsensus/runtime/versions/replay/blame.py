@@ -15,12 +15,20 @@ CAUSES = (
     "and ids, also from a default_factory (use context.random and context.uuid()), a clock (use "
     "context.time), hash(), the local time zone, and global variables, files or settings. "
     "Otherwise the members' packages differ, snapshots lack something, or the state was changed "
-    "outside apply"
+    "outside apply, as by a query or a read"
 )
 
 
 def blame(applier: Applier, equal_seq: int, attributes: Collection[str]) -> str:
-    """Return the suspected methods, newest call first, and the usual causes.
+    """Return the ``suspects`` and the usual causes."""
+    found = suspects(applier, equal_seq, attributes)
+    return (
+        f"{found} is probably not deterministic, or uses data from a method that is not. {CAUSES}"
+    )
+
+
+def suspects(applier: Applier, equal_seq: int, attributes: Collection[str]) -> str:
+    """Return the suspected methods, newest call first.
 
     Arguments:
         equal_seq: The copies were equal up to this sequence; 0 if unknown.
@@ -32,13 +40,10 @@ def blame(applier: Applier, equal_seq: int, attributes: Collection[str]) -> str:
     called = [name for name in called if _names_used(kind, name) & {*attributes}] or called
     if not last:
         called = ["apply"]  # a custom state
-    suspects = " or ".join(f"{kind.__name__}.{name}" for name in called[:MAX_SUSPECTS])
-    if not suspects or len(called) > MAX_SUSPECTS:
-        suspects += f"{' or another' if suspects else 'A'} method of {kind.__name__}"
-    return (
-        f"{suspects} is probably not deterministic, or uses data from a method that is not. "
-        f"{CAUSES}"
-    )
+    found = " or ".join(f"{kind.__name__}.{name}" for name in called[:MAX_SUSPECTS])
+    if not found or len(called) > MAX_SUSPECTS:
+        found += f"{' or another' if found else 'A'} method of {kind.__name__}"
+    return found
 
 
 def _names_used(kind: type, method: str) -> set[str]:
