@@ -37,7 +37,8 @@ class _Callback:
                 if not self.waiting:
                     self.action()
             except BaseException:  # Django then skips the remaining callbacks
-                for each in _registered[self.connection].values():
+                # The traceback keeps them alive, so a later error would log them again.
+                for each in (_registered.pop(self.connection, None) or {}).values():
                     if self.connection in each.waiting:
                         log_loss(each.tasks, "an earlier task of its transaction raised an error")
                 raise
