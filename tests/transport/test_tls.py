@@ -362,21 +362,71 @@ def test_ca_in_the_form_of_openssl_is_trusted_beside_an_indented_one(tmp_path):
     assert len(tls.client_context().get_ca_certs()) == 2
 
 
-@pytest.mark.parametrize(
-    ("save", "reason"),
+each_corruption = pytest.mark.parametrize(
+    "corrupt",
     [
-        (lambda pem: pem[:200].encode(), "truncated"),
-        (lambda pem: pem.encode("utf-16"), "UTF-16"),
-        (lambda pem: pem.replace("\n", "\\n").encode(), "line breaks"),
-        (lambda pem: pem.replace(pem.splitlines(True)[2], "").encode(), "cannot be used for TLS"),
+        lambda pem: pem[:200].encode(),
+        lambda pem: pem.encode("utf-16"),
+        lambda pem: pem.replace("\n", "\\n").encode(),
+        lambda pem: pem.replace(pem.splitlines(True)[2], "").encode(),
+        lambda pem: textwrap.indent(pem.replace(pem.splitlines(True)[2], ""), " ").encode(),
     ],
 )
-def test_bundle_with_a_corrupt_ca_is_refused(tmp_path, save, reason):
+
+
+@each_corruption
+@pytest.mark.parametrize("position", [1, 2])
+def test_corrupt_ca_of_a_bundle_is_skipped_with_a_warning(tmp_path, caplog, corrupt, position):
     tls = write(tmp_path, names_of("a"))
-    with open(tls.authority, "ab") as bundle:
-        bundle.write(save(authority("theirs").certificate_pem()))
-    with pytest.raises(TransportError, match=reason):
-        tls.client_context()
+    ours, theirs = (authority(name).certificate_pem() for name in ("ours", "theirs"))
+    parts = [ours.encode()]
+    parts.insert(position - 1, corrupt(theirs))
+    Path(tls.authority).write_bytes(b"\n".join(parts))
+    assert handshake(*contexts(tls)) == [frozenset(names_of("a"))] * 2
+    assert tls.pem().authority.decode() == ours
+    [warning] = caplog.messages
+    assert warning.startswith(f"{tls.authority}: certificate {position} is not trusted")
+
+
+@each_corruption
+def test_reload_does_not_lose_a_ca_that_has_become_corrupt(tmp_path, corrupt):
+    tls = write(tmp_path, names_of("a"), believes=["ours", "theirs"])
+    ours, theirs = (authority(name).certificate_pem() for name in ("ours", "theirs"))
+    before = tls.pem()
+    Path(tls.authority).write_bytes(ours.encode() + corrupt(theirs))
+    assert tls.pem() is before
+
+
+def test_bundle_that_began_with_a_corrupt_ca_is_still_reloaded(tmp_path):
+    tls = write(tmp_path, names_of("a"))
+    ours, theirs = (authority(name).certificate_pem() for name in ("ours", "theirs"))
+    for usable in (ours + theirs, ours):
+        Path(tls.authority).write_text(usable + theirs[:200])
+        assert tls.pem().authority.decode() == usable
+
+
+@pytest.mark.parametrize(
+    "save",
+    [
+        pytest.param(lambda ours, _: f"# Our CA{ours}", id="title without a line break"),
+        pytest.param(lambda ours, _: f"# CA\n{ours}".replace("\n", "\r"), id="title from a Mac"),
+        pytest.param(lambda ours, _: f"# From BEGIN CERTIFICATE-----\n{ours}", id="instructions"),
+        pytest.param(lambda ours, other: ours.split("-----END")[0] + other, id="no end line"),
+        pytest.param(
+            lambda ours, other: ours + other.replace("CERTIFICATE", "X509 CRL"), id="corrupt CRL"
+        ),
+        pytest.param(
+            lambda ours, other: ours + other[:200].replace(" CERT", " TRUSTED CERT"),
+            id="corrupt in the form of OpenSSL",
+        ),
+    ],
+)
+def test_other_content_of_a_bundle_is_ignored(tmp_path, caplog, save):
+    tls = write(tmp_path, names_of("a"))
+    ours, theirs = (authority(name).certificate_pem() for name in ("ours", "theirs"))
+    Path(tls.authority).write_bytes(save(ours, theirs).encode())
+    assert handshake(*contexts(tls)) == [frozenset(names_of("a"))] * 2
+    assert caplog.messages == []
 
 
 @pytest.mark.parametrize(

@@ -26,10 +26,10 @@ within ``LONGEST_CONNECTION_SECONDS``.
 from __future__ import annotations
 
 import os
-import re
 import ssl
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -46,6 +46,7 @@ from clusterconsensus.transport.certificate_files import (
     FileReloader,
     Validity,
     authority_period,
+    blocks,
     certificates,
     check_context_class,
     fault_in,
@@ -89,6 +90,8 @@ class _Loaded:
     dialing: dict[bool, ssl.SSLContext]
     """Client contexts, by their ``check_hostname`` setting."""
     period: Validity | None
+    corrupt: list[int]
+    """The positions of the CAs that were skipped, counted from 1."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -307,8 +310,11 @@ class Tls:
         """Verify reloaded files as peers would, and log any rejection.
 
         Raises:
-            TransportError: peers would reject the new certificate but accept the current one.
+            TransportError: peers would reject the new certificate but accept the current one, or
+                a CA has become corrupt.
         """
+        if len(new.corrupt) > len(used.corrupt):
+            raise TransportError(f"{self._paths[2]} has a truncated or corrupt certificate")
         refusals = self._refusals(new)
         trusted = set(certificates(new.pem.authority))
         # Keeping the old certificate also keeps its CAs, so never do that if one was withdrawn.
@@ -340,11 +346,15 @@ class Tls:
         dialing[False].check_hostname = False
         try:
             certificate, key, authority = (Path(path).read_bytes() for path in self._paths)
-            found = "".join(map(ssl.DER_cert_to_PEM_cert, certificates(authority))).encode()
-        except (OSError, ValueError) as error:
+        except OSError as error:
             raise TransportError(f"the files for TLS cannot be read: {error}") from error
+        usable, corrupt = _trust(dialing[False], authority)
+        for position in corrupt:
+            text = "%s: certificate %d is not trusted, because it is truncated or corrupt"
+            logger.warning(text, printable(self._paths[2]), position)
+        found = "".join(map(ssl.DER_cert_to_PEM_cert, usable)).encode()
         pem = Pem(certificate, key, found or authority)
-        return _Loaded(pem, accepting, dialing, _period_of(pem))
+        return _Loaded(pem, accepting, dialing, _period_of(pem), corrupt)
 
     def _make(self, protocol: int, protocols: tuple[str, ...] = ()) -> ssl.SSLContext:
         if self._has_contexts:
@@ -372,7 +382,14 @@ class Tls:
             # The empty password stops OpenSSL from prompting on the terminal.
             context.load_cert_chain(certificate, key, password="")
             read = ((authority, CERTIFICATE),)
-            _trust(context, authority)
+            data = Path(authority).read_bytes()
+            try:
+                context.load_verify_locations(authority)
+            except ssl.SSLError:
+                if not _trust(context, data)[0]:
+                    raise
+            else:
+                _trust(context, data)
         except (OSError, ValueError) as error:
             for path, wanted in read:
                 if fault := fault_in(path, wanted):
@@ -387,13 +404,23 @@ class Tls:
             raise TransportError(f"{files} cannot be used for TLS: {fault}") from error
 
 
-def _trust(context: ssl.SSLContext, path: str) -> None:
-    """Load every CA of a file. OpenSSL alone would silently skip one that is indented."""
-    data = Path(path).read_bytes()
-    for der in (found := certificates(data)):
-        context.load_verify_locations(cadata=der)  # in a series, a corrupt one can pass for the end
-    if not found or re.search(rb"BEGIN (TRUSTED|X509) CERTIFICATE", data):  # OpenSSL's other forms
-        context.load_verify_locations(path)
+def _trust(context: ssl.SSLContext, data: bytes) -> tuple[list[bytes], list[int]]:
+    """Load the CAs that OpenSSL has skipped, such as indented ones.
+
+    Returns:
+        All usable certificates as DER, and the positions of the others, counted from 1.
+    """
+    usable, corrupt, loaded = [], [], set()
+    with suppress(NotImplementedError):  # truststore does not list them
+        loaded = set(context.get_ca_certs(binary_form=True))
+    for position, der in enumerate(blocks(data), 1):
+        try:
+            if der not in loaded:
+                context.load_verify_locations(cadata=der)
+            usable.append(der)
+        except (ssl.SSLError, ValueError):
+            corrupt.append(position)
+    return usable, corrupt
 
 
 def _period_of(pem: Pem) -> Validity | None:
