@@ -147,8 +147,11 @@ def test_idle_member_has_no_thread_and_a_call_works_without_one(tmp_path, report
             worker._idle_seconds = 0.01
             await members["a"].submit("x")
             await until(lambda: not watchdogs())
-            monkeypatch.setattr(worker, "call", refuse)
-            assert await members["a"].submit("four") == 4
+            with monkeypatch.context() as patch:
+                patch.setattr(threading.Thread, "start", refuse)
+                assert await members["a"].submit("four") == 4
+            await members["a"].submit("x")
+            assert watchdogs()
 
     run(main())
 

@@ -51,9 +51,10 @@ class Watchdog:
     def wake(self) -> None:
         """Make the worker look at ``call`` soon."""
         self.will_look = True
-        try:
-            self._worker.call(self._look, lambda *_: None)
-        except RuntimeError:  # out of threads, which must not change the call's result
+        self._worker.call(self._look, self._on_looked)
+
+    def _on_looked(self, _: None, error: Exception | None) -> None:
+        if error is not None:  # out of threads; the next call tries again
             self.will_look = False
 
     async def aclose(self) -> None:
