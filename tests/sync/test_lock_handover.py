@@ -37,6 +37,10 @@ def direct(lock):
     return lock.__enter__(), lambda: lock.__exit__(None, None, None)
 
 
+def direct_exit(lock):
+    lock.__exit__(None, None, None)
+
+
 def dependency(lock):
     def generator():
         with lock as view:
@@ -127,6 +131,24 @@ def test_block_ends_a_new_acquire_of_its_body_but_not_another_block(store, form)
     with lock:
         end()
         assert lock.held
+
+
+@pytest.mark.parametrize("let_go", [lambda lock: lock.release(), direct_exit])
+def test_statement_ends_a_direct_entry_of_its_body(store, let_go):
+    lock = store.lock("l")
+    with lock:
+        for _ in range(2):
+            let_go(lock)
+            lock.__enter__()
+    assert lock.contenders() == []
+
+
+def test_stack_that_released_early_leaves_a_direct_entry_alone(store):
+    lock = store.lock("l")
+    end = released_early(stacked, lock)
+    lock.__enter__()
+    end()
+    assert lock.held
 
 
 def test_each_stack_ends_its_own_slot_of_a_semaphore(store, threads):
