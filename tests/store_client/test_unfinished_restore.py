@@ -10,6 +10,7 @@ from clusterconsensus import NoMasterError, NotAppliedError, OutcomeUnknownError
 from clusterconsensus.calls import Permission
 from clusterconsensus.consensus.lineage import descendant_id
 from clusterconsensus.consensus.types import Member
+from clusterconsensus.runtime.snapshots.transfers import SnapshotTransfers
 from clusterconsensus.storage.backup import save
 from clusterconsensus.storage.disaster_recovery import restore
 from clusterconsensus.storage.token_floor import TokenJump
@@ -159,6 +160,27 @@ def test_many_concurrent_calls_fail_together_and_write_nothing(monkeypatch):
         assert set(map(type, errors)) == {WrongClusterError}
         assert await client.get("k") == b"old"
 
+    simulate(main)
+
+
+def test_loop_outlasts_a_restored_member_that_has_no_snapshot_yet(monkeypatch):
+    def keep_late(*arguments):
+        asyncio.get_running_loop().call_later(3, keep, *arguments)
+
+    async def main(rig):
+        client, handled = await running(rig), asyncio.Queue()
+        await replace_cluster(rig, client, "unjoined", monkeypatch)
+        client.route = lambda address: "u"
+        worker = await started(client.queue("q").run(handled.put))
+        await rig.stores["r"].participant.add_participant(Member("u", "u:1"), timeout=60)
+        assert not worker.done(), worker.exception()
+        await rig.stores["r"].queue("q").put("job")
+        await handled.get()
+        worker.cancel()
+        await asyncio.wait([worker])
+
+    keep = SnapshotTransfers.keep_chunk
+    monkeypatch.setattr(SnapshotTransfers, "keep_chunk", keep_late)
     simulate(main)
 
 
