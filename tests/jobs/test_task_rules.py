@@ -460,3 +460,35 @@ async def test_enqueue_many_keeps_the_order_in_few_changes(cluster):
     entries = (await jobs.store.range(task.queue.entries)).kvs
     assert [kv.value[7:39].decode() for kv in entries] == [each.id for each in results]
     assert len(cluster.changes) <= 4
+
+
+@at_levels(7)
+async def test_reader_that_races_the_end_of_a_task_writes_nothing(cluster):
+    (worker, _), (jobs, task) = app(cluster), app(cluster)
+    results = [await task.enqueue(number) for number in range(20)]
+
+    async def poll(result):
+        while result.status != "succeeded":
+            await result.refresh()
+
+    jobs.store.change = None  # as for a client that may only read
+    async with worker:
+        await asyncio.gather(*map(poll, results))
+    assert await keys(jobs) == ["results"] * 20
+
+
+def test_result_above_the_limit_of_a_change_fails_without_another_try():
+    async def main(rig):
+        async def export():
+            runs.append(1)
+            return "x" * 100_000
+
+        await rig.cluster("a", max_change_bytes=65536)
+        jobs, runs = Jobs(await rig.client()), []
+        result = await jobs.task(export).enqueue()
+        async with jobs:
+            await end_of(result)
+        assert (runs, result.status) == ([1], "failed")
+        assert "max_change_bytes" in result.error
+
+    simulate(main)

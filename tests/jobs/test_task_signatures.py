@@ -71,6 +71,8 @@ def test_task_receives_what_a_direct_call_does(jobs, args, kwargs):
         ((DAY, 1), {"plain": 1}, "multiple values for argument 'plain'"),
         ((7, 1), {}, "argument 'first'"),
         ((DAY, object()), {}, "argument 'plain'"),
+        ((DAY, DAY), {}, "argument 'plain'.*has a date, so annotate the parameter"),
+        ((DAY, {"a": [Point(1)]}), {}, "argument 'plain'.*has a Point"),
         ((DAY, float("nan")), {}, "argument 'plain'"),
         ((DAY, "\ud800"), {}, "argument 'plain'"),
         ((DAY, 1, None, 7), {}, "argument 'more'"),
@@ -111,6 +113,16 @@ def test_result_that_cannot_be_stored_fails_without_another_try(jobs, value):
     assert runs == [1]
 
 
+@pytest.mark.parametrize("result_ttl", [0, 60])
+def test_task_that_returns_a_coroutine_fails_although_no_result_is_kept(jobs, result_ttl):
+    async def hidden(): ...
+
+    task = jobs.task(name="t", result_ttl=result_ttl)(lambda: hidden())
+    result = task.enqueue()
+    jobs.store.run_until_empty(task)
+    assert "returned a coroutine" in jobs.get_result(result.id).error
+
+
 def test_largest_argument_and_result_fit(jobs):
     task, text = jobs.task(name="t")(lambda text: text), "x" * (2**19 - 100)
     result = task.enqueue(text)
@@ -147,6 +159,9 @@ def generator():
     yield
 
 
+def ambiguous(day: str | date): ...
+
+
 def unknown_type(order: Missing): ...  # noqa: F821
 
 
@@ -157,6 +172,7 @@ def unknown_type(order: Missing): ...  # noqa: F821
         (lambda jobs, task: jobs.task(7), "must be a function"),
         (lambda jobs, task: jobs.task(generator), "generator"),
         (lambda jobs, task: jobs.task(unknown_type), "'order' in task unknown_type"),
+        (lambda jobs, task: jobs.task(ambiguous), "annotation of argument 'day' of task"),
         (lambda jobs, task: jobs.task(functools.partial(print)), "needs name="),
         (lambda jobs, task: jobs.task(name="t")(every_kind), "already registered"),
         (lambda jobs, task: jobs.task(name="x" * 201)(every_kind), "1 to 200"),

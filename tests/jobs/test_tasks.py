@@ -11,6 +11,7 @@ import pytest
 
 from clusterconsensus import OutcomeUnknownError
 from clusterconsensus.jobs import Jobs, PermanentError, RetryLater, TaskFailedError, current_task
+from clusterconsensus.jobs.tasks.records import Records
 from clusterconsensus.store import PartlyAddedError, WaitTimeoutError
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
@@ -213,6 +214,21 @@ def test_cancelled_task_whose_process_has_crashed_ends_as_cancelled(jobs):
     result = crash.enqueue()
     jobs.store.run_until_empty(crash)
     assert (jobs.get_result(result.id).status, crash.queue.dead()) == ("cancelled", [])
+
+
+def test_task_that_is_cancelled_while_its_start_is_delayed_does_not_run(jobs, monkeypatch):
+    async def late(*args, **kwargs):
+        revision = await start(*args, **kwargs)
+        jobs.store.expire_leases()
+        calls.append(result.cancel())
+        return revision
+
+    start, calls = Records.start, []
+    monkeypatch.setattr(Records, "start", late)
+    task = jobs.task(name="t")(lambda: calls.append("run"))
+    result = task.enqueue()
+    jobs.store.run_until_empty(task)
+    assert calls == [True]
 
 
 def test_wait_times_out_without_affecting_the_task(jobs):

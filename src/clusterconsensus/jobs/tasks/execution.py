@@ -22,7 +22,7 @@ from typing import Any, ClassVar, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from clusterconsensus.errors import ConsensusError, OutcomeUnknownError
+from clusterconsensus.errors import ConsensusError, InvalidChangeError, OutcomeUnknownError
 from clusterconsensus.jobs.attempts import STAY_SECONDS, Attempt, current_attempt
 from clusterconsensus.jobs.sole_job import SoleJob
 from clusterconsensus.jobs.tasks.records import Record, Records, Revisions, Ticket
@@ -146,7 +146,7 @@ class Execution(ABC):
         return replace(record, worker_ids=[*record.worker_ids, worker])
 
     def outcomes(self, run: Run, record: Record) -> list[Record]:
-        """Return the outcome of an attempt, followed by smaller ones for a store that is full."""
+        """Return the outcome of an attempt, followed by smaller ones if the store refuses it."""
         return [record]
 
     # -- running
@@ -260,8 +260,7 @@ class Execution(ABC):
                     return None
                 await self._abandon(fenced, revision, reason, entry)
                 continue
-            if not entry.held:
-                raise LeaseLostError(f"the entry of task {id} was lost before the task started")
+            _check_held(entry)
             if record.token == entry.token:  # a request that timed out has started it
                 return Run(record, revision, task, entry)
             is_exact = most == 1 or isinstance(Attempt.observer, SoleJob)
@@ -278,6 +277,7 @@ class Execution(ABC):
                 token=entry.token,
             )
             if saved := await records.start(attempt, revision, entry.id):
+                _check_held(entry)  # or it may have been cancelled during a slow response
                 return Run(attempt, saved, task, entry)
 
     async def _retry(self, run: Run, error: BaseException) -> bool:
@@ -312,7 +312,7 @@ class Execution(ABC):
                 try:
                     if await self._end(forms[0], run.revision, run.entry, run.task):
                         return True
-                except QuotaExceededError:
+                except (QuotaExceededError, InvalidChangeError):
                     if len(forms) == 1:
                         raise
                     del forms[0]
@@ -400,6 +400,8 @@ class Execution(ABC):
                 return record, revision
             if status in ("waiting", "taken"):
                 return record if status == "taken" else replace(record, status="READY"), revision
+            if (await records.load(id))[1] != revision:
+                continue  # it has just finished, so a reader must write nothing
             reason = "its entry was cancelled, cleared or discarded"
             for dead in await records.done(queue.dead_letters(after=entry_id[:-1], limit=1)):
                 if dead.id == entry_id:
@@ -446,6 +448,11 @@ class Execution(ABC):
                 await self.inspect(id)
                 with contextlib.suppress(QuotaExceededError):  # a dead letter needs room
                     await self.records.close(name, id)
+
+
+def _check_held(entry: Entry[Ticket]) -> None:
+    if not entry.held:
+        raise LeaseLostError(f"the entry of task {entry.value.id} was lost before the task started")
 
 
 def _outcome(record: Record) -> object:

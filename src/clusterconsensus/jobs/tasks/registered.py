@@ -260,6 +260,9 @@ class TaskExecution(Execution):
 
     def succeeded(self, run: Run, value: object) -> Record:
         known: Definition = run.task.definition
+        if inspect.iscoroutine(value):  # from a decorator that hides an async function
+            value.close()
+            raise TypeError(f"task {known.name!r} returned a coroutine instead of awaiting it")
         stored = known.signature.result.dump(value) if run.record.result_ttl else None
         done = replace(run.record, status="SUCCESSFUL", return_value=stored, finished_at=self.now())
         return replace(done, args=[], kwargs={}, errors=[])
@@ -292,7 +295,7 @@ class TaskExecution(Execution):
             record = self.cancelled(record)
         forms = [replace(record, progress=companion.progress), _shortened(record)]
         if record.return_value is not None:
-            error = ValueError("failed to store the result, because the store is full")
+            error = ValueError("the result exceeds max_change_bytes, or the store is full")
             forms.append(self.failed(run.record, error))
         return forms
 

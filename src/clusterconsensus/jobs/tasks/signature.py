@@ -20,22 +20,40 @@ from clusterconsensus.store.running.job_checks import signature_of
 Arguments = tuple[list[Any], dict[str, Any]]
 
 
-class Conversion:
-    """The conversion of one value. ``what`` names it in errors."""
+def _refuse(value: object) -> None:
+    raise TypeError(f"it has a {type(value).__name__}, so annotate the parameter with its type")
 
-    def __init__(self, what: str, kind: Any) -> None:
-        self.what = what
-        self._values = JsonValues(kind, "a reader")
+
+_check_plain = json.JSONEncoder(default=_refuse).encode
+
+
+class Conversion:
+    """The conversion of one value. ``what`` names it in errors.
+
+    With ``is_plain``, it refuses a value that only an annotation could restore, such as a date.
+    """
+
+    def __init__(self, what: str, kind: Any, *, is_plain: bool = False) -> None:
+        self.what, self._is_plain = what, is_plain
+        try:
+            self._values = JsonValues(kind, "a reader")
+        except TypeError as error:
+            raise TypeError(f"the annotation of {what} is not supported: {error}") from None
 
     def dump(self, value: object, limit: int = MAX_JSON_BYTES) -> Any:
+        """Like ``convert``, but also check the size."""
+        checked_json(self.what, data := self.convert(value), limit)
+        return data
+
+    def convert(self, value: object) -> Any:
         """Return a value in the types of JSON, after checking that it is read back unchanged."""
         try:
-            data = json.loads(self._values.encode(value))
+            if self._is_plain:
+                _check_plain(value)
+            return json.loads(self._values.encode(value).decode())
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
             kind = TypeError if isinstance(error, TypeError) else ValueError
             raise kind(f"failed to store {self.what}: {error}") from None
-        checked_json(self.what, data, limit)
-        return data
 
     def load(self, data: object) -> Any:
         """Return the value of what ``dump`` has returned."""
@@ -54,21 +72,26 @@ class Signature:
                 kind = tuple[kind, ...]  # type: ignore[valid-type]
             elif each.kind is Parameter.VAR_KEYWORD:
                 kind = dict[str, kind]  # type: ignore[valid-type]
-            self._conversions[each.name] = Conversion(what, kind)
+            self._conversions[each.name] = Conversion(
+                what, kind, is_plain=each.annotation is each.empty
+            )
         annotation = self._signature.return_annotation
         returned = Parameter("result", Parameter.KEYWORD_ONLY, annotation=annotation)
         self.result = Conversion(f"the result of task {name!r}", _type_of(function, returned))
 
     def dump(self, args: Sequence[object], kwargs: Mapping[str, object]) -> Arguments:
         """Return the arguments of a call as they are stored."""
-        bound = self._converted(args, kwargs, Conversion.dump)
+        bound = self._converted(args, kwargs, Conversion.convert)
         kinds = {name: self._signature.parameters[name].kind for name in bound.arguments}
         stored, named = list(bound.args), bound.kwargs
         if Parameter.VAR_POSITIONAL not in kinds.values():
             count = list(kinds.values()).count(Parameter.POSITIONAL_ONLY)
             named.update(zip(list(kinds)[count:], stored[count:], strict=False))
             del stored[count:]
-        checked_json(f"the arguments {list(kinds)} of task {self._name!r}", [stored, named])
+        if len(json.dumps([stored, named])) > MAX_JSON_BYTES:
+            for name, data in bound.arguments.items():
+                checked_json(self._conversions[name].what, data)
+            checked_json(f"the arguments {list(kinds)} of task {self._name!r}", [stored, named])
         return stored, named
 
     def load(self, args: list[Any], kwargs: dict[str, Any]) -> inspect.BoundArguments:

@@ -7,14 +7,12 @@ import copy
 import functools
 import hashlib
 import json
+import secrets
 import sys
-import uuid
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, overload
-
-from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError, Outcome
 from clusterconsensus.jobs.functions import Function
@@ -162,9 +160,9 @@ class Task(Generic[StoreT, Params, ValueT, ReturnT]):
 
     def _record(self, args: Sequence[object], kwargs: Mapping[str, object]) -> Record:
         known = self._definition
-        start = uuid.uuid4().hex, known.name, known.queue, 100 - self._priority, None
-        record = Record(*start, *known.signature.dump(args, kwargs), datetime.now(UTC))
-        return replace(record, unique=self._unique, result_ttl=known.result_ttl)
+        start = secrets.token_hex(16), known.name, known.queue, 100 - self._priority, None
+        call = *known.signature.dump(args, kwargs), datetime.now(UTC)
+        return Record(*start, *call, unique=self._unique, result_ttl=known.result_ttl)
 
 
 class TaskDecorator(Protocol[StoreT]):
