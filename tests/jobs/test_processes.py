@@ -219,6 +219,71 @@ def test_crash_uses_one_try_of_its_job_and_the_log_names_the_signal(site, how, t
 
 
 @slow
+def test_each_of_repeated_crashes_is_logged_once(site):
+    start(site, 3, limit=600, tries=3)
+    until_started(site, 3)
+    site.bad.put("exit")
+    until(lambda: site.logged("is a dead letter"))
+    until_started(site, 6)  # each has settled the claims that it got at its start
+    assert [each[0] for each in noted(site, "bad")] == [1, 2, 3]
+    assert site.logged("failed: ChildProcessError") == 3
+
+
+@slow
+@needs_linux
+def test_async_job_whose_cleanup_fails_at_the_limit_ends_with_its_descendants(site):
+    more = """
+@jobs.queue("untidy", max_tries=2, backoff=0, **STOP)
+async def untidy(_):
+    note("bad", survivors())
+    subprocess.run(["sh", "-c", "sleep 1000 & echo $! >> tree"])
+    try:
+        await asyncio.sleep(1000)
+    finally:
+        raise OSError("the cleanup has failed")
+"""
+    start(site, 1, more=more, is_async=True)
+    site.store.queue("untidy").put(b"")
+    until(lambda: len(site.lines("bad")) == 2)
+    assert [each[0] for each in noted(site, "bad")] == [0, 0]
+
+
+def delete_the_only_claim(site):
+    [key] = [each.key for each in site.store.range().kvs if each.lease]
+    site.store.delete(key)
+
+
+@slow
+@needs_linux
+@pytest.mark.parametrize("how", ["loop", "sleep"])
+def test_job_that_loses_its_entry_ends_with_its_descendants(site, how):
+    start(site, 1, limit=600)
+    site.bad.put(how)
+    until(lambda: len(site.lines("tree")) == 2)
+    tree = pids(site, "tree")
+    delete_the_only_claim(site)
+    until(lambda: len(site.lines("bad")) == 2)
+    assert not any(map(is_alive, tree))
+    assert not site.logged("crashed")
+
+
+@slow
+def test_job_without_descendants_that_loses_its_entry_keeps_its_process(site):
+    more = """
+@jobs.queue("plain", backoff=0, **STOP)
+def plain(_):
+    note("plain")
+    wait()
+"""
+    start(site, 1, more=more, limit=600)
+    site.store.queue("plain").put(b"")
+    until(lambda: site.lines("plain"))
+    delete_the_only_claim(site)
+    until(lambda: len(site.lines("plain")) == 2)
+    assert len(set(pids(site, "plain"))) == 1
+
+
+@slow
 def test_job_beyond_a_limit_that_does_not_stop_it_keeps_its_process_for_the_grace_period(site):
     start(site, 1, "--grace", "2s", stops=False, tries=1)
     site.bad.put("sleep")
@@ -348,6 +413,21 @@ def test_tick_that_is_stopped_or_crashes_disturbs_no_other_job(site, how):
     check_held_job_finishes_once(site)
 
 
+@slow
+def test_tick_that_crashes_is_not_repeated(site):
+    more = """
+@jobs.schedule("crashing", every=1)
+def crashing(tick):
+    note("ticks", tick.token)
+    os._exit(3)
+"""
+    site.held.put(b"")  # so that the next process for schedules gets the claim
+    start(site, 1, more=more)
+    until(lambda: len(site.lines("ticks")) >= 2)
+    (first, _), (second, _), *_ = noted(site, "ticks")
+    assert first < second
+
+
 # -- the life of the worker
 
 
@@ -433,8 +513,9 @@ def test_threads_are_refused_together_with_processes(site):
     assert site.logged("not allowed with argument --processes")
 
 
-def test_keeper_recognizes_the_script_of_a_member():
-    assert (os.fsencode(BOOTSTRAP) + b"\0").endswith(MEMBER_SCRIPT)
+def test_keeper_recognizes_the_script_of_a_member_also_as_bytecode():
+    assert MEMBER_SCRIPT in os.fsencode(BOOTSTRAP)
+    assert MEMBER_SCRIPT in os.fsencode(BOOTSTRAP + "c")
 
 
 @slow

@@ -27,7 +27,7 @@ from clusterconsensus.store.running.permit import Permit
 from clusterconsensus.util.platforms import IS_WINDOWS
 
 if not IS_WINDOWS:
-    from clusterconsensus.cli import pool_parent
+    from clusterconsensus.cli import pool_keeper, pool_parent
 
 _PARENT = """import sys
 sys.path.append(sys.argv[1])
@@ -46,7 +46,8 @@ class Pool:
         self._lines = connection.makefile("rb")
         self._claims = msgspec.json.decode(self._lines.readline(), type=list[Claim])
         self._lock = threading.Lock()
-        self.job = SoleJob(Permit(locks), role == pool_parent.SCHEDULES, self.report)
+        runs_schedules = role == pool_parent.SCHEDULES
+        self.job = SoleJob(Permit(locks), runs_schedules, self.report, _has_descendants)
         worker_child.observe_attempts(self.job)
 
     @contextlib.asynccontextmanager
@@ -102,8 +103,13 @@ class Pool:
             "claim": job.final_claim or claim_of(attempt),
             "ends_at": None if job.ends_at == math.inf else job.ends_at,
             "max_silence": worker_child.max_silence(attempt) if job.stops else sys.float_info.max,
-            "is_overdue": bool(attempt.loop.overdue),
+            "is_overdue": bool(attempt.loop.overdue or job.final_claim),
         }
+
+
+def _has_descendants() -> bool:
+    """Return whether the keeper has more than this process, because it also adopts orphans."""
+    return len(pool_keeper.JobTree(root=os.getppid()).scan()) > 1
 
 
 def find_pool() -> Pool | None:
@@ -115,7 +121,7 @@ def find_pool() -> Pool | None:
 
 
 def start_pool(size: int) -> NoReturn:
-    """Permit this process into the parent, which runs the same command line in each child."""
+    """Turn this process into the parent, which runs the same command line in each child."""
     home = str(Path(__file__).parents[2])
     parent = [sys.executable, "-P", "-c", _PARENT, home, str(size)]
     worker_child.become([*parent, *worker_child.command_line()])

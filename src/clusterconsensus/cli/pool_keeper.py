@@ -21,14 +21,14 @@ from pathlib import Path
 
 from clusterconsensus.cli import supervisor
 
-MEMBER_SCRIPT = b"/clusterconsensus/store/shared/process/bootstrap.py\0"
+MEMBER_SCRIPT = b"/clusterconsensus/store/shared/process/bootstrap.py"
 """Is in the command line of a shared member, which any child can start for the whole host."""
 
 KILL_SECONDS = 10.0
 """How long to wait for descendants that SIGKILL does not end, such as those of another user."""
 
 
-class _JobTree(supervisor.ProcessTree):
+class JobTree(supervisor.ProcessTree):
     """The child and its descendants, without shared members."""
 
     def scan(self) -> list[int]:
@@ -60,7 +60,7 @@ def reap() -> dict[int, int]:
 
 def keep(command: list[str], parent: socket.socket) -> None:
     """Run a child until it exits or the parent dies, and then end its descendants."""
-    signals, tree = signal_socket(), _JobTree()
+    signals, tree = signal_socket(), JobTree()
     supervisor.prctl(supervisor.PR_SET_CHILD_SUBREAPER, 1)
     child = subprocess.Popen(command, close_fds=False)
     os.setsid()

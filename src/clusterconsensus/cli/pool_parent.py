@@ -216,7 +216,7 @@ class _Pool:
             status = int(child.keeper.recv(64))
         self._children.remove(child)
         for claims in child.unsettled().values():
-            self._claims += claims
+            self._claims += [each | {"is_logged": True} for each in claims]
         if child.run is not None:
             claim = child.run["claim"]
             # The culprit may have ended just before the kill. The next job then uses no try.

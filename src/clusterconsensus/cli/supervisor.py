@@ -70,10 +70,10 @@ def _parents() -> dict[int, int]:
 
 
 class ProcessTree:
-    """The descendants of this process, except ``excluded`` and theirs."""
+    """The descendants of this process or of ``root``, except ``excluded`` and theirs."""
 
-    def __init__(self, excluded: Collection[int] = ()) -> None:
-        self._excluded = excluded
+    def __init__(self, excluded: Collection[int] = (), root: int | None = None) -> None:
+        self._excluded, self._root = excluded, root or os.getpid()
         self._known: list[int] = []
         """The result of the last scan, on systems where orphans go to ``init``."""
 
@@ -84,7 +84,7 @@ class ProcessTree:
         for pid, parent in parents.items():
             if pid not in self._excluded:
                 children.setdefault(parent, []).append(pid)
-        found = [os.getpid(), *(pid for pid in self._known if pid in parents)]
+        found = [self._root, *(pid for pid in self._known if pid in parents)]
         for pid in found:
             found.extend(children.pop(pid, ()))
         descendants = list(dict.fromkeys(found[1:]))

@@ -60,7 +60,7 @@ def claim_of(attempt: Attempt) -> Claim:
 async def settle(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) -> None:
     """End a claim of the previous process. If that fails, the claim expires as after a crash."""
     change, error = claim.failure, TimeoutError(f"{claim.reason}, or blocked its worker too long")
-    if (tick := claim.tick) is not None:
+    if (tick := claim.tick) is not None and not claim.is_alone:
         # A suspect is repeated only once, because it may be the culprit.
         tick.is_pending = not (claim.has_failed or (claim.is_suspect and tick.is_repeat))
         if tick.is_pending:

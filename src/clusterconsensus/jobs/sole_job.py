@@ -40,11 +40,18 @@ class SoleJob:
         permit: Admits one job at a time.
         runs_schedules: Whether the process runs the schedules, instead of the queues.
         report: Sends this state to the parent process. It is called from any thread.
+        has_descendants: Returns whether jobs have started processes that still run.
     """
 
     remedy = "ending its process"
 
-    def __init__(self, permit: Permit, runs_schedules: bool, report: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        permit: Permit,
+        runs_schedules: bool,
+        report: Callable[[], None],
+        has_descendants: Callable[[], bool],
+    ) -> None:
         self.permit = permit
         self.runs_schedules = runs_schedules
         self.attempt: Attempt | None = None
@@ -56,10 +63,12 @@ class SoleJob:
         """The claim that the exiting process leaves to another."""
         self.release_after: float | None = None
         """The job's time limit if that does not stop it. The grace period follows it."""
-        self._report = report
+        self._report, self._has_descendants = report, has_descendants
 
     def on_change(self, attempt: Attempt) -> None:
         """Report the start of the job, and the start and the timely end of its limit."""
+        if self.final_claim is not None:
+            return
         if (
             self.stops
             and attempt.deadline is None
@@ -77,6 +86,20 @@ class SoleJob:
             attempt.reason = limit_reason(self.release_after)
             self.ends_at = steady_seconds() + self.release_after + attempt.loop.grace
         self._report()
+
+    def on_lease_end(self, lease: Acquisition) -> None:
+        """End the process if its job is stopped for the loss of its entry, and has descendants.
+
+        Any other process stays, so that it can refund the try after an outage.
+        """
+        if not (lease.was_lost and self.stops and (attempt := self.attempt)):
+            return
+        if attempt.may_be_retried and self._has_descendants():
+            logger.warning("%s has lost its entry; %s", attempt.title, self.remedy)
+            attempt.loop.is_stopping = True
+            self.final_claim = Claim(attempt.title, attempt.reason, is_logged=True)
+            self.ends_at = min(self.ends_at, steady_seconds() + END_SECONDS)
+            self._report()
 
     def withdraw(self) -> None:
         """Report that there is no job, unless it is left to another process."""
@@ -124,10 +147,11 @@ class SoleExecutor(Executor):
     async def perform(self, argument: Any, lease: Any) -> None:
         inner, job, began = self._inner, self._job, steady_seconds()
         job.release_after = self._release_after(argument)
+        lease.on_stop(lambda: job.on_lease_end(lease))
         has_expired = False
         try:
             await inner.perform(argument, lease)
-        except TimeoutError:  # the executor itself cancels a job in the store's event loop
+        except Exception:  # the executor itself cancels a job in the store's event loop
             elapsed = steady_seconds() - began + TIMER_SECONDS
             has_expired = inner.keeps_lease and elapsed > (inner.time_limit or math.inf)
             raise
