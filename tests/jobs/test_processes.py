@@ -461,6 +461,22 @@ def test_killed_parent_leaves_no_child_and_no_descendant(site, kill):
 
 
 @slow
+@needs_linux
+def test_killed_keeper_leaves_no_descendant_and_disturbs_no_other_job(site):
+    start(site, 2, limit=600)
+    hold(site)
+    site.bad.put("sleep")
+    until(lambda: site.lines("cleanups"))
+    [pid] = pids(site, "bad")
+    keeper = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1]
+    os.kill(int(keeper), signal.SIGKILL)
+    until(lambda: len(site.lines("bad")) == 2)
+    assert noted(site, "bad")[1][:2] == (2, 0)
+    assert site.logged("has crashed: its process was killed by SIGKILL") == 1
+    check_held_job_finishes_once(site)
+
+
+@slow
 def test_program_with_only_schedules_keeps_no_process_for_queues(site):
     only = "jobs = Jobs(jobs.store)\njobs.schedule('ticks', every=1)(lambda: note('ticks'))"
     start(site, 4, more=only)

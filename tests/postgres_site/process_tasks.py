@@ -58,6 +58,7 @@ def hang(number, library, how):
             ours, _theirs = socket.socketpair()
             ours.recv(1)
         elif how == "regex":
+            os.nice(10)  # leaves the CPU to the processes that are starting
             re.fullmatch(r"(\w+\s?)+", "a" * 60 + "!")
         while True:
             time.sleep(0.1)

@@ -34,6 +34,11 @@ class JobTree(supervisor.ProcessTree):
     def scan(self) -> list[int]:
         return [pid for pid in super().scan() if not _is_member(pid)]
 
+    def kill(self) -> None:
+        deadline = time.monotonic() + KILL_SECONDS
+        while self.send(signal.SIGKILL) and time.monotonic() < deadline:
+            time.sleep(0.01)
+
 
 def _is_member(pid: int) -> bool:
     with contextlib.suppress(OSError):  # outside Linux, a member is never a descendant
@@ -78,9 +83,7 @@ def keep(command: list[str], parent: socket.socket) -> None:
         if not numbers:
             status = os.waitstatus_to_exitcode(os.waitpid(child.pid, 0)[1])
             break
-    deadline = time.monotonic() + KILL_SECONDS
-    while tree.send(signal.SIGKILL) and time.monotonic() < deadline:
-        time.sleep(0.01)
+    tree.kill()
     reap()
     with contextlib.suppress(OSError):  # the parent has died
         parent.sendall(b"%d" % status)

@@ -20,7 +20,7 @@ import socket
 import tempfile
 from typing import Any
 
-from clusterconsensus.cli import pool_keeper, worker_parent
+from clusterconsensus.cli import pool_keeper, supervisor, worker_parent
 from clusterconsensus.cli.supervisor import report
 from clusterconsensus.util.clock import steady_seconds
 
@@ -51,7 +51,8 @@ class _Child:
         self.socket, theirs = socket.socketpair()
         self.keeper, control = socket.socketpair()
         with theirs, control:
-            if not os.fork():
+            self.keeper_pid = os.fork()
+            if not self.keeper_pid:
                 try:
                     signal.set_wakeup_fd(-1)
                     for each in (*others, self.socket, self.keeper):
@@ -61,6 +62,7 @@ class _Child:
                     pool_keeper.keep(command, control)
                 except OSError as error:
                     report(f"failed to start a worker process: {error}")
+                    control.sendall(b"1")
                 finally:
                     os._exit(0)
         self.is_ready = False
@@ -142,6 +144,9 @@ class _Pool:
         self._size, self._command = size, command
         self._signals = pool_keeper.signal_socket()
         worker_parent.catch_signals()
+        supervisor.prctl(supervisor.PR_SET_CHILD_SUBREAPER, 1)
+        self._inherited = supervisor.ProcessTree().scan()
+        """The processes that the command had started before it became this program."""
         self._locks = _anonymous_file()
         self._children: list[_Child] = []
         self._program: dict[str, Any] | None = None
@@ -183,7 +188,7 @@ class _Pool:
 
     def _on_signal(self, number: int) -> None:
         if number == signal.SIGCHLD:
-            pool_keeper.reap()  # the keepers, and all orphans if this is process 1
+            pool_keeper.reap()  # the keepers, and adopted orphans
         elif number in worker_parent.STOPS:
             self._stops.append(number)
             self._stop(0, number)
@@ -211,10 +216,14 @@ class _Pool:
             self._stop(1)
 
     def _on_exit(self, child: _Child) -> None:
-        status, now = 1, steady_seconds()
+        status, now = None, steady_seconds()
         with child.socket, child.keeper, contextlib.suppress(OSError, ValueError):
             status = int(child.keeper.recv(64))
         self._children.remove(child)
+        if status is None:  # the keeper was killed, so this process has adopted its tree
+            status = -signal.SIGKILL
+            keepers = [each.keeper_pid for each in self._children]
+            pool_keeper.JobTree(excluded=keepers + self._inherited).kill()
         for claims in child.unsettled().values():
             self._claims += [each | {"is_logged": True} for each in claims]
         if child.run is not None:
