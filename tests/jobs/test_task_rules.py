@@ -106,8 +106,10 @@ async def test_worker_that_cannot_run_a_task_leaves_it_to_a_newer_one(cluster, l
     result = await task.enqueue("text")
     async with old:
         await asyncio.sleep(600)
+    await result.refresh()
+    assert (result.status, result.error[:10]) == ("waiting", "postponed:")
     async with new:
-        assert await result.wait() == "text"
+        assert (await result.wait(), result.error) == ("text", None)
 
 
 @at_levels(7)

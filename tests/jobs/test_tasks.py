@@ -152,6 +152,17 @@ async def test_test_store_runs_a_task_and_its_requeued_dead_letter(app):
     assert (await app.call(result.wait, 0), await app.call(task.queue.dead)) == (7, [])
 
 
+def test_dead_letter_is_requeued_or_discarded_by_the_id_of_its_task(jobs, monkeypatch):
+    monkeypatch.setattr("clusterconsensus.store.recipes.dead_letters.PAGE", 2)
+    task = jobs.task(name="t", max_tries=1)(lambda: 1 / 0)
+    ids, queue = [each.id for each in task.enqueue_many([()] * 4)], task.queue
+    jobs.store.run_until_empty(task)
+    assert (queue.revive(ids[3]), queue.discard(ids[1])) == (1, 1)
+    assert [queue.discard(each) for each in (ids[3], "0" * 32, "")] == [0, 0, 0]
+    assert [each.task_id for each in queue.dead_letters()] == ids[::2]
+    assert jobs.get_result(ids[3]).status == "waiting"
+
+
 def test_stop_at_limit_ends_a_blocking_task_but_no_job_beside_it(jobs):
     @jobs.task(time_limit=0.05, stop_at_limit=True, max_tries=2, backoff=0)
     def spin():

@@ -207,5 +207,5 @@ async def _within(timeout: float | None) -> AsyncIterator[None]:
             raise
         raise WaitTimeoutError(
             f"the store's jobs did not end within {timeout:g} s: one is blocked, or they keep "
-            "adding entries"
+            "adding entries or raising RetryLater"
         ) from None

@@ -79,12 +79,12 @@ def add_to(commands: Commands) -> None:
     )
     parser.set_defaults(action="requeue")
     _add_queue(parser)
-    parser.add_argument("id", nargs="?", metavar="ID", help="id of one dead letter (default: all)")
+    parser.add_argument("id", nargs="?", metavar="ID", help="id of an entry or task (default: all)")
 
     parser = add("discard", "delete one or all dead letters of a queue")
     _add_queue(parser)
     which = parser.add_mutually_exclusive_group(required=True)
-    which.add_argument("id", nargs="?", metavar="ID", help="id of one dead letter")
+    which.add_argument("id", nargs="?", metavar="ID", help="id of an entry or task")
     which.add_argument("--all", action="store_true", help="delete all dead letters of the queue")
 
     parser = add(

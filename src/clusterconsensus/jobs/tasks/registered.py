@@ -217,7 +217,8 @@ class TaskExecution(Execution):
         if record.misses >= MAX_MISSES and not run.record.finished_at:
             return f"no worker could run it in {record.misses + 1} deliveries: {describe(error)}"
         logger.warning("task %s (%r) is postponed: %.500r", record.id, record.path, error)
-        ready = replace(record, misses=record.misses + 1, token=entry.token)
+        errors = [{"cause": _brief(describe(error, "postponed: "))}]
+        ready = replace(record, misses=record.misses + 1, token=entry.token, errors=errors)
         if entry.tries == 1 and not record.misses:  # otherwise RUNNING stands for a lost worker
             ready.status = "READY"
         await self.records.start(ready, run.revision, entry.id, resets_tries=True)

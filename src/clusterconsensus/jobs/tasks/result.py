@@ -47,6 +47,7 @@ class TaskResult(Generic[StoreT, ValueT]):
     """The state of a task when it was last read. With an async store, await the methods.
 
     They update the attributes. ``refresh`` and ``wait`` raise ``LookupError`` after the expiry.
+    Annotate one as ``TaskResult[BaseStore, int]``; on a blocking store, with ``BaseStore[Any]``.
     """
 
     def __init__(self, tasks: Tasks, record: Record) -> None:
@@ -73,7 +74,7 @@ class TaskResult(Generic[StoreT, ValueT]):
 
     @property
     def error(self) -> str | None:
-        """The class and message of the latest failure, also while the task is retried."""
+        """The class and message of the latest failure, also while it is retried or postponed."""
         return self._record.cause() if self._record.errors else None
 
     @property

@@ -26,7 +26,7 @@ from clusterconsensus.store.model.operations import (
     Transaction,
     TransactionResult,
 )
-from clusterconsensus.store.model.tickets import task_of
+from clusterconsensus.store.model.tickets import TASK_QUEUES, task_of
 from clusterconsensus.util.printable import printable
 
 logger = logging.getLogger("clusterconsensus.store")
@@ -127,12 +127,15 @@ class DeadLetters:
     async def remove(self, id: str | None, deadline: Deadline, *, requeue: bool) -> int:
         """Requeue or discard one dead letter, or all if ``id`` is None; return their number."""
         start = self._keys.dead if id is None else self._key(id)
-        end = end_of_directory(start) if id is None else start + b"\0"
-        count = 0
+        end, count = start + b"\0", 0
+        task = id if id and "/" not in id and start.startswith(TASK_QUEUES) else ""
+        if id is None or task:
+            start, end = self._keys.dead, end_of_directory(self._keys.dead)
         while True:
-            keys = Range(start, end, PAGE, keys_only=not requeue)
+            keys = Range(start, end, PAGE, keys_only=not (requeue or task))
             found = await self._store.ask(keys, timeout=deadline.request_timeout)
-            for batch in _batches(found.kvs):
+            chosen = (kv for kv in found.kvs if not task or task_of(kv.key, kv.value)[1] == task)
+            for batch in _batches(tuple(chosen)):
                 if count and deadline.has_passed:
                     raise WaitTimeoutError(
                         f"timed out after {'reviving' if requeue else 'discarding'} {count} dead "
