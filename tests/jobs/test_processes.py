@@ -200,6 +200,8 @@ def test_job_that_holds_the_interpreter_lock_ends_before_its_claim_expires(site)
     site.bad.put("lock")
     until(lambda: len(site.lines("bad")) == 2)
     assert [each[:2] for each in noted(site, "bad")] == [(1, 0), (2, 0)]
+    assert site.logged("failed: TimeoutError: the job blocked its process for 2 s")
+    assert not site.logged("exceeded its time limit")
 
 
 @slow
@@ -410,6 +412,8 @@ def test_tick_that_is_stopped_or_crashes_disturbs_no_other_job(site, how):
     until(lambda: len(site.lines("other")) >= 2)
     assert noted(site, "other")[1][0] == 0  # no survivors
     assert site.logged("killed by SIGSEGV" if how == "SIGSEGV" else "exceeded its time limit")
+    if how == "loop":  # a spare process is ready for the next long tick
+        until(lambda: site.logged("running schedule 'ticks'") >= 3)
     check_held_job_finishes_once(site)
 
 
@@ -447,6 +451,15 @@ def test_ctrl_c_gives_jobs_the_grace_period_and_a_second_one_ends_it(site, signa
     assert site.logged("a stop interrupted") == signals - 1
     assert not site.logged("crashed")
     assert not any(map(is_alive, pids(site, "imports")))
+
+
+@slow
+def test_job_that_is_killed_at_its_limit_during_a_stop_does_not_fail_the_worker(site):
+    worker = start(site, 1, "--grace", "1h")
+    site.bad.put("sleep")
+    until(lambda: site.lines("bad"))
+    worker.terminate()
+    assert worker.wait(PATIENCE) == 0
 
 
 @slow

@@ -75,6 +75,8 @@ class _Child:
         self.was_killed = False
         self.culprit = ""
         """The title of the job for which it was killed."""
+        self.reason = ""
+        """The error of that job, if it was killed only for blocking."""
         self.handed: dict[float, list[Any]] = {}
         """The claims that it got while it could start jobs, by time."""
         self._silence = 0.0
@@ -129,6 +131,11 @@ class _Child:
         is_blocked = self._silence >= SILENT_SECONDS
         if now >= run["ends_at"] or (is_blocked and self._silence >= run["max_silence"]):
             self.was_killed, self.kill_at, self.culprit = True, now, run["claim"]["title"]
+            if now < run["ends_at"]:
+                self.reason = (
+                    f"the job blocked its process for {self._silence:.0f} s; "
+                    "a longer block needs a higher ttl"
+                )
             if is_blocked:
                 report(
                     f"{self.culprit} has blocked its process for {self._silence:.0f} s; ending it"
@@ -157,6 +164,8 @@ class _Pool:
         self._status: int | None = None
         """The exit status so far, once the worker is stopping."""
         self._start_at, self._backoff = 0.0, BACKOFF_SECONDS
+        self._most_ticks = 0
+        """The most long ticks that have run at once."""
 
     def run(self) -> int:
         """Run the children until a stop, and return the exit status, or minus a signal."""
@@ -230,6 +239,7 @@ class _Pool:
             claim = child.run["claim"]
             # The culprit may have ended just before the kill. The next job then uses no try.
             claim["is_alone"] = child.culprit in ("", claim["title"])
+            claim["reason"] = child.reason or claim["reason"]
             if not (child.was_killed or child.run["is_overdue"]):
                 claim["crash"] = f"its process {_describe(status)}"
                 report(f"{claim['title']} has crashed: {claim['crash']}")
@@ -237,7 +247,7 @@ class _Pool:
         if self._program is None or -status in self._forwarded:
             self._stop(status)
         elif self._status is not None:
-            self._stop(1 if status and child.is_ready else 0)
+            self._stop(1 if status and child.is_ready and not child.culprit else 0)
         elif child.run is None and not child.is_stopping:
             self._on_idle_exit(status, now - child.started_at >= STABLE_SECONDS)
 
@@ -261,7 +271,7 @@ class _Pool:
                 self._claims = []
 
     def _resize(self) -> None:
-        """Start the missing children. For schedules, one must be free unless all of them run."""
+        """Start the missing children. For schedules, one stays spare, unless each has its own."""
         if self._program is None:
             return
         now = steady_seconds()
@@ -269,7 +279,8 @@ class _Pool:
             children = [each for each in self._children if each.role == role]
             if role == SCHEDULES:
                 busy = sum(now - each.busy_since >= BEAT_SECONDS for each in children)
-                wanted = min(self._program[role], busy + 1)
+                self._most_ticks = max(self._most_ticks, busy)
+                wanted = min(self._program[role], self._most_ticks + 1)
             else:
                 wanted = self._size if self._program[role] else 0
             for _ in range(wanted - len(children) if now >= self._start_at else 0):
