@@ -215,6 +215,7 @@ def test_finally_clause_that_runs_at_the_limit_is_completed(store, soon_hanging,
     monkeypatch.setattr(
         time_limit, "steady_seconds", lambda: steady() if has_begun.is_set() else start
     )
+    monkeypatch.setattr(thread_stop, "PATIENCE_SECONDS", PATIENCE)
     jobs, ended = Jobs(store), []
 
     @jobs.queue("x", max_tries=1, **STOP)
@@ -231,6 +232,23 @@ def test_finally_clause_that_runs_at_the_limit_is_completed(store, soon_hanging,
         job.put("a")
         dead_errors(job)
     assert ended[0] == "cleaned"
+
+
+def test_loop_that_mostly_waits_in_a_finally_clause_is_stopped(store, monkeypatch):
+    monkeypatch.setattr(thread_stop, "PATIENCE_SECONDS", 0.05)
+    jobs, never = Jobs(store), threading.Event()
+
+    @jobs.queue("x", max_tries=1, **STOP)
+    def job(value):
+        while True:
+            try:
+                len(value)
+            finally:
+                never.wait(0.02)
+
+    with jobs:
+        job.put("a")
+        assert "TimeoutError" in str(dead_errors(job))
 
 
 def test_job_that_loses_its_tick_finishes_because_nothing_retries_it(store, monkeypatch):

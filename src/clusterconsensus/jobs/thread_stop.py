@@ -9,6 +9,7 @@ functions on its stack are monitored, and only while the stop is pending. Global
 all threads down, and a process can change them only 2**24 times.
 
 Python 3.11 can only be asked to raise it soon, and may then choose the start of an ``__exit__``.
+It waits for a cleanup only for ``PATIENCE_SECONDS``.
 """
 
 from __future__ import annotations
@@ -78,10 +79,11 @@ class ThreadStop:
 
         The caller must repeat this until ``was_raised``, and finally call ``withdraw``.
         """
-        may_land = bool(frames) and not any(map(_is_in_cleanup, frames)) and self._is_allowed()
+        is_in_cleanup = any(map(_is_in_cleanup, frames))
         with _lock:
-            if (tool := _tool()) is None:
-                return may_land and self._raise_soon(frames)
+            if (tool := _tool()) is None:  # a loop may be in its cleanup at every request
+                must_wait = not frames or (is_in_cleanup and self._keeps_waiting())
+                return not must_wait and self._is_allowed() and self._raise_soon(frames)
             self._codes = []
             for frame in frames:
                 if _is_in_cleanup(frame) or (self._is_patient() and _is_entering(frame)):
@@ -89,7 +91,7 @@ class ThreadStop:
                 self._codes.append(frame.f_code)
             _pending[self._ident] = self
             _update_events(tool)
-        return may_land
+        return bool(frames) and not is_in_cleanup and self._is_allowed()
 
     def withdraw(self) -> None:
         """End the monitoring of the thread."""
@@ -113,14 +115,16 @@ class ThreadStop:
     def _is_patient(self) -> bool:
         return steady_seconds() < self._patient_until < math.inf
 
+    def _keeps_waiting(self) -> bool:
+        """Start the wait of ``PATIENCE_SECONDS`` if necessary, and return whether it lasts."""
+        self._patient_until = min(self._patient_until, steady_seconds() + PATIENCE_SECONDS)
+        return self._is_patient()
+
     def _raise_if_safe(self, frames: list[FrameType]) -> None:
         if any(map(_is_in_cleanup, frames)) or not _is_safe(frames):
             return
-        if sys.exception() is not None or any(map(_is_entering, frames[1:])):
-            self._patient_until = min(self._patient_until, steady_seconds() + PATIENCE_SECONDS)
-            if self._is_patient():
-                return
-        if self._is_allowed():
+        is_busy = sys.exception() is not None or any(map(_is_entering, frames[1:]))
+        if not (is_busy and self._keeps_waiting()) and self._is_allowed():
             self.was_raised = True
             raise JobStopped
 
