@@ -238,6 +238,7 @@ def test_checkpoints_and_their_digests_wait_again_and_a_failure_is_logged_once(m
             spent.append(5.5 * recorder.DIGEST_SHARE)
 
         applier = MagicMock(result_bytes=0, installing=False, failure=None)
+        applier.isolated.side_effect = lambda function, *args: function(*args)
         worker, guard = MagicMock(), MagicMock(**{"digests.side_effect": digests})
         worker.call.side_effect = lambda write, done: done(None, OSError("full"))
         recording = recorder.Recorder(MagicMock(), "data", worker, applier, guard)

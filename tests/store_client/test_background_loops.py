@@ -11,7 +11,7 @@ from tests.store_client import rig as rig_module
 
 @pytest.mark.parametrize(
     ("addresses", "error"),
-    [("a", ParticipantClosedError), ("ab", RemovedError), ("a", WrongClusterError)],
+    [("a", ParticipantClosedError), ("ab", RemovedError), ("ab", WrongClusterError)],
 )
 def test_loops_resume_after_the_only_reachable_member_refused(addresses, error, monkeypatch):
     def refuse(*_):
