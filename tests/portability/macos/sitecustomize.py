@@ -42,6 +42,8 @@ def remove_linux_names():
             if name in namespace.get("__all__", ()):
                 namespace["__all__"].remove(name)
     selectors.DefaultSelector = selectors.PollSelector
+    if hasattr(os, "process_cpu_count"):  # on Linux it calls ``sched_getaffinity``
+        os.process_cpu_count = os.cpu_count
 
 
 def rename_platform():

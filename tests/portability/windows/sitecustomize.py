@@ -32,5 +32,7 @@ for name in ("fcntl", "grp", "pwd", "resource", "termios", "uvloop"):
 for module, names in LACKING.items():
     for name in names.split():
         vars(module).pop(name, None)
+if hasattr(os, "process_cpu_count"):  # on Linux it calls ``sched_getaffinity``
+    os.process_cpu_count = os.cpu_count
 del asyncio.SelectorEventLoop.add_signal_handler, asyncio.SelectorEventLoop.remove_signal_handler
 sys.stdout.reconfigure(encoding="cp1252")
