@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from clusterconsensus.errors import OutcomeUnknownError
+from clusterconsensus.util.shielding import shielded
 
 
 def check_retryable(error: object) -> None:
@@ -24,7 +25,7 @@ async def answer_to(error: OutcomeUnknownError, ask: Callable[[], Awaitable[Any]
         or (last.done() and isinstance(last.exception(), OutcomeUnknownError))
     ):
         last = error.answer = asyncio.ensure_future(_ask(error, ask))
-    return await asyncio.shield(last)
+    return await shielded(last)
 
 
 async def _ask(error: OutcomeUnknownError, ask: Callable[[], Awaitable[Any]]) -> Any:

@@ -1,0 +1,19 @@
+"""Waits for work that goes on when its caller is cancelled."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+async def shielded(future: asyncio.Future[T]) -> T:
+    """Like ``asyncio.shield``, for work whose failure matters only to the callers that still wait.
+
+    From Python 3.14 on, ``shield`` logs such a failure as an error if a caller was cancelled.
+    """
+    if not future.done():
+        future.add_done_callback(lambda done: done.cancelled() or done.exception())
+        await asyncio.wait([future])
+    return future.result()
