@@ -23,6 +23,7 @@ from clusterconsensus.cli import main
 from clusterconsensus.cli.cluster_view import ClusterView
 from tests.harness.ports import Ports
 from tests.harness.processes import Process
+from tests.harness.web import fetch
 from tests.patience import PATIENCE
 
 PROGRAM = [sys.executable, "-m", "clusterconsensus"]
@@ -194,11 +195,6 @@ class Served:
         found = []
         for name, address in self.clients.items():
             where = self._options.get(name, {}).get("probes", address)
-            try:
-                with urllib.request.urlopen(
-                    f"http://{where}/metrics", timeout=PATIENCE
-                ) as reported:
-                    found.append(reported.read().decode())
-            except OSError:
-                pass
+            if (reported := fetch(f"http://{where}/metrics")) is not None:
+                found.append(reported.decode())
         return found

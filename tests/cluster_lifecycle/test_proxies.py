@@ -6,7 +6,6 @@ import re
 import shutil
 import socket
 import subprocess
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -16,6 +15,7 @@ from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.sync import StoreClient
 from tests.cluster_lifecycle.served import Served
 from tests.documents import ROOT
+from tests.harness.web import fetch
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.programs import require, unavailable
@@ -67,9 +67,7 @@ def accepts(address):
 
 
 def is_ready(address):
-    with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{address}/readyz"):
-        return True
-    return False
+    return fetch(f"http://{address}/readyz") is not None
 
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])

@@ -11,7 +11,6 @@ import signal
 import socket
 import subprocess
 import sys
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -34,6 +33,7 @@ from clusterconsensus.store import Store
 from clusterconsensus.store.shared.endpoint import Endpoint
 from clusterconsensus.store.shared.process import spawn
 from clusterconsensus.transport.address import parse_address
+from tests.harness.web import fetch
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.shared_store.helpers import has_process, member_pid, stop_member
@@ -62,9 +62,7 @@ def options(ports, directory):
 
 
 def status(address):
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with contextlib.suppress(OSError), opener.open(f"http://{address}/status") as response:
-        return json.load(response)
+    return json.loads(fetch(f"http://{address}/status") or "null")
 
 
 def worker(options, code, **more):

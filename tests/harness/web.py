@@ -1,0 +1,19 @@
+"""A request to a local server that may not be ready."""
+
+import urllib.error
+import urllib.request
+
+from tests.patience import PATIENCE
+
+
+def fetch(url):
+    """Return the body of a successful response, or None."""
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    try:
+        with opener.open(url, timeout=PATIENCE) as response:
+            return response.read()
+    except urllib.error.HTTPError as error:
+        error.close()  # from Python 3.14 on, it warns otherwise
+    except OSError:
+        pass
+    return None
