@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
+import math
 import os
 import signal
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -28,6 +30,11 @@ YOUNG_OBJECTS = 10_000
 """The garbage collector's first threshold. With Python's own, collections slow the run."""
 FREEZE_EVERY_TESTS = 50
 _finished_tests = itertools.count(1)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    text = "skip the tests that have not started at this Unix time, and report their number"
+    parser.addoption("--until", type=float, default=math.inf, help=text)
 
 
 def pytest_configure() -> None:
@@ -78,7 +85,9 @@ def pytest_runtest_logfinish() -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Check the marker ``needs``. This runs after ``skipif``, and before any fixture."""
+    """Check ``--until`` and the marker ``needs``, after ``skipif`` and before any fixture."""
+    if time.time() > item.config.getoption("until"):
+        pytest.skip("NOT RUN: the time of --until was used up")
     for marker in item.iter_markers("needs"):
         require(*marker.args)
 
