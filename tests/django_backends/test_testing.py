@@ -127,7 +127,7 @@ COMMANDS = {
 @pytest.mark.parametrize("has_variable", [True, False])
 @pytest.mark.parametrize("runner", COMMANDS)
 def test_documented_line_gives_each_test_an_empty_store_and_starts_no_member(
-    tmp_path, runner, has_variable
+    tmp_path, short_path, runner, has_variable
 ):
     files = {name: textwrap.dedent(text) for name, text in PROJECT.items()}
     files["test_shop.py"] += re.search(r"```py\n(.*?)```", PAGE, re.DOTALL)[1]
@@ -137,13 +137,12 @@ def test_documented_line_gives_each_test_an_empty_store_and_starts_no_member(
         files["settings.py"] += re.search(r"`(TEST_RUNNER = .*)`", PAGE)[1]
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    (temporary := tmp_path / "tmp").mkdir()
     variables = {
         "DJANGO_SETTINGS_MODULE": "settings",
         "CLUSTERCONSENSUS_DIRECTORY": str(tmp_path / "real"),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         "PYTEST_ADDOPTS": "",
-        "TMPDIR": str(temporary),
+        "TMPDIR": str(short_path),  # for the socket of a fork server
     }
     if not has_variable:
         del variables["CLUSTERCONSENSUS_DIRECTORY"]
@@ -159,7 +158,7 @@ def test_documented_line_gives_each_test_an_empty_store_and_starts_no_member(
     assert done.returncode == 0, done.stdout
     assert re.search("Ran 5 tests|5 passed", done.stdout), done.stdout
     assert not (tmp_path / "real").exists()
-    assert list(temporary.glob("clusterconsensus-*")) == []
+    assert list(short_path.glob("clusterconsensus-*")) == []
 
 
 def test_current_store_without_the_runner_names_the_setting():
