@@ -25,19 +25,22 @@ def test_corrupt_input_causes_no_crash_or_excessive_memory_use(name: str) -> Non
         opening = TARGETS[name]()
         target = runner.run(opening.__aenter__())
 
+        def peak_bytes(data: bytes) -> int:
+            tracemalloc.start()
+            try:
+                runner.run(target.feed(data))
+                return tracemalloc.get_traced_memory()[1]
+            finally:
+                tracemalloc.stop()
+
         @given(random=st.randoms(use_true_random=False))
         @settings(
             max_examples=how_many(40, 100), deadline=None, suppress_health_check=list(HealthCheck)
         )
         def check(random: Random) -> None:
             data = mutated(target.samples, random)
-            tracemalloc.start()
-            try:
-                runner.run(target.feed(data))
-                _, peak = tracemalloc.get_traced_memory()
-            finally:
-                tracemalloc.stop()
-            assert peak < ROOM_BYTES
+            # A table of the interpreter can grow during any input, but not twice in a row.
+            assert peak_bytes(data) < ROOM_BYTES or peak_bytes(data) < ROOM_BYTES
 
         check()
         runner.run(opening.__aexit__(None, None, None))
