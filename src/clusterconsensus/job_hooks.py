@@ -1,4 +1,4 @@
-"""What other libraries need around a job and at its stop. Only this module knows them.
+"""The hooks for other libraries, around a job and at its stop. Only this module knows them.
 
 - Django's broken or expired database connections are replaced, as around each request. Its cache
   backends outlive a job's context, and a stop cancels its running query.

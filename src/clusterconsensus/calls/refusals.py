@@ -19,7 +19,7 @@ _SCRIPT = "/"
 
 
 class Refused(NamedTuple):
-    """What a caller receives of a refusal."""
+    """The parts of a refusal that a caller receives."""
 
     kind: str
     message: str

@@ -25,7 +25,7 @@ class Observer(Protocol):
     """The worker command, which can replace its process. It is called from any thread."""
 
     remedy: str
-    """What happens to a job that hangs, for the log."""
+    """The remedy for a job that hangs, for the log."""
 
     def on_change(self, attempt: Attempt) -> None: ...
 

@@ -68,7 +68,7 @@ class TaskResult(Generic[StoreT, ValueT]):
 
     @property
     def value(self) -> ValueT | None:
-        """What the task has returned, or None. A process that lacks the task gets plain JSON."""
+        """The task's return value, or None. A process that lacks the task gets plain JSON."""
         known, data = self._tasks.by_name.get(self.name), self._record.return_value
         return data if known is None or data is None else known.signature.result.load(data)  # type: ignore[no-any-return]
 

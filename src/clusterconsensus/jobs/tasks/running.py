@@ -1,4 +1,4 @@
-"""What a function sees of its task, and the exceptions with which it ends a try."""
+"""A function's view of its task, and the exceptions with which it ends a try."""
 
 from __future__ import annotations
 

@@ -60,7 +60,7 @@ Comparison = Callable[[Any, Any], bool]
 
 
 class _Change(IntEnum):
-    """What the conversion of plain data has done to it, apart from adding constants."""
+    """The effect of the conversion on plain data, apart from adding constants."""
 
     NONE = 0
     GIVEN_VALUES = 1
