@@ -1,6 +1,7 @@
 """A store and the etcd on the PATH (3.4 or 3.5) give equal responses to equal requests."""
 
 import asyncio
+import contextlib
 import random
 
 import pytest
@@ -8,7 +9,7 @@ import pytest
 from tests.etcd.differences import Drawing, comparable, text
 from tests.etcd.helpers import ours, theirs
 from tests.participant.helpers import run
-from tests.patience import eventually
+from tests.patience import PATIENCE, eventually
 from tests.searches import how_many
 
 SEQUENCES = how_many(20, 60, "ETCD_SEQUENCES")
@@ -150,13 +151,25 @@ async def wait_queues(side):
         await side(release, **unleased)
 
 
+async def responses_of_etcd(scenario, base):
+    """Record a scenario on etcd 3.4, which on a busy machine sometimes never answers a request.
+    A new etcd then gets a second try. Our own server gets none."""
+    for attempt in ("first", "second"):
+        steps = []
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(PATIENCE), theirs(base / attempt) as there:
+                async for step in scenario(there):
+                    steps.append(step)
+                return steps
+    pytest.fail(f"etcd stopped responding twice, the second time after {steps[-1:]}")
+
+
 @pytest.mark.parametrize("scenario", [edge_cases, wait_queues])
 def test_scenario_gives_the_same_responses_as_etcd(tmp_path, scenario):
     async def main():
-        async with ours(tmp_path) as here, theirs(tmp_path) as there:
+        async with ours(tmp_path) as here:
             await here("/kv/put", key="AA==")
-            expected = [step async for step in scenario(there)]
-            actual = [step async for step in scenario(here)]
-        assert [pair for pair in zip(actual, expected, strict=True) if pair[0] != pair[1]] == []
+            return [step async for step in scenario(here)]
 
-    run(main())
+    expected = asyncio.run(responses_of_etcd(scenario, tmp_path))
+    assert [pair for pair in zip(run(main()), expected, strict=True) if pair[0] != pair[1]] == []
