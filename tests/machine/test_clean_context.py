@@ -193,6 +193,26 @@ def test_store_gets_no_context_no_watchdog_and_no_warning(
     assert warnings_in(caplog) == []
 
 
+def test_method_has_the_log_fields_of_the_start_and_none_of_an_earlier_call(tmp_path):
+    service = ContextVar("structlog_service")  # as from structlog's ``bind_contextvars``
+
+    class Logged(Machine):
+        def log(self) -> str:
+            found = service.get()
+            service.set("an earlier call")
+            return found
+
+    async def main():
+        service.set("shop")
+        async with cluster(tmp_path, settings=STEADY) as members:
+            await members.form("a", state=Logged())
+            service.set("a request")
+            assert [await members["a"].call(Logged.log) for _ in range(2)] == ["shop"] * 2
+            assert await members["a"].submit_all([["log", [], {}]] * 2) == ["shop"] * 2
+
+    run(main())
+
+
 def test_logs_spans_and_sentry_events_of_a_method_arrive(tmp_path, caplog):
     spans, provider, events = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False), []
     provider.add_span_processor(SimpleSpanProcessor(spans))
@@ -217,9 +237,12 @@ def test_logs_spans_and_sentry_events_of_a_method_arrive(tmp_path, caplog):
         )
     )
     try:
-        run(main())
+        with sentry_sdk.isolation_scope():
+            sentry_sdk.set_tag("region", "eu")
+            run(main())
     finally:
         scope.set_client(before)
     inner, outer = spans.get_finished_spans()
     assert inner.parent.span_id == outer.context.span_id
     assert [each["message"] for each in events] == caplog.messages == ["sold"]
+    assert events[0]["tags"] == {"region": "eu"}

@@ -28,7 +28,7 @@ from clusterconsensus.machine.protection.ownership import Ownership
 from clusterconsensus.runtime.sliced_steps import SlicedSteps
 from clusterconsensus.state import Readable, State, is_built_in, versions_of
 from clusterconsensus.storage.snapshot_store import SnapshotStore
-from clusterconsensus.util.clean_context import clean_context
+from clusterconsensus.util.clean_context import clean_context, log_fields
 
 T = TypeVar("T")
 
@@ -94,6 +94,7 @@ class ReplicatedData:
     def __init__(self, state: State, clock: Callable[[], float], slice_seconds: float) -> None:
         self.state = state
         self.is_built_in = is_built_in(state)
+        self.log_fields = log_fields()
         self.sessions = SessionTable()
         self.applied = 0
         self.checksum = 0
@@ -151,7 +152,7 @@ class ReplicatedData:
         """Call code of the state in the context that ``apply`` has, by default at this level."""
         if self.is_built_in or (level or self.level) < CLEAN_CONTEXT_LEVEL:
             return function(*args)
-        return clean_context().run(function, *args)
+        return clean_context(self.log_fields).run(function, *args)
 
     def own(self) -> None:
         """Refuse changes of a ``Machine`` that do not come from the log, until ``release``.

@@ -24,12 +24,24 @@ _DECIMAL = decimal.Context(**_SETTINGS, flags=[], traps=_TRAPS)  # type: ignore[
 """Python's defaults. An omitted one would come from ``DefaultContext``, which programs edit.
 Replays depend on these values."""
 
+_LOG_FIELDS = ("structlog_", "isolation_scope")
+"""How the names of the variables begin in which structlog keeps fields, and Sentry tags."""
+
 _warned: WeakSet[type] = WeakSet()
 
 
-def clean_context() -> Context:
-    """Return a new context that has no variables but the default settings of ``decimal``."""
+def log_fields() -> Context:
+    """Return the part of the current context that only adds fields to logs and error reports."""
     context = Context()
+    for variable, value in copy_context().items():
+        if variable.name.startswith(_LOG_FIELDS):
+            context.run(variable.set, value)
+    return context
+
+
+def clean_context(fields: Context | None = None) -> Context:
+    """Return a new context that has only some ``log_fields``, and the defaults of ``decimal``."""
+    context = fields.copy() if fields else Context()
     context.run(decimal.setcontext, _DECIMAL.copy())
     return context
 
