@@ -134,21 +134,25 @@ def test_block_ends_a_new_acquire_of_its_body_but_not_another_block(store, form)
 
 
 @pytest.mark.parametrize("let_go", [lambda lock: lock.release(), direct_exit])
-def test_statement_ends_a_direct_entry_of_its_body(store, let_go):
+@pytest.mark.parametrize("is_stacked", [False, True])
+def test_block_ends_a_direct_entry_of_its_body(store, let_go, is_stacked):
     lock = store.lock("l")
-    with lock:
+    with contextlib.ExitStack() if is_stacked else lock as stack:
+        if is_stacked:
+            stack.enter_context(lock)
         for _ in range(2):
             let_go(lock)
             lock.__enter__()
     assert lock.contenders() == []
 
 
-def test_stack_that_released_early_leaves_a_direct_entry_alone(store):
-    lock = store.lock("l")
-    end = released_early(stacked, lock)
-    lock.__enter__()
-    end()
-    assert lock.held
+@pytest.mark.parametrize("second", [stacked, direct, plain])
+def test_stack_that_released_early_leaves_its_threads_next_request_alone(store, threads, second):
+    lock, one = store.lock("l"), threads[0]
+    end = one(released_early, stacked, lock)
+    one(second, lock)
+    one(end)
+    assert len(lock.contenders()) == 1
 
 
 def test_each_stack_ends_its_own_slot_of_a_semaphore(store, threads):
