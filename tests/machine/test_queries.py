@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 from pydantic import BaseModel
 
-from clusterconsensus import InvalidChangeError, Machine, Participant, query
+from clusterconsensus import InvalidChangeError, Machine, Participant, QueryError, Refusal, query
 from clusterconsensus.client import Client
 from clusterconsensus.codec.models import encode_canonical
 from clusterconsensus.machine.calls.queries import bind_query
@@ -232,6 +232,32 @@ def test_each_query_is_checked_once_whatever_other_queries_have_done(checks, tmp
             for read in (client.read, member.read) * 2:
                 assert await read(Chat.lines) == 6
             assert len(checks) == 1
+
+    with Ports() as ports:
+        run(main(ports.take()))
+
+
+class NoSuchFile(Refusal):
+    pass
+
+
+class Files(Machine):
+    @query
+    def size(self, is_expected: bool) -> int:
+        raise (NoSuchFile if is_expected else ValueError)("caf\udce9.txt")
+
+
+def test_error_with_a_lone_surrogate_reaches_the_client(tmp_path):
+    async def main(address):
+        options = {"member": "a", "members": {"a": address}, "settings": STEADY}
+        options |= {"state": Files(), "directory": tmp_path, "transport": HttpTransport(address)}
+        async with (
+            Participant(cluster="files", **options),
+            Client(address, "files", timeout=PATIENCE) as client,
+        ):
+            for kind in (QueryError, NoSuchFile):
+                with pytest.raises(kind, match=r"caf\\udce9\.txt"):
+                    await client.read(Files.size, kind is NoSuchFile)
 
     with Ports() as ports:
         run(main(ports.take()))

@@ -106,7 +106,7 @@ def failure(error: ConsensusError) -> Failure:
         plain = QueryError if is_query else ApplyError
         return Failure(
             code=plain.code,
-            detail=str(error) if is_query else refused.message,
+            detail=_encodable(str(error) if is_query else refused.message),
             outcome=plain.outcome,
             kind=refused.kind,
             refusal=refused.classes,
@@ -116,11 +116,16 @@ def failure(error: ConsensusError) -> Failure:
         detail, kind = error.detail, error.kind
     return Failure(
         code=error.code,
-        detail=detail,
+        detail=_encodable(detail),
         outcome=error.outcome,
         retryable=error.retryable,
         kind=kind,
     )
+
+
+def _encodable(text: str) -> str:
+    """Escape lone surrogates, such as those of an undecodable file name."""
+    return text.encode(errors="backslashreplace").decode()
 
 
 def error(told: Failure) -> ConsensusError:
