@@ -9,6 +9,7 @@ import tempfile
 from pathlib import Path
 
 from clusterconsensus.admin import Admin
+from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import Store
 from tests.admin.browser import browser, until_shown
 from tests.documents import DOCS, free_ports
@@ -18,12 +19,20 @@ HISTORY_SECONDS = 40
 
 
 async def work(store):
-    """Hold a lock, lead, run a schedule, and keep a queue busy."""
+    """Hold a lock, lead, run a schedule and a long task, and keep a queue busy."""
+    jobs = Jobs(store, grace=0.1)
+
+    @jobs.task(name="shop.export")
+    async def export(user: int):
+        await asyncio.Event().wait()
+
+    await export.enqueue(7)
     mails = store.queue("mails", max_tries=1)
     schedule = store.schedule("cleanup", every=20)
     ticks = asyncio.create_task(schedule.run(lambda tick: None))
     try:
-        async with store.lock("import", value="customers.csv"), store.election("scheduler").lead():
+        lock = store.lock("import", value="customers.csv")
+        async with jobs, lock, store.election("scheduler").lead():
             for number in range(10**6):
                 await mails.put("welcome")
                 if number % 50 == 0:
@@ -56,7 +65,7 @@ async def dashboard(page, folder):
         await hosts["c"].aclose()
         await asyncio.sleep(HISTORY_SECONDS / 2)
         await page.open(f"http://{admins['a']}/")
-        await until_shown(page, "body", "unreachable", "mails")
+        await until_shown(page, "body", "unreachable", "mails", "shop.export")
         picture = await page.picture(WIDTH, HEIGHT)
         load.cancel()
         with contextlib.suppress(asyncio.CancelledError):
