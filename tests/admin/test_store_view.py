@@ -168,7 +168,9 @@ def test_only_a_local_listing_works_without_a_majority(tmp_path, capsys):
                 await a.queue("mail").put("x")
                 assert await a.queue("mail").size() == 1
             assert await command(admin.address, "queues", "--cluster=store", "--timeout=0.2") == 3
-            assert "--local" in capsys.readouterr().err
+            advice = capsys.readouterr().err
+            assert "--local" in advice
+            assert "run 'status'" in advice
             assert await command(admin.address, "queues", "--local") == 0
             assert "mail" in capsys.readouterr().out
 

@@ -134,6 +134,14 @@ def test_identity_messages_are_admitted_across_clusters() -> None:
         assert own.admit(sent(Identity(1, "c2"), cluster_id="c2")) is not None
 
 
+def test_identify_for_another_member_does_not_blame_the_disk(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    assert gate().admit(sent(Identify(1), to_id="z", to_disk="disk-of-z")) is None
+    assert "looks for member 'z' here, and this is 'a'" in caplog.text
+    assert "another disk" not in caplog.text
+
+
 def test_identify_is_admitted_even_with_wrong_destination_id() -> None:
     """The sender can then report which member it reached instead of timing out."""
     own = gate()
