@@ -32,9 +32,7 @@ def a_book(*, without: str = "", twice: str = "", extra: tuple[str, ...] = ()) -
 
 def a_report(verdict: Verdict) -> Report:
     faults = [Failover(kind=FaultKind.KILL, victim="a", seconds=0.5)]
-    return report_of(
-        verdict, members=3, seed=SEED, writing_seconds=2.0, faults=faults, directory=None
-    )
+    return report_of(verdict, members=3, seed=SEED, writing_seconds=2.0, faults=faults)
 
 
 def test_correct_ledgers_pass_the_check() -> None:

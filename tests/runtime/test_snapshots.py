@@ -120,7 +120,7 @@ def test_snapshot_is_taken_at_entry_threshold(tmp_path: Path) -> None:
         now = stand.now()
         stand.apply(5)  # while the worker has not even begun
         assert len(stand.hand.jobs) == 1
-        assert stand.snapshots.busy
+        assert stand.snapshots._busy is not None
         stand.hand.step()
         assert stand.taken == [(3, 0)]
         assert stand.read(stand.store.ids[0]) == now

@@ -121,7 +121,7 @@ def test_snapshot_is_transferred_and_installed(tmp_path: Path, max_bytes: int) -
         assert target.installed == 1
         assert target.state.applied == source.state.applied
         assert target.applier.sessions.export() == source.applier.sessions.export()
-        assert not target.snapshots.busy
+        assert target.snapshots._busy is None
         source.apply(7)
         target.apply(7)
         assert target.applier.checksum == source.applier.checksum

@@ -110,7 +110,6 @@ async def _report(options: Options, seed: int, directory: Path, view: View) -> R
         seed=seed,
         writing_seconds=supervisor.writing_seconds,
         faults=supervisor.failovers,
-        directory=None,
     )
 
 

@@ -60,7 +60,6 @@ def report_of(
     seed: int,
     writing_seconds: float,
     faults: list[Failover],
-    directory: str | None,
 ) -> Report:
     """Combine the check's result with the statistics of the run."""
     return Report(
@@ -82,6 +81,6 @@ def report_of(
         faults=faults,
         lost_examples=list(verdict.lost[:MAX_EXAMPLES]),
         doubled_examples=list(verdict.doubled[:MAX_EXAMPLES]),
-        directory=directory,
+        directory=None,
         ok=not verdict.fault_found,
     )

@@ -49,7 +49,6 @@ class Schedule:
     """The random steps of one seed, followed by the check that the cluster recovers."""
 
     def __init__(self, seed: int, *, tells: bool = False) -> None:
-        self.seed = seed
         draw = random.Random(seed)
         settings = SMALL if draw.random() < 0.7 else Settings(read_timeout_seconds=5.0)
         self.by_lease = draw.random() < 0.3

@@ -42,9 +42,7 @@ class FakeHost:
         self.failures: list[Exception] = []
         self.shortage: DiskFullError | None = None
         self.shortages: list[DiskFullError | None] = []
-        self.installs = 0
         self.backlog = 0.0
-        self.unreached = ""
 
     def clock(self) -> float:
         """Return ``now``, which only the test advances."""
@@ -86,7 +84,7 @@ class FakeHost:
         self.leader = leader
 
     def on_installed(self) -> None:
-        self.installs += 1
+        """Do nothing: no check observes installs."""
 
     def on_removed(self, error: RemovedError) -> None:
         self.failures.append(error)
@@ -103,4 +101,4 @@ class FakeHost:
         return self.backlog
 
     def obstacle(self, to: Member) -> str:
-        return self.unreached
+        return ""
