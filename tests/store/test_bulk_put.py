@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import pickle
 import threading
 
@@ -193,6 +194,36 @@ async def test_concurrent_calls_take_turns_unless_they_are_small(cluster):
     await stop(calls[0], calls[1])  # one has the turn, and one waits for it
     assert (len(await calls[2]), await queue.size()) == (22, 44)
     await calls[3]
+
+
+@at_levels(9)
+async def test_short_steps_of_large_values_take_turns(cluster):
+    store = cluster.process()
+    queue, store.response_seconds = store.queue("q"), 5
+    calls = [await started(queue.put_many([b"x" * 100_000] * 2)) for _ in range(3)]
+    assert await queue.size() == 2
+    await asyncio.gather(*calls)
+    assert await queue.size() == 6
+
+
+@at_levels(9)
+async def test_concurrent_calls_share_one_slice_of_the_loop_for_their_checks(cluster):
+    def values():
+        for number in range(40):
+            checked.append(number)
+            yield number
+
+    store, checked = cluster.process(), []
+    store.now = lambda: len(checked) * bulk_put.SLICE_SECONDS / 9.5  # ten values fill a slice
+    calls = asyncio.gather(*(store.queue("q", int).put_many(values()) for _ in range(30)))
+    await asyncio.sleep(0)
+    counts = [len(checked)]
+    while len(checked) < 30 * 40:
+        await asyncio.sleep(0)
+        counts.append(len(checked))
+    await calls
+    assert counts[0] == 30  # as for that many puts
+    assert max(later - earlier for earlier, later in itertools.pairwise(counts)) == 10
 
 
 @at_levels(9)

@@ -37,10 +37,11 @@ STEP_BYTES = 256 * 1024
 """The limits of a step with several entries. A member does nothing else while it applies one."""
 
 SMALL_STEP_ENTRIES = 8
-"""Steps up to this length are as cheap as other changes, so they do not take turns."""
+SMALL_STEP_BYTES = 32 * 1024
+"""Steps within these limits are as cheap as other changes, so they do not take turns."""
 
 SLICE_SECONDS = 0.001
-"""How long checking entries keeps the event loop."""
+"""How long checking entries keeps the event loop, for all calls of a store object together."""
 
 
 def checked_iterable(what: str, values: Iterable[T]) -> Iterable[T]:
@@ -103,14 +104,12 @@ async def _plan(
     parts: list[list[NewEntry]] = [[]]
     count = step_writes = step_bytes = 0
     own_writes = 3 if empty.delay else 1  # a delay has a claim and a timer
-    pause_at = store.now() + SLICE_SECONDS
+    turns, pause_at = store.internals.singleton(_Turns), store.now()
     try:
         for entry in entries:
             check_new_entry(empty.queue, entry)
-            keys = entry.writes(b"")
-            writes, size = own_writes + len(keys), own_writes * len(empty.queue) + len(entry.value)
-            for key, value in keys:
-                size += len(key) + len(value)
+            writes = own_writes + len(entry.writes(b""))
+            size = own_writes * len(empty.queue) + _bytes_of(entry)
             step_writes, step_bytes = step_writes + writes, step_bytes + size
             if step_writes > STEP_WRITES or step_bytes > STEP_BYTES:
                 parts.append([])
@@ -118,12 +117,17 @@ async def _plan(
             parts[-1].append(entry)
             count += 1
             if store.now() >= pause_at:
-                await asyncio.sleep(0)
+                async with turns.slices:  # one call continues in each iteration of the loop
+                    await asyncio.sleep(0)
                 pause_at = store.now() + SLICE_SECONDS
     except Exception as error:
         error.add_note(f"This concerns the item at index {count}. Nothing was added.")
         raise
     return deque(replace(empty, entries=tuple(part)) for part in parts if part)
+
+
+def _bytes_of(entry: NewEntry) -> int:
+    return len(entry.value) + sum([len(key) + len(value) for key, value in entry.writes(b"")])
 
 
 async def _add(store: KeyStore, step: AppendMany, deadline: Deadline) -> list[bytes]:
@@ -135,17 +139,18 @@ async def _add(store: KeyStore, step: AppendMany, deadline: Deadline) -> list[by
 
 
 class _Turns:
-    """Makes the calls of one store object take turns, so that their steps do not pile up."""
+    """Makes the calls of one store object take turns, so that their work does not pile up."""
 
     def __init__(self) -> None:
+        self.slices = asyncio.Lock()
         self._lock = asyncio.Lock()
         self._outages = 0
 
     @contextlib.asynccontextmanager
     async def take(self, step: AppendMany, deadline: Deadline) -> AsyncIterator[None]:
-        outages = self._outages
+        outages, entries = self._outages, step.entries
         async with contextlib.AsyncExitStack() as turn:
-            if len(step.entries) > SMALL_STEP_ENTRIES:
+            if len(entries) > SMALL_STEP_ENTRIES or sum(map(_bytes_of, entries)) > SMALL_STEP_BYTES:
                 try:
                     async with asyncio.timeout(deadline.request_timeout):
                         await turn.enter_async_context(self._lock)
