@@ -5,7 +5,7 @@ from typing import Any, assert_type
 from clusterconsensus import EventHandler, Machine, TcpTransport, calls, query, sync
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
-from clusterconsensus.jobs import Jobs, RunningTask, current_task
+from clusterconsensus.jobs import Jobs, RunningTask, TaskResult, current_task
 from clusterconsensus.store import Lock, SharedStore, Store, StoreClient
 
 M = {"a": "127.0.0.1:7001"}
@@ -122,6 +122,11 @@ def blocking_tasks(jobs: Jobs[sync.StoreClient]) -> None:
     export.using(priority=1).enqueue()  # type: ignore[call-arg]
     count.enqueue(1)  # type: ignore[call-arg]
     double.put_many(["one"])  # type: ignore[list-item]
+    export.enqueue_many([[1]])  # type: ignore[list-item]
+    annotated: TaskResult[str] = export.enqueue(7)
+    assert_type(annotated.value, str | None)
+    annotated.wait().upper()
+    annotated = count.enqueue(limit=1)  # type: ignore[assignment]
 
 
 async def async_tasks(jobs: Jobs[Store]) -> None:

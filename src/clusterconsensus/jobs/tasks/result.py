@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from typing import Any, Generic, Literal, TypeVar, overload
+from types import GenericAlias
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from msgspec.structs import replace
 
@@ -28,6 +29,15 @@ from clusterconsensus.sync.base_store import BaseStore as BlockingStore
 StoreT = TypeVar("StoreT", bound="AsyncStore | BlockingStore[Any]", covariant=True)
 ValueT = TypeVar("ValueT", covariant=True)
 
+if TYPE_CHECKING:
+    import typing_extensions
+
+    AnyStoreT = typing_extensions.TypeVar("AnyStoreT", covariant=True, default=Any)
+else:
+    AnyStoreT = StoreT
+
+MAX_READING_WAITS = 32
+
 TaskStatus = Literal["waiting", "running", "succeeded", "failed", "cancelled"]
 
 _STATUSES: dict[str, TaskStatus] = {
@@ -43,12 +53,15 @@ class TaskFailedError(Exception):
     """The task that ``wait`` was called for has failed, or was cancelled."""
 
 
-class TaskResult(Generic[StoreT, ValueT]):
+class TaskResult(Generic[ValueT, AnyStoreT]):
     """The state of a task when it was last read. With an async store, await the methods.
 
     They update the attributes. ``refresh`` and ``wait`` raise ``LookupError`` after the expiry.
-    Annotate one as ``TaskResult[BaseStore, int]``; on a blocking store, with ``BaseStore[Any]``.
+    Annotate one as ``TaskResult[int]``. For mypy to know what the methods return, use
+    ``TaskResult[int, BaseStore]``; on a blocking store, with ``BaseStore[Any]``.
     """
+
+    __class_getitem__ = classmethod(GenericAlias)  # type: ignore[var-annotated]  # for the default
 
     def __init__(self, tasks: Tasks, record: Record) -> None:
         self.id = record.id
@@ -83,10 +96,10 @@ class TaskResult(Generic[StoreT, ValueT]):
         return self._record.progress
 
     @overload
-    def refresh(self: TaskResult[AsyncStore, ValueT]) -> Work[None]: ...
+    def refresh(self: TaskResult[ValueT, AsyncStore]) -> Work[None]: ...
 
     @overload
-    def refresh(self: TaskResult[BlockingStore[Any], ValueT]) -> None: ...
+    def refresh(self: TaskResult[ValueT, BlockingStore[Any]]) -> None: ...
 
     def refresh(self) -> Any:
         """Read the state again. The read is linearizable."""
@@ -94,12 +107,12 @@ class TaskResult(Generic[StoreT, ValueT]):
 
     @overload
     def wait(
-        self: TaskResult[AsyncStore, ValueT], timeout: float | None = None
+        self: TaskResult[ValueT, AsyncStore], timeout: float | None = None
     ) -> Work[ValueT]: ...
 
     @overload
     def wait(
-        self: TaskResult[BlockingStore[Any], ValueT], timeout: float | None = None
+        self: TaskResult[ValueT, BlockingStore[Any]], timeout: float | None = None
     ) -> ValueT: ...
 
     def wait(self, timeout: float | None = None) -> Any:
@@ -111,6 +124,7 @@ class TaskResult(Generic[StoreT, ValueT]):
             TaskFailedError: the task has failed, or was cancelled.
             WaitTimeoutError: it had not ended after ``timeout`` seconds.
             ValueError: it keeps no result.
+            WrongClusterError: a client's store was restored or created again.
         """
 
         async def wait(execution: TaskExecution) -> object:
@@ -125,10 +139,10 @@ class TaskResult(Generic[StoreT, ValueT]):
         return self._tasks.call("wait", wait)
 
     @overload
-    def cancel(self: TaskResult[AsyncStore, ValueT]) -> Work[bool]: ...
+    def cancel(self: TaskResult[ValueT, AsyncStore]) -> Work[bool]: ...
 
     @overload
-    def cancel(self: TaskResult[BlockingStore[Any], ValueT]) -> bool: ...
+    def cancel(self: TaskResult[ValueT, BlockingStore[Any]]) -> bool: ...
 
     def cancel(self) -> Any:
         """Cancel the task, and return True if it is cancelled now and thus never runs again.
@@ -141,7 +155,8 @@ class TaskResult(Generic[StoreT, ValueT]):
     async def _read(self, execution: TaskExecution) -> None:
         record, _ = await read(execution, self.id)
         if record is None:
-            raise LookupError(f"the result of task {self.id} ({self.name!r}) has expired")
+            reason = "has expired, or was deleted or lost in a restore"
+            raise LookupError(f"the result of task {self.id} ({self.name!r}) {reason}")
         self._record = record
 
     async def _cancel(self, execution: TaskExecution) -> bool:
@@ -190,14 +205,22 @@ class TaskResult(Generic[StoreT, ValueT]):
         records, queue = execution.records, self._record.queue_name
         store, key, entries = records.store, records.key(self.id), records.queue(queue).entries
         while True:
-            revision = (await store.ask(Range(key, keys_only=True))).revision
-            await self._read(execution)
-            if self._record.finished_at:
-                return
-            entry_id = self._record.dead_letter or await records.entry_id(queue, self.id)
+            async with store.internals.singleton(_ReadingWaits):
+                revision = (await store.ask(Range(key, keys_only=True))).revision
+                await self._read(execution)
+                if self._record.finished_at:
+                    return
+                entry_id = self._record.dead_letter or await records.entry_id(queue, self.id)
             entry = entries + entry_id.encode()
             async with deadline.limit():
                 await first_of(*(next_change(store, each, b"", revision) for each in (key, entry)))
+
+
+class _ReadingWaits(asyncio.Semaphore):
+    """Makes a store's waits take turns. Reads that pile up would time out, and start over."""
+
+    def __init__(self) -> None:
+        super().__init__(MAX_READING_WAITS)
 
 
 async def read(execution: TaskExecution, id: str) -> tuple[Record | None, int]:

@@ -30,7 +30,7 @@ Params = ParamSpec("Params")
 ReturnT = TypeVar("ReturnT", covariant=True)
 T = TypeVar("T")
 
-Calls = Iterable[Sequence[Any] | Mapping[str, Any]]
+Calls = Iterable[tuple[Any, ...] | Mapping[str, Any]]
 """The arguments of several calls: for each, a tuple, or a dict of keyword arguments."""
 
 
@@ -89,7 +89,7 @@ class Task(Generic[StoreT, Params, ValueT, ReturnT]):
     @overload
     def enqueue(
         self: Task[AsyncStore, Params, T, Any], /, *args: Params.args, **kwargs: Params.kwargs
-    ) -> Work[TaskResult[AsyncStore, T]]: ...
+    ) -> Work[TaskResult[T, AsyncStore]]: ...
 
     @overload
     def enqueue(
@@ -97,7 +97,7 @@ class Task(Generic[StoreT, Params, ValueT, ReturnT]):
         /,
         *args: Params.args,
         **kwargs: Params.kwargs,
-    ) -> TaskResult[BlockingStore[Any], T]: ...
+    ) -> TaskResult[T, BlockingStore[Any]]: ...
 
     def enqueue(self, /, *args: Any, **kwargs: Any) -> Any:
         """Store a call and return its result. If this is cancelled, the task may still run.
@@ -125,17 +125,18 @@ class Task(Generic[StoreT, Params, ValueT, ReturnT]):
     @overload
     def enqueue_many(
         self: Task[AsyncStore, Params, T, Any], arguments: Calls
-    ) -> Work[list[TaskResult[AsyncStore, T]]]: ...
+    ) -> Work[list[TaskResult[T, AsyncStore]]]: ...
 
     @overload
     def enqueue_many(
         self: Task[BlockingStore[Any], Params, T, Any], arguments: Calls
-    ) -> list[TaskResult[BlockingStore[Any], T]]: ...
+    ) -> list[TaskResult[T, BlockingStore[Any]]]: ...
 
     def enqueue_many(self, arguments: Calls) -> Any:
         """Store a call for each tuple or dict of arguments, in order, and return their results.
 
-        All calls are checked first. If this is cancelled, the first ones may have been added.
+        All calls are checked first, but only at run time: mypy cannot compare them with the
+        parameters. If this is cancelled, the first ones may have been added.
 
         Raises:
             PartlyAddedError: the store failed after it had added calls, or may have. After any
