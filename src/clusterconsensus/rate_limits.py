@@ -180,7 +180,8 @@ class Storage(limits.storage.Storage, limits.storage.SlidingWindowCounterSupport
     Concurrent hits never exceed a limit. In a sliding window, a hit can be refused while a costlier
     one is being refused. A hit whose outcome is unknown may be counted.
 
-    slowapi calls it in the event loop, which is then blocked until the store has responded.
+    slowapi calls it in the event loop, which is then blocked until the store has responded. Both
+    limiters declare ``storage_options`` too narrowly for a store, so mypy needs a comment there.
 
     Arguments:
         uri: ``STORAGE_URI``.
