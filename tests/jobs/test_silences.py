@@ -20,7 +20,7 @@ RUN = {
 }
 
 
-def test_only_an_unbroken_silence_gets_a_child_killed(monkeypatch, capsys):
+def test_only_an_unbroken_silence_gets_a_child_killed(monkeypatch, capfd):
     with contextlib.ExitStack() as stack:
         ours, theirs = map(stack.enter_context, socket.socketpair())
         monkeypatch.setattr(socket, "socketpair", lambda: (ours, theirs.dup()))
@@ -35,4 +35,4 @@ def test_only_an_unbroken_silence_gets_a_child_killed(monkeypatch, capsys):
             assert not child.was_killed
         child.check()
     assert child.was_killed
-    assert "the job has blocked the worker for 3 s" in capsys.readouterr().err
+    assert "the job has blocked the worker for 3 s" in capfd.readouterr().err

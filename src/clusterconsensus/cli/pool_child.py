@@ -74,6 +74,7 @@ class Pool:
             beats.cancel()
             Attempt.observer = None
             self.job.withdraw()
+            self.report(is_exiting=True)
 
     def _listen(self, on_stop: Callable[[], None]) -> None:
         with contextlib.suppress(ConnectionError):

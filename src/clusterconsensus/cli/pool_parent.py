@@ -4,8 +4,9 @@ The worker command becomes this small program, which keeps its process id, and r
 child. A child runs either the queues or the schedules, one job at a time, below a ``pool_keeper``.
 When a child has died with a job, another one settles that job's claim.
 
-``pool_child`` sends lines of JSON: ``run`` describes its job, ``started`` its program, and
-``has_failed`` stops the worker. The parent sends lines with claims, and ``null`` for each stop.
+``pool_child`` sends lines of JSON: ``run`` describes its job, ``started`` its program,
+``is_exiting`` precedes its exit, and ``has_failed`` stops the worker. The parent sends lines with
+claims, and ``null`` for each stop.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import tempfile
 from typing import Any
 
 from clusterconsensus.cli import pool_keeper, supervisor, worker_parent
-from clusterconsensus.cli.supervisor import report
+from clusterconsensus.cli.worker_parent import log
 from clusterconsensus.util.clock import steady_seconds
 
 VARIABLE = "_CLUSTERCONSENSUS_POOL"
@@ -61,12 +62,15 @@ class _Child:
                     os.environ[VARIABLE] = f"{os.getpid()}:{theirs.fileno()}:{locks}:{role}"
                     pool_keeper.keep(command, control)
                 except OSError as error:
-                    report(f"failed to start a worker process: {error}")
+                    log(f"failed to start a worker process: {error}")
                     control.sendall(b"1")
                 finally:
                     os._exit(0)
         self.is_ready = False
-        """Whether it handles signals."""
+        """Whether it has loaded the program."""
+        self.is_exiting = False
+        self.signals: set[int] = set()
+        """The forwarded signals that wait for the program's handlers."""
         self.started_at = math.inf
         self.is_stopping = False
         self.run: dict[str, Any] | None = None
@@ -83,8 +87,14 @@ class _Child:
         self._unread = b""
 
     @property
+    def is_serving(self) -> bool:
+        """Whether the program's signal handlers are in place, unlike at the start and the exit."""
+        return self.is_ready and not self.is_exiting
+
+    @property
     def is_idle(self) -> bool:
-        return self.started_at < math.inf and self.run is None and not self.is_stopping
+        is_leaving = self.is_stopping or self.is_exiting
+        return self.started_at < math.inf and self.run is None and not is_leaving
 
     def unsettled(self) -> dict[float, list[Any]]:
         """Return the items of ``handed`` that it may not have settled yet."""
@@ -137,9 +147,7 @@ class _Child:
                     "a longer block needs a higher ttl"
                 )
             if is_blocked:
-                report(
-                    f"{self.culprit} has blocked its process for {self._silence:.0f} s; ending it"
-                )
+                log(f"{self.culprit} has blocked its process for {self._silence:.0f} s; ending it")
                 self.send_signal(worker_parent.DUMP_SIGNAL)
                 self.kill_at += BEAT_SECONDS
 
@@ -161,6 +169,8 @@ class _Pool:
         self._claims: list[Any] = []
         self._stops: list[int] = []
         self._forwarded: set[int] = set()
+        self._undelivered: set[int] = set()
+        """The forwarded signals that no child has got yet. New children inherit them."""
         self._status: int | None = None
         """The exit status so far, once the worker is stopping."""
         self._start_at, self._backoff = 0.0, BACKOFF_SECONDS
@@ -184,6 +194,7 @@ class _Pool:
                     self._on_exit(child)
                 else:
                     child.check(elapsed)
+                    self._forward(child)
             if self._status is None:
                 self._hand_over()
                 self._resize()
@@ -202,9 +213,14 @@ class _Pool:
             self._stops.append(number)
             self._stop(0, number)
         else:
-            self._forwarded.add(number)
-            for child in self._children:
-                child.send_signal(number)
+            for each in (self._forwarded, self._undelivered, *(x.signals for x in self._children)):
+                each.add(number)
+
+    def _forward(self, child: _Child) -> None:
+        """Send a child its signals. Only the first child, like any worker, gets them early."""
+        while child.signals and (child.is_serving or self._program is None):
+            child.send_signal(number := child.signals.pop())
+            self._undelivered.discard(number)
 
     def _stop(self, status: int, number: int | None = None) -> None:
         """Stop all children. Only a signal ends the grace period of a stop that has begun."""
@@ -221,6 +237,7 @@ class _Pool:
         fields = child.receive()
         if "started" in fields:
             self._program, child.started_at = fields["started"], steady_seconds()
+        child.is_exiting |= "is_exiting" in fields
         if "has_failed" in fields:
             self._stop(1)
 
@@ -240,14 +257,17 @@ class _Pool:
             # The culprit may have ended just before the kill. The next job then uses no try.
             claim["is_alone"] = child.culprit in ("", claim["title"])
             claim["reason"] = child.reason or claim["reason"]
-            if not (child.was_killed or child.run["is_overdue"]):
-                claim["crash"] = f"its process {_describe(status)}"
-                report(f"{claim['title']} has crashed: {claim['crash']}")
+            if child.was_killed:
+                log(f"{claim['title']} was ended: its process {_describe(status)}")
+            elif not child.run["is_overdue"]:
+                claim["crash"] = f"its process {_explain(status)}"
+                log(f"{claim['title']} has crashed: {claim['crash']}")
             self._claims.append(claim)
-        if self._program is None or -status in self._forwarded:
+        if self._program is None or (child.is_serving and -status in self._forwarded):
             self._stop(status)
         elif self._status is not None:
-            self._stop(1 if status and child.is_ready and not child.culprit else 0)
+            is_excused = child.culprit or not child.is_ready or -status in self._forwarded
+            self._stop(1 if status and not is_excused else 0)
         elif child.run is None and not child.is_stopping:
             self._on_idle_exit(status, now - child.started_at >= STABLE_SECONDS)
 
@@ -260,7 +280,7 @@ class _Pool:
             self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
         if status or not was_stable:
             delay = max(0.0, self._start_at - now)
-            report(f"a worker process {_describe(status)}; starting another in {delay:.1f} s")
+            log(f"a worker process {_explain(status)}; starting another in {delay:.1f} s")
 
     def _hand_over(self) -> None:
         """Give the claims to an idle child, which is quicker than a new one."""
@@ -293,14 +313,14 @@ class _Pool:
         try:
             child = _Child(role, self._command, self._locks, self._sockets())
         except OSError as error:
-            report(f"failed to start a worker process: {error}")
+            log(f"failed to start a worker process: {error}")
             if self._program is None:
                 self._stop(1)
             self._start_at = steady_seconds() + STABLE_SECONDS
         else:
             self._children.append(child)
             child.send(self._claims)
-            self._claims = []
+            child.signals, self._claims = set(self._undelivered), []
 
 
 def _anonymous_file() -> int:
@@ -317,7 +337,12 @@ def _describe(status: int) -> str:
     if status >= 0:
         return f"exited with status {status}"
     name = next((each.name for each in signal.Signals if each == -status), f"signal {-status}")
-    return f"was killed by {name}" + (", perhaps for lack of memory" if name == "SIGKILL" else "")
+    return f"was killed by {name}"
+
+
+def _explain(status: int) -> str:
+    """Describe an exit that this process has not caused."""
+    return _describe(status) + (", perhaps for lack of memory" if -status == signal.SIGKILL else "")
 
 
 def main(arguments: list[str]) -> int:

@@ -23,6 +23,7 @@ import socket
 import subprocess
 import sys
 import time
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -104,9 +105,7 @@ class _Child:
         due = [run for run in runs if self._is_due(run, run in suspects)]
         if due and self._silence >= BLOCKED_SECONDS:
             titles = " or ".join(run["claim"]["title"] for run in suspects[:10])
-            text = f"{titles} has blocked the worker for {self._silence:g} s; replacing the worker"
-            with contextlib.suppress(OSError):
-                print(f"clusterconsensus: {text}", file=sys.stderr, flush=True)
+            log(f"{titles} has blocked the worker for {self._silence:g} s; replacing the worker")
             self._suspects, self.was_killed, self.kill_at = suspects, True, _now() + 1
             self.scan_descendants()
             with contextlib.suppress(ProcessLookupError):
@@ -143,6 +142,14 @@ class _Child:
             verdict = {"has_failed": has_failed, "is_suspect": is_suspect}
             found[run["claim"]["title"]] = run["claim"] | verdict
         return list(found.values())
+
+
+def log(text: str) -> None:
+    """Write an error in the worker's default format to standard error, which may be closed."""
+    moment = datetime.now().isoformat(" ", "milliseconds").replace(".", ",")
+    line = f"{moment} ERROR clusterconsensus.jobs {text}\n"
+    with contextlib.suppress(OSError):
+        os.write(2, line.encode(errors="backslashreplace"))
 
 
 def _thread_states(pid: int) -> dict[int, bytes]:
