@@ -3,6 +3,7 @@
 import itertools
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 from django.db import connections
@@ -16,6 +17,7 @@ from tests.sync.helpers import until
 
 app, own_settings, signalled = task_app.app, task_app.own_settings, task_app.signalled
 
+CHECK_INTERVAL = "client_connection_check_interval"
 HOOK = f"{MODULE}.call_hook"
 STOP = {"TIME_LIMIT": 0.05, "STOP_AT_LIMIT": True}
 
@@ -177,3 +179,25 @@ def test_check_warns_of_a_limit_with_retries_that_does_not_stop(app, options, su
         found = backend(app).check()
     assert [each.msg.partition(" can be retried")[0] for each in found] == subjects
     assert all("STOP_AT_LIMIT" in each.msg and not each.is_serious() for each in found)
+
+
+@pytest.mark.parametrize(
+    ("engine", "options", "is_mentioned"),
+    [
+        ("django.db.backends.postgresql", {}, True),
+        ("django.contrib.gis.db.backends.postgis", {"options": "-c search_path=shop"}, True),
+        ("django.db.backends.postgresql", {"options": f"-c {CHECK_INTERVAL}=1s"}, False),
+        ("django.db.backends.sqlite3", {}, False),
+    ],
+)
+def test_hint_names_the_connection_check_only_if_postgresql_lacks_it(
+    app, monkeypatch, engine, options, is_mentioned
+):
+    settings = SimpleNamespace(DATABASES={"other": {"ENGINE": engine, "OPTIONS": options}})
+    monkeypatch.setattr("clusterconsensus.django.tasks.limits.settings", settings)
+    with configured(TIME_LIMIT=60, MAX_ATTEMPTS=2):
+        [warning] = backend(app).check()
+    assert "--processes" in warning.hint
+    assert (CHECK_INTERVAL in warning.hint) == is_mentioned
+    with configured(TIME_LIMIT=60, MAX_ATTEMPTS=2, STOP_AT_LIMIT=True):
+        assert backend(app).check() == []

@@ -461,3 +461,31 @@ def test_crash_with_processes_uses_one_try_of_its_task_in_a_discovered_queue(sit
     assert site.logged("has crashed: its process exited with status 9") == 2
     process.terminate()
     assert process.wait(PATIENCE) == 0
+
+
+NO_SWEEP = """
+from clusterconsensus.django.tasks.execution import Execution
+Execution.sweep = lambda self: None  # it would hide a late outcome
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "options", "cause"),
+    [
+        ("crash", {"MAX_TRIES": 1}, "status 9"),
+        ("crash", {"MAX_TRIES": 1, "MAX_ATTEMPTS": 3}, "status 9"),
+        ("render", {"TIME_LIMIT": 2 * BUSY, "STOP_AT_LIMIT": True}, "TIME_LIMIT"),
+    ],
+)
+def test_task_whose_process_dies_in_its_last_try_fails_at_once(site, name, options, cause):
+    configure(site, BACKOFF=3600, CLAIM_TTL=600, **options)
+    site.write("stores.py", "\n".join([*site.lines("stores.py"), NO_SWEEP]))
+    worker(site, "--processes", "1")
+    run(site, f"{name}.enqueue()")
+    queue = site.store.queue("django-tasks:default:default")
+    [letter] = until(queue.dead_letters)
+    assert (statuses(site), queue.size(), letter.tries) == (["FAILED"], 0, 1)
+    assert cause in letter.error
+    event = "has crashed" if name == "crash" else "was ended"
+    assert site.logged(f"task {letter.task_id} ('shop.{name}') {event}: its process") == 1

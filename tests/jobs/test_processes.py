@@ -1,6 +1,7 @@
 """A worker with ``--processes``: one job per process, which a limit or a crash ends alone."""
 
 import os
+import re
 import signal
 import sys
 import time
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus.cli.pool_keeper import MEMBER_SCRIPT
+from clusterconsensus.jobs import Jobs
 from clusterconsensus.store.shared.process.spawn import BOOTSTRAP
 from tests.harness.members import member_pid, stop_member
 from tests.harness.ports import free_ports
@@ -339,6 +341,40 @@ def test_task_has_exactly_its_tries_and_no_retry_beside_its_descendants(site, ho
     assert [each[0] for each in noted(site, "task")] == [0, 0]
 
 
+LAST_TRY = """
+@jobs.task(max_tries=1, ttl=600, **STOP)
+def doomed(how: str):
+    if how == "lock":
+        ctypes.PyDLL(None).sleep(1000)
+    misbehave(how)
+
+del jobs.internals.registrations["sweep of tasks"]  # it would hide a late dead letter
+"""
+
+
+@slow
+@pytest.mark.parametrize(
+    ("how", "limit", "event"),
+    [
+        ("SIGKILL", 600, "has crashed: its process was killed by SIGKILL"),
+        ("lock", 2 * BUSY, "was ended: its process was killed by SIG"),
+    ],
+    ids=["crash", "limit"],
+)
+def test_task_that_dies_in_its_last_try_is_named_and_is_a_dead_letter(site, how, limit, event):
+    jobs = Jobs(site.store)
+    result = jobs.task(name="shop.doomed")(lambda how: None).enqueue(how)
+    start(site, 1, more=LAST_TRY, limit=limit)
+    queue = site.store.queue("jobs-tasks:default")
+    [letter] = until(queue.dead_letters)
+    assert (letter.task_id, letter.tries, queue.size()) == (result.id, 1, 0)
+    assert ("SIGKILL" if how == "SIGKILL" else "time limit") in letter.error
+    assert site.logged(f"ERROR clusterconsensus.jobs task {result.id} ('shop.doomed') {event}") == 1
+    for line in site.lines("log"):
+        if "shop.doomed" in line:
+            assert re.match(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} [A-Z]+ clusterconsensus", line)
+
+
 # -- sharing the work
 
 
@@ -365,7 +401,7 @@ def test_idle_processes_write_nothing_and_make_one_claim_for_one_job(site):
     before = site.store.participant.status().applied_sequence
     for count in range(1, 11):
         site.first.put("lone")
-        until(lambda: site.first.size() == 0 and len(site.lines("quick")) == count)  # noqa: B023
+        until(lambda count=count: site.first.size() == 0 and len(site.lines("quick")) == count)
     # Each process also opens a session.
     assert site.store.participant.status().applied_sequence - before < 10 * 4 + 4
 
@@ -384,7 +420,7 @@ def serial(_):
     until(lambda: site.lines("serial"))
     for count in (1, 2, 3):
         site.first.put("free")
-        until(lambda: len(site.lines("quick")) == count)  # noqa: B023
+        until(lambda count=count: len(site.lines("quick")) == count)
     assert len(site.lines("serial")) == 1
     site.write("release", "")
     until(lambda: len(site.lines("serial")) == 2)
@@ -503,6 +539,74 @@ def test_forwarded_signal_that_kills_the_children_ends_the_worker(site):
     until_started(site, 2)
     worker.send_signal(signal.SIGUSR1)
     assert worker.wait(PATIENCE) == -signal.SIGUSR1
+
+
+PAUSES = """
+import atexit
+
+def pause(name):
+    if os.path.exists(f"pause {name}"):
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)  # as at the very start, and the very end
+        note("paused")
+        while os.path.exists(f"pause {name}"):
+            time.sleep(0.01)
+
+pause("start")
+atexit.register(pause, "exit")
+if not os.path.exists("no handler"):
+    signal.signal(signal.SIGHUP, lambda *_: note("hangups"))
+"""
+
+
+def pause_a_replacement(site, count):
+    """Return a worker of which one process is starting."""
+    worker = start(site, count, more=PAUSES, limit=600, tries=1)
+    until_started(site, count)
+    site.write("pause start", "")
+    site.bad.put("exit")
+    until(lambda: site.lines("paused"))
+    return worker
+
+
+@slow
+@pytest.mark.parametrize("kill", [os.kill, os.killpg])
+def test_handled_signal_during_the_start_of_a_process_disturbs_no_job(site, kill):
+    worker = pause_a_replacement(site, 2)
+    hold(site)
+    kill(worker.pid, signal.SIGHUP)
+    until(lambda: site.lines("hangups"))
+    (site.directory / "pause start").unlink()
+    site.first.put("after")
+    [pid] = until(lambda: pids(site, "quick"))
+    if kill is os.kill:  # the signal has waited for the handler
+        until(lambda: pid in pids(site, "hangups"))
+        assert pids(site, "paused") == [pid]
+    check_held_job_finishes_once(site)
+    worker.terminate()
+    assert worker.wait(PATIENCE) == 0
+
+
+@slow
+def test_unhandled_signal_during_the_start_of_the_only_process_ends_the_worker(site):
+    site.write("no handler", "")
+    worker = pause_a_replacement(site, 1)
+    os.killpg(worker.pid, signal.SIGHUP)
+    (site.directory / "pause start").unlink()
+    assert worker.wait(PATIENCE) == -signal.SIGHUP
+
+
+@slow
+def test_handled_signal_during_the_exit_of_a_process_does_not_end_the_worker(site):
+    site.write("pause exit", "")
+    worker = start(site, 1, "--grace", "1h", more=PAUSES)
+    until_started(site, 1)
+    os.kill(pids(site, "imports")[0], signal.SIGTERM)
+    until(lambda: site.lines("paused"))
+    os.killpg(worker.pid, signal.SIGHUP)
+    (site.directory / "pause exit").unlink()
+    until(lambda: site.lines("hangups"))
+    worker.terminate()
+    assert worker.wait(PATIENCE) == 0
 
 
 @slow

@@ -20,13 +20,13 @@ from clusterconsensus.store.model.atomic_operations import Applied, Reject, Sett
 from clusterconsensus.store.model.errors import LeaseNotFoundError
 from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.store.recipes.dead_letters import describe, log_dead_letter
-from clusterconsensus.store.recipes.queue import Entry, failure_of
+from clusterconsensus.store.recipes.queue import Entry, charged_tries, failure_of
 from clusterconsensus.store.recipes.tick_claimer import UnfinishedTick, UnfinishedTicks, unfinished
 
 SETTLE_SECONDS = 5.0
 
-OnTimeout = Callable[[str, int, Exception], None]
-"""Saves the failure of a blocked or crashed job, given its attempt's ``id`` and its token."""
+OnTimeout = Callable[["Claim", Exception], bool]
+"""Saves the failure of a blocked or crashed task, and returns whether it has removed the entry."""
 
 
 class Claim(msgspec.Struct):
@@ -38,6 +38,8 @@ class Claim(msgspec.Struct):
     """The change that fails its try; None for a tick, or for an entry that is no longer held."""
     id: str = ""
     token: int = 0
+    tries: int = 0
+    """The tries that count against its entry, including this one."""
     tick: UnfinishedTick | None = None
     has_failed: bool = False
     is_suspect: bool = False
@@ -54,7 +56,8 @@ def claim_of(attempt: Attempt) -> Claim:
     claim, work = Claim(attempt.title, attempt.reason), attempt.work
     if not isinstance(work, Entry):
         return replace(claim, tick=unfinished(work))
-    return replace(claim, failure=failure_of(work), id=attempt.id, token=work.token)
+    tries = charged_tries(work)
+    return replace(claim, failure=failure_of(work), id=attempt.id, token=work.token, tries=tries)
 
 
 async def settle(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) -> None:
@@ -70,8 +73,8 @@ async def settle(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) ->
             return await _fail_sole_job(store, claim, on_timeout)
         if claim.has_failed:
             logger.error("%s failed in the previous process: %s", claim.title, error)
-            if on_timeout is not None and claim.id:
-                await asyncio.to_thread(on_timeout, claim.id, claim.token, error)
+            if await _ends_task(on_timeout, claim, error):
+                return None
             if isinstance(change, Reject):
                 change = replace(change, error=f"TimeoutError: {error}")
         elif claim.is_suspect:
@@ -84,13 +87,26 @@ async def settle(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) ->
         logger.warning("failed to settle %s of the previous process: %s", claim.title, failure)
 
 
+async def acknowledge(store: KeyStore, claim: Claim) -> None:
+    """Remove the entry of a claim, if it is still held."""
+    if (held := claim.failure) is not None:
+        done = Settle(held.queue, held.name, held.lease, Verdict.DONE)
+        await store.internals.atomic(done, Applied, SETTLE_SECONDS)
+
+
+async def _ends_task(on_timeout: OnTimeout | None, claim: Claim, error: Exception) -> bool:
+    if on_timeout is None or not claim.id:
+        return False
+    return await asyncio.to_thread(on_timeout, claim, error)
+
+
 async def _fail_sole_job(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) -> None:
     cause = ChildProcessError(claim.crash) if claim.crash else TimeoutError(claim.reason)
     change, error = claim.failure, describe(cause)
     if not claim.is_logged:
         logger.error("%s failed: %s", claim.title, error)
-    if on_timeout is not None and claim.id:
-        await asyncio.to_thread(on_timeout, claim.id, claim.token, cause)
+    if await _ends_task(on_timeout, claim, cause):
+        return
     if claim.tick is not None:
         with contextlib.suppress(LeaseNotFoundError):
             await store.change(RevokeLease(claim.tick.lease), timeout=SETTLE_SECONDS)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
+from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
 from clusterconsensus.django.tasks import results
 from clusterconsensus.django.tasks.options import Limits, options_of, task_limits
 from clusterconsensus.jobs import Jobs
+from clusterconsensus.jobs.attempts import Attempt
+from clusterconsensus.jobs.handover import OnTimeout
 from clusterconsensus.jobs.runner import OwnLimits
 from clusterconsensus.jobs.tasks.records import Ticket
 from clusterconsensus.store import Entry
@@ -31,11 +33,10 @@ class TaskLimits:
         """Return the limits of a task."""
         return self.by_path.get(ticket.path, self.common)
 
-    def apply(self, jobs: Jobs[Any], on_timeout: Callable[[str, int, Exception], None]) -> None:
-        """Make jobs enforce the limits. ``on_timeout`` fails a task that has blocked its worker."""
-        if self.common.time_limit or self.by_path:
-            own = OwnLimits(self.stops, self._release_after, lambda each: each.value.id, on_timeout)
-            own.install(jobs)
+    def apply(self, jobs: Jobs[Any], on_timeout: OnTimeout) -> None:
+        """Make jobs enforce the limits. ``on_timeout`` fails a task whose process has died."""
+        if self.common.time_limit or self.by_path or Attempt.observer is not None:
+            OwnLimits(self.stops, self._release_after, on_timeout).install(jobs)
 
     def _release_after(self, entry: Entry[Ticket]) -> float | None:
         return self.of(entry.value).release_after()
@@ -50,14 +51,26 @@ class TaskLimits:
                 raise ImproperlyConfigured(
                     f"invalid task {path!r:.200} in the PER_TASK of TASKS[{self._alias!r}]: {error}"
                 ) from error
+        hint = "Also run the worker with --processes, which ends such a task and no other."
+        if any(map(_finishes_killed_queries, settings.DATABASES.values())):
+            hint += (
+                ' Add "options": "-c client_connection_check_interval=1s" to the OPTIONS of the '
+                "PostgreSQL database, or a killed task's query keeps its locks."
+            )
         return [
             checks.Warning(
                 f"{name} can be retried while an attempt is still running beyond TIME_LIMIT; "
                 "set STOP_AT_LIMIT to True",
-                hint="Also run the worker with --processes, which ends such a task and no other.",
+                hint=hint,
                 obj=f"TASKS[{self._alias!r}]",
                 id="clusterconsensus.W010",
             )
             for name, own in {"a task": self.common, **self.by_path}.items()
             if own.time_limit and own.max_attempts > 1 and not own.stop_at_limit
         ]
+
+
+def _finishes_killed_queries(database: dict[str, Any]) -> bool:
+    """Return whether an item of ``DATABASES`` is PostgreSQL or PostGIS, without the check."""
+    engine, options = str(database.get("ENGINE")), str(database.get("OPTIONS"))
+    return "postg" in engine and "client_connection_check_interval" not in options

@@ -24,10 +24,12 @@ from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError, InvalidChangeError, OutcomeUnknownError
 from clusterconsensus.jobs.attempts import STAY_SECONDS, Attempt, current_attempt
+from clusterconsensus.jobs.handover import Claim, acknowledge
 from clusterconsensus.jobs.sole_job import SoleJob
 from clusterconsensus.jobs.tasks.records import Record, Records, Revisions, Ticket
 from clusterconsensus.jobs.tasks.steps import Work, drive
 from clusterconsensus.jobs.time_limit import TimeLimit
+from clusterconsensus.store.model.atomic_operations import Reject
 from clusterconsensus.store.model.errors import LeaseLostError, QuotaExceededError
 from clusterconsensus.store.recipes.queue import Entry, charged_tries, count_outage
 from clusterconsensus.store.running.executor import await_job
@@ -369,20 +371,36 @@ class Execution(ABC):
 
     # -- for tasks that are not running in this process
 
-    def fail_blocked(self, id: str, token: int, error: Exception) -> None:
-        """Save the failure of an attempt that has blocked or crashed its process."""
+    def fail_blocked(self, claim: Claim, error: Exception) -> bool:
+        """Save the failure of an attempt that has blocked or crashed its process.
+
+        If the task has ended, remove its entry, close it and return True.
+        """
+        record, revision = drive(self.records.load(claim.id))
+        if record is not None and (record.status, record.token) == ("RUNNING", claim.token):
+            drive(self._save_loss(record, revision, claim, error))
+            record, _ = drive(self.records.load(claim.id))
+        if record is None or record.token != claim.token or not record.finished_at:
+            return False
+        drive(self.records.in_loop(lambda store: acknowledge(store, claim)))
+        drive(self._close(record))
+        return True
+
+    async def _save_loss(
+        self, record: Record, revision: int, claim: Claim, error: Exception
+    ) -> None:
+        is_last = isinstance(claim.failure, Reject)
         if isinstance(error, ChildProcessError) and not self.resets_tries:
-            return  # a lost worker uses a try of the queue, and no attempt
-        record, revision = drive(self.records.load(id))
-        if record is None or (record.status, record.token) != ("RUNNING", token):
-            return
-        if (ready := self.for_retry(record, error, False)) is not None:
-            entry_id = drive(self.records.entry_id(record.queue_name, id))
-            drive(self._save_retry(ready, revision, entry_id))
+            tries, most = self.tries_of(record, claim.tries)  # a crash uses a try, and no attempt
+            if is_last or tries >= most:
+                await self._abandon(record, revision, f"{error} in its last try", None)
+        elif (ready := self.for_retry(record, error, is_last)) is not None:
+            entry_id = await self.records.entry_id(record.queue_name, record.id)
+            await self._save_retry(ready, revision, entry_id)
         elif record.is_cancelled:
-            drive(self._end(self.cancelled(record), revision, None))
+            await self._end(self.cancelled(record), revision, None)
         else:
-            drive(self._fail(record, revision, error, None))
+            await self._fail(record, revision, error, None)
 
     async def inspect(self, id: str) -> tuple[Record | None, int]:
         """Return a record and its revision, corrected by what has happened to its entry."""

@@ -134,7 +134,6 @@ class Tasks:
         plan.own_limits = OwnLimits(
             any(each.limits.stops for each in self.by_name.values()),
             lambda entry: self.limits_of(entry.value).release_after(),
-            lambda entry: entry.value.id,
             lambda *timeout: self.execution().fail_blocked(*timeout),
         )
         plan.registrations[f"tasks of queue {new.queue!r}"] = Registration(
