@@ -130,6 +130,7 @@ async def test_cancelled_put_many_adds_its_first_values_and_gives_up_its_turn(jo
     return was_cancelled
 
 
+@pytest.mark.slow
 @at_every_point
 async def test_cancelled_read_of_an_abandoned_task_leaves_one_failure(jobs, task, point):
     async def read():
@@ -167,6 +168,7 @@ async def test_cancelled_wait_and_reads_of_progress_leave_the_task_running(jobs,
     return was_cancelled
 
 
+@pytest.mark.slow
 @at_every_point
 async def test_cancelled_cancel_of_a_waiting_task_is_whole_or_has_no_effect(jobs, task, point):
     result = await task.using(unique="key").enqueue(7)

@@ -12,7 +12,7 @@ import pytest
 from clusterconsensus import OutcomeUnknownError
 from clusterconsensus.jobs import Jobs, PermanentError, RetryLater, TaskFailedError, current_task
 from clusterconsensus.jobs.tasks.records import Records
-from clusterconsensus.store import PartlyAddedError, WaitTimeoutError
+from clusterconsensus.store import LeaseLostError, PartlyAddedError, WaitTimeoutError
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
 from tests.patience import BUSY, PATIENCE
@@ -238,7 +238,9 @@ def test_task_that_is_cancelled_while_its_start_is_delayed_does_not_run(jobs, mo
     monkeypatch.setattr(Records, "start", late)
     task = jobs.task(name="t")(lambda: calls.append("run"))
     result = task.enqueue()
-    jobs.store.run_until_empty(task)
+    # ``run_until_empty`` would not wait for a thread that has lost its entry.
+    with pytest.raises(LeaseLostError), task.queue.take() as entry:
+        task.internals.run(entry)
     assert calls == [True]
 
 
