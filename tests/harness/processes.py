@@ -36,7 +36,7 @@ class Process(subprocess.Popen):
         self._unread = bytearray()
         with open(log, "ab") if log else contextlib.nullcontext() as file:
             streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
-            super().__init__([*map(str, command)], start_new_session=is_group, **streams | options)
+            super().__init__(words(command), start_new_session=is_group, **streams | options)
 
     def __exit__(self, *_):
         self.end()
@@ -45,13 +45,18 @@ class Process(subprocess.Popen):
         """Kill the process if it still runs, wait for it, and close its pipes."""
         if self._has_group:
             self._has_group = False  # the id may be reused afterwards
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(self.pid, signal.SIGKILL)
+            kill_group(self.pid)
         self.kill()
         self.wait()
         for pipe in filter(None, (self.stdin, self.stdout, self.stderr)):
             with contextlib.suppress(BrokenPipeError):
                 pipe.close()
+
+    def finish(self, seconds=PATIENCE):
+        """Close the input, and return the exit status of a process that then ends by itself."""
+        with contextlib.suppress(BrokenPipeError):
+            self.stdin.close()
+        return self.wait(seconds)
 
     def write_line(self, line):
         """Send a line of bytes. If the process has exited, ``read_line`` reports that."""
@@ -76,6 +81,11 @@ class Process(subprocess.Popen):
         return read_text(self.log)[-characters:] if self.log else ""
 
 
+def words(command):
+    """Return a command's arguments, with paths and numbers converted to text."""
+    return [word if isinstance(word, bytes) else str(word) for word in command]
+
+
 def read_text(path):
     """Return what has been written to a file, which need not exist yet."""
     with contextlib.suppress(FileNotFoundError):
@@ -92,6 +102,35 @@ def send(pid, number):
     """Signal a process that may have exited."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, number)
+
+
+def kill_group(leader):
+    """Kill what is left of a process group."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS: only zombies are left
+        os.killpg(leader, signal.SIGKILL)
+
+
+def kill_tree(pid):
+    """Kill a child that has not been reaped, and its descendants in any session."""
+    parents, tree = _parents(), [pid]
+    if parents.get(pid) == os.getpid():  # otherwise, the table is of another PID namespace
+        for parent in tree:
+            tree += [child for child in parents if parents[child] == parent]
+    for each in tree:
+        with contextlib.suppress(PermissionError):
+            send(each, signal.SIGKILL)
+
+
+def _parents():
+    """Return the parent of each process."""
+    if sys.platform != "linux":
+        table = subprocess.check_output(["ps", "-A", "-o", "pid=", "-o", "ppid="], text=True)
+        return dict(map(int, row.split()) for row in table.splitlines())
+    parents = {}
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
+            parents[int(pid)] = int(file.read().rpartition(b")")[2].split()[1])
+    return parents
 
 
 def is_alive(pid):

@@ -1,6 +1,8 @@
 """The harness leaves no process behind, and its failures say what happened."""
 
+import asyncio
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -8,9 +10,13 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.harness.async_processes import async_process
+from tests.harness.commands import process_output, run_process
+from tests.harness.forks import Fork
 from tests.harness.ports import RESERVATIONS, Ports, free_ports, is_listening, port_scope
-from tests.harness.processes import PIPES, ROOT, Process
+from tests.harness.processes import PIPES, ROOT, Process, is_alive, read_text
 from tests.harness.waiting import WaitError, until
+from tests.patience import PATIENCE
 from tests.released_ports import BindWatch
 
 
@@ -31,6 +37,98 @@ def test_silence_and_an_exit_are_reported_with_the_log(tmp_path):
         shell.write_line(b"")
         with pytest.raises(WaitError, match=r"has exited.*\nstarted"):
             shell.read_line()
+
+
+def test_finish_closes_the_input_and_returns_the_status():
+    with Process(["sh", "-c", "read line; exit 3"], **PIPES) as shell:
+        assert shell.finish() == 3
+
+
+def test_command_gets_its_input_and_returns_its_outputs_and_status():
+    command = ["sh", "-c", "cat; echo complaint >&2; exit 3"]
+    done = run_process(command, input="given", capture_output=True, text=True)
+    assert (done.returncode, done.stdout, done.stderr) == (3, "given", "complaint\n")
+    assert process_output(["cat"]) == b""
+    assert process_output(["echo", b"bytes", 1]) == b"bytes 1\n"
+    with pytest.raises(subprocess.CalledProcessError, match="status 3"):
+        process_output(command)
+
+
+def test_background_process_ends_with_its_command():
+    pid = int(process_output(["sh", "-c", "sleep 600 >/dev/null & echo $!"]))
+    until(lambda: not is_alive(pid))
+
+
+def test_command_that_hangs_times_out():
+    with pytest.raises(subprocess.TimeoutExpired):
+        run_process(["sleep", "600"], timeout=0)
+
+
+@pytest.mark.parametrize("is_group", [True, False])
+def test_timeout_kills_descendants_in_other_sessions(tmp_path, monkeypatch, is_group):
+    pids = tmp_path / "pids"
+    detach = "import os, time; os.setsid(); print(os.getpid(), flush=True); time.sleep(600)"
+    script = f'("$0" -S -c "{detach}" >pids & wait) & wait'
+
+    def communicate(process, *arguments):
+        until(lambda: read_text(pids).endswith("\n"))  # the timeout begins once they all run
+        return subprocess.Popen.communicate(process, *arguments)
+
+    monkeypatch.setattr(Process, "communicate", communicate)
+    with pytest.raises(subprocess.TimeoutExpired):
+        run_process(
+            ["sh", "-c", script, sys.executable], cwd=tmp_path, timeout=0, is_group=is_group
+        )
+    until(lambda: not is_alive(int(pids.read_text())))
+
+
+def test_async_child_is_killed_with_its_group_although_its_output_is_unread():
+    async def main():
+        command = ["sh", "-c", "sleep 600 & echo $!; yes"]
+        async with async_process(command, is_group=True, limit=100, **PIPES) as shell:
+            pid = int(await shell.stdout.readline())
+            await shell.stdout.readline()
+        assert shell.returncode == -signal.SIGKILL
+        return pid
+
+    pid = asyncio.run(main())
+    until(lambda: not is_alive(pid))
+
+
+def test_async_child_is_killed_when_its_task_is_cancelled():
+    children = []
+
+    async def main():
+        async with asyncio.timeout(PATIENCE) as limit, async_process(["sleep", "600"]) as child:
+            children.append(child)
+            limit.reschedule(0)
+            await child.wait()
+
+    with pytest.raises(TimeoutError):
+        asyncio.run(main())
+    assert children[0].returncode == -signal.SIGKILL
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize(("work", "status"), [(int, 0), (lambda: 7, 7), (lambda: 1 / 0, 1)])
+def test_forked_child_exits_with_its_result(work, status):
+    with Fork(work) as child:
+        assert child.wait() == status
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_forked_child_that_hangs_is_killed_with_its_children_and_reaped(tmp_path):
+    def hang():
+        with Process(["sleep", "600"]) as sleep:
+            (tmp_path / "pid").write_text(f"{sleep.pid}\n")
+            sleep.wait()
+
+    with Fork(hang) as child:
+        until(lambda: read_text(tmp_path / "pid").endswith("\n"))
+        with pytest.raises(WaitError, match="the forked child has exited"):
+            child.wait(0)
+    assert child.status == -signal.SIGKILL
+    until(lambda: not is_alive(int(read_text(tmp_path / "pid"))))
 
 
 def test_wait_reports_the_last_ignored_error():
@@ -72,6 +170,6 @@ def test_bind_to_a_released_port_is_noticed(bind_watch, monkeypatch):
 
 
 def test_harness_needs_only_the_standard_library():
-    modules = "members, ports, processes, waiting"
+    modules = "async_processes, commands, forks, members, ports, processes, waiting"
     command = [sys.executable, "-S", "-c", f"from tests.harness import {modules}"]
-    subprocess.run(command, cwd=ROOT, check=True)
+    run_process(command, cwd=ROOT, check=True)
