@@ -25,6 +25,7 @@ import msgspec
 from bench.ours import Cluster, Status
 from bench.processes import Command
 from bench.workload import VALUE_BYTES_VARIABLE, Load
+from tests.harness.processes import Process
 
 CHUNK_BYTES = 256 * 1024
 
@@ -56,7 +57,7 @@ class Row(msgspec.Struct):
 def stream_seconds(directory: Path, size_bytes: int) -> float:
     """Return the time to stream ``size_bytes`` to another process and sync them there."""
     command = [sys.executable, "-c", RECEIVER, str(directory / "stream")]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as receiver:
+    with Process(command, stdout=subprocess.PIPE, text=True) as receiver:
         assert receiver.stdout is not None
         port = int(receiver.stdout.readline())
         begin = time.perf_counter()

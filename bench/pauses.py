@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-import subprocess
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -22,6 +21,7 @@ from bench.processes import BenchError, Child, Command
 from bench.workload import closed_loop
 from clusterconsensus.store import Put, StoreClient
 from clusterconsensus.store.model.layout import QueueKeys, entry_name
+from tests.harness.commands import run_process
 from tests.harness.ports import free_ports
 from tests.harness.processes import ROOT
 
@@ -71,10 +71,10 @@ def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
 def _baseline(directory: Path) -> Path:
     """Unpack the source of the baseline release, and return its path."""
     command = ["git", "archive", BASELINE_COMMIT, "src"]
-    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    archive = run_process(command, cwd=ROOT, capture_output=True)
     if archive.returncode:
         raise BenchError(f"this clone lacks {BASELINE_COMMIT}: run 'git fetch --unshallow'")
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=directory, check=True)
+    run_process(["tar", "-x"], input=archive.stdout, cwd=directory, check=True)
     return directory / "src"
 
 

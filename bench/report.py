@@ -22,6 +22,7 @@ from bench.ours import ROLES, TRANSPORTS
 from bench.store.table import add_ratios, comparison_table
 from bench.web import table as web
 from bench.workload import KEYS, OUTSTANDING, VALUE_BYTES
+from tests.harness.commands import run_process
 from tests.harness.processes import ROOT
 
 console = Console(stderr=True)
@@ -165,10 +166,10 @@ def mount_of(directory: Path) -> tuple[str, str]:
 def revision() -> str:
     """Return the checkout's commit, with ``+changes`` if there are uncommitted changes."""
     try:
-        commit = subprocess.run(
+        commit = run_process(
             ["git", "rev-parse", "--verify", "HEAD"], cwd=ROOT, capture_output=True, check=True
         )
-        status = subprocess.run(
+        status = run_process(
             ["git", "status", "--porcelain"], cwd=ROOT, capture_output=True, check=True
         )
     except (OSError, subprocess.CalledProcessError):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import sys
 import tempfile
 from collections import Counter
@@ -18,6 +17,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from bench.processes import BenchError, environment
+from tests.harness.commands import run_process
 
 WRITES = 40
 """The writes of one check. Periodic syncs cannot reach this number in the same time."""
@@ -70,7 +70,7 @@ def slow_disk(delay_ms: float) -> Iterator[SlowDisk]:
 def _compile(library: Path, delay_ms: float) -> None:
     flags = ["-O2", "-shared", "-fPIC", f"-DDELAY_NANOSECONDS={round(delay_ms * 1e6)}"]
     source = Path(__file__).with_suffix(".c")
-    done = subprocess.run(["cc", *flags, "-o", library, source], capture_output=True, check=False)
+    done = run_process(["cc", *flags, "-o", library, source], capture_output=True)
     if done.returncode:
         raise BenchError(f"failed to compile {source}: {done.stderr.decode()}")
 
@@ -78,7 +78,7 @@ def _compile(library: Path, delay_ms: float) -> None:
 def _check_loading(library: Path) -> None:
     """Raise if the loader ignores the library, for which it only prints a warning."""
     command = [sys.executable, "-c", "print(open('/proc/self/maps').read())"]
-    done = subprocess.run(command, env=environment(), capture_output=True, check=False)
+    done = run_process(command, env=environment(), capture_output=True)
     if library.name.encode() not in done.stdout:
         raise BenchError(
             f"failed to preload {library}: set TMPDIR to a directory that allows executables, "

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from rehearsal.plan import PATIENCE_SECONDS
+from tests.harness.commands import run_process
 from tests.harness.waiting import until
 
 
@@ -17,8 +18,13 @@ class StepError(Exception):
 def attempt(*command: object, **options: Any) -> subprocess.CompletedProcess[str]:
     """Run a command that may fail."""
     words = [str(word) for word in command]
-    return subprocess.run(
-        words, capture_output=True, text=True, timeout=5 * PATIENCE_SECONDS, check=False, **options
+    return run_process(
+        words,
+        capture_output=True,
+        text=True,
+        timeout=5 * PATIENCE_SECONDS,
+        is_group=False,
+        **options,
     )
 
 

@@ -1,6 +1,6 @@
 """Build the distributions into ``dist/``, and run the README's programs from each.
 
-Usage: ``python tests/dist.py ENVIRONMENT``. The virtual environment is created if it is missing.
+Usage: ``python -m tests.dist ENVIRONMENT``. The virtual environment is created if it is missing.
 The wheels are built from the sdist, so a file that it lacks is noticed. The tests run in a copy of
 the sdist without ``src``, so they can import only what was installed.
 """
@@ -13,6 +13,8 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+
+from tests.harness.commands import LONG_SECONDS, run_process
 
 ROOT = Path(__file__).resolve().parents[1]
 DIST = ROOT / "dist"
@@ -52,18 +54,19 @@ class Environment:
     def __init__(self, path: Path) -> None:
         self.python = path / "bin" / "python"
         if not self.python.exists():
-            subprocess.run([sys.executable, "-m", "venv", path], check=True)
+            run_process([sys.executable, "-m", "venv", path], check=True, timeout=LONG_SECONDS)
 
     def run(self, *arguments: object, cwd: Path = ROOT, **variables: str) -> str:
         """Run the interpreter and return its output; exit with that output if it fails."""
         path = os.pathsep.join([str(self.python.parent), os.environ["PATH"]])
-        done = subprocess.run(
+        done = run_process(
             [self.python, *map(str, arguments)],
             cwd=cwd,
             env=os.environ | {"PATH": path, "PYTHONPATH": ""} | variables,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
+            timeout=LONG_SECONDS,
         )
         if done.returncode:
             sys.exit(f"{done.stdout}failed: python {' '.join(map(str, arguments))}")
@@ -79,7 +82,7 @@ def build(environment: Environment, scratch: Path) -> Path:
     shutil.rmtree(DIST, ignore_errors=True)
     environment.run(*hatchling, "sdist", "--directory", DIST)
     [sdist] = DIST.iterdir()
-    subprocess.run(["tar", "-xzf", sdist, "-C", scratch], check=True)
+    run_process(["tar", "-xzf", sdist, "-C", scratch], check=True)
     [source] = scratch.iterdir()
     wheel = (*hatchling, "wheel", "--directory")
     environment.run(*wheel, DIST, cwd=source, CLUSTERCONSENSUS_COMPILED="0")

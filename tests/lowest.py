@@ -1,6 +1,6 @@
 """Test against the lowest dependency versions that ``pyproject.toml`` allows.
 
-Usage: ``python tests/lowest.py ENVIRONMENT``. The virtual environment is created if it is missing
+Usage: ``python -m tests.lowest ENVIRONMENT``. The virtual environment is created if it is missing
 or has other versions. Only tests that exercise third-party packages run. If the packages cannot be
 downloaded, the script reports that and skips the tests, since the library is not at fault.
 """
@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 import sys
 import tomllib
 import venv
 from pathlib import Path
+
+from tests.harness.commands import LONG_SECONDS, run_process
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -81,10 +82,11 @@ def main() -> int:
         print("Installing", *versions, flush=True)
         venv.create(environment, clear=True, with_pip=True)
         install = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-        found = subprocess.run([*install, *versions, *TOOLS], capture_output=True, text=True)
+        options = {"capture_output": True, "text": True, "timeout": LONG_SECONDS}
+        found = run_process([*install, *versions, *TOOLS], **options)
         if not found.returncode:
             package = ["--no-build-isolation", "--no-deps", "--editable", ROOT]
-            found = subprocess.run([*install, *package], capture_output=True, text=True)
+            found = run_process([*install, *package], **options)
         if found.returncode:
             print(found.stdout, found.stderr, file=sys.stderr)
             if UNREACHED.search(found.stderr):
@@ -94,7 +96,8 @@ def main() -> int:
         made.write_text("\n".join(versions))
     # Run without this checkout's compiled extension.
     bare = {**os.environ, "CLUSTERCONSENSUS_COMPILED": "0"}
-    return subprocess.call([python, "-m", "pytest", "-q", "-n2", *TESTS], cwd=ROOT, env=bare)
+    command = [python, "-m", "pytest", "-q", "-n2", *TESTS]
+    return run_process(command, cwd=ROOT, env=bare, timeout=LONG_SECONDS).returncode
 
 
 if __name__ == "__main__":

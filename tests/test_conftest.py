@@ -1,11 +1,11 @@
 """The setup in conftest.py isolates the programs that tests start."""
 
 import os
-import subprocess
 import sys
 
 import pytest
 
+from tests.harness.commands import process_output
 from tests.harness.processes import ROOT, Process
 from tests.patience import PATIENCE
 
@@ -15,7 +15,7 @@ def test_nested_pytest_stays_in_the_temporary_directory_of_this_run(tmp_path, mo
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
     command = [sys.executable, "-m", "pytest", "-qs"]
-    output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=PATIENCE)
+    output = process_output(command, cwd=tmp_path, text=True, timeout=PATIENCE)
     assert output.startswith(f"{tmp_path.parent}/")
 
 

@@ -24,6 +24,7 @@ import clusterconsensus
 from clusterconsensus import ConsensusError, Settings, errors, store, sync
 from clusterconsensus.cli.main import build_parser
 from tests.documents import DOCS, FENCE, PAGES, ROOT, TEXTS, read
+from tests.harness.async_processes import async_process
 from tests.harness.ports import free_ports
 from tests.patience import PATIENCE
 
@@ -348,19 +349,19 @@ class Shop:
         (directory / "shop.py").write_text(code, encoding="utf-8")
         self._directory = directory
         self.processes: dict[str, Process] = {}
+        self._stack = contextlib.AsyncExitStack()
         self.sold: list[int] = []
 
     async def start(self, name: str) -> None:
         with (self._directory / f"{name}.errors").open("ab") as complaints:
-            self.processes[name] = await asyncio.create_subprocess_exec(
-                sys.executable,
-                "shop.py",
-                name,
+            starting = async_process(
+                [sys.executable, "shop.py", name],
                 cwd=self._directory,
                 env={**os.environ, "PYTHONPATH": str(ROOT / "src"), "HOME": str(self._directory)},
                 stdout=asyncio.subprocess.PIPE,
                 stderr=complaints,
             )
+            self.processes[name] = await self._stack.enter_async_context(starting)
 
     async def next(self, name: str) -> int:
         """Wait for the next number that a member sells."""
@@ -390,8 +391,7 @@ class Shop:
         await process.communicate()
 
     async def close(self) -> None:
-        for name in [*self.processes]:
-            await self.kill(name)
+        await self._stack.aclose()
 
 
 @pytest.mark.slow

@@ -3,7 +3,6 @@
 import ast
 import pickle
 import re
-import subprocess
 import sys
 import tomllib
 from importlib import import_module
@@ -15,6 +14,7 @@ import pytest
 from clusterconsensus.runtime.histograms import Distribution
 from clusterconsensus.store.released_paths import MOVED
 from tests.cluster_lifecycle.served import Served
+from tests.harness.commands import process_output
 
 MEMBER_ONLY = {
     f"clusterconsensus.{name}"
@@ -29,7 +29,7 @@ SLOW_PACKAGES = {"rich", "uvicorn", "starlette", "grpc", "pydantic", "cryptograp
 def modules_after(program, env=None):
     """Run a program in a new interpreter, and return the modules that it loaded."""
     command = [sys.executable, "-c", f"{program}\nimport sys; print('', *sys.modules)"]
-    return set(subprocess.check_output(command, env=env, text=True).split())
+    return set(process_output(command, env=env, text=True).split())
 
 
 def test_importing_the_package_loads_only_its_errors():

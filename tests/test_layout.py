@@ -2,17 +2,17 @@
 
 import ast
 import re
-import subprocess
 
 import pytest
 
 from tests.documents import ROOT, read
+from tests.harness.commands import process_output
 
 
 @pytest.mark.needs("git")
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs a git checkout")
 def test_map_lists_exactly_the_folders_of_the_top_level_and_of_tests():
-    files = subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True)
+    files = process_output(["git", "ls-files"], cwd=ROOT, text=True)
     folders = set(re.findall(r"^(?:tests/)?[\w.-]+/", files, re.MULTILINE))
     listed = re.findall(r"^\| `(\S+/)` \|", read(ROOT / "CONTRIBUTING.md"), re.MULTILINE)
     assert set(listed) == folders

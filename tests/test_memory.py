@@ -3,7 +3,6 @@
 import asyncio
 import gc
 import io
-import subprocess
 import sys
 import textwrap
 import weakref
@@ -15,6 +14,7 @@ from clusterconsensus.store.member.lease_expiry import LeaseExpiry
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.operations import GrantLease, Put
 from clusterconsensus.util import memory
+from tests.harness.commands import run_process
 from tests.machine.helpers import holding
 from tests.patience import PATIENCE
 
@@ -40,7 +40,7 @@ def full_collections():
 def run_alone(program):
     """Run a program in its own interpreter, whose collector no other test has influenced."""
     command = [sys.executable, "-c", PRELUDE + textwrap.dedent(program)]
-    subprocess.run(command, check=True, timeout=PATIENCE)
+    run_process(command, check=True, timeout=PATIENCE)
 
 
 def test_install_triggers_no_full_collection():

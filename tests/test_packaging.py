@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import sys
 import zipfile
 from pathlib import Path
@@ -12,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.description import check_description
+from tests.harness.commands import run_process
 
 ROOT = Path(__file__).parents[1]
 LIBRARY = "clusterconsensus/storage/libdisk_thread.so"
@@ -29,7 +29,7 @@ def checkout(tmp_path: Path) -> Path:
 
 
 def build(checkout: Path, target: str = "wheel", **environment: str) -> tuple[int, str, list[Path]]:
-    found = subprocess.run(
+    found = run_process(
         [sys.executable, "-m", "hatchling", "build", "-t", target, "-d", "made"],
         cwd=checkout,
         env={**os.environ, "CLUSTERCONSENSUS_COMPILED": "", **environment},

@@ -3,12 +3,12 @@
 import ast
 import os
 import re
-import subprocess
 import sys
 
 import pytest
 
 from tests.documents import ROOT, read
+from tests.harness.commands import run_process
 from tests.network_faults.required import require_hosts
 from tests.patience import PATIENCE
 from tests.programs import require, require_compiled
@@ -86,7 +86,7 @@ def test_marker_is_checked_after_skips_and_before_fixtures(tmp_path, monkeypatch
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
     command = [sys.executable, "-m", "pytest", "-v", "-p", "tests.conftest", "-c", os.devnull]
     command += ["-p", "no:cacheprovider", "--rootdir", tmp_path, tmp_path]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE)
+    done = run_process(command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE)
     assert dict(re.findall(r"::test_(\w+) ([A-Z]+)", done.stdout)) == {
         "installed": "PASSED",
         "absent": "ERROR",

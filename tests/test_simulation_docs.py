@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus import simulation
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -36,7 +37,7 @@ RIGHT = corrected()
 
 
 def run(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
+    return run_process(
         [sys.executable, *arguments],
         cwd=directory,
         env={
@@ -48,7 +49,6 @@ def run(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
         capture_output=True,
         text=True,
         timeout=PATIENCE,
-        check=False,
     )
 
 

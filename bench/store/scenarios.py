@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
@@ -16,6 +15,7 @@ from bench.processes import BenchError, Child, Command, environment
 from bench.store.deployments import deploy
 from bench.store.table import RATES
 from bench.workload import Load
+from tests.harness.commands import run_process
 
 SETUP_SECONDS = 0.5
 """The time that watchers, waiters and consumers get to register."""
@@ -136,7 +136,7 @@ def _delivery_ms(everyone: list[Child], consumers: int, seconds: float) -> float
 
 def _command_ms(command: list[str]) -> float:
     began = monotonic()
-    run = subprocess.run([*command, "ready"], env=environment(), capture_output=True, check=False)
+    run = run_process([*command, "ready"], env=environment(), capture_output=True)
     if run.stdout.strip() != b"yes":
         raise BenchError(f"{' '.join(command)} failed: {run.stderr.decode()}")
     return (monotonic() - began) * 1e3

@@ -16,6 +16,7 @@ from typing import Any
 import aiohttp
 import pytest
 
+from tests.harness.async_processes import async_process
 from tests.patience import PATIENCE
 
 CHROMIUM = next(
@@ -114,32 +115,25 @@ async def browser(profile: Path) -> AsyncIterator[Page]:
         profile: An empty directory for its files.
     """
     is_root = hasattr(os, "geteuid") and os.geteuid() == 0
-    process = await asyncio.create_subprocess_exec(
-        CHROMIUM,
-        *FLAGS,
-        *(["--no-sandbox"] if is_root else []),
-        f"--user-data-dir={profile}",
-        "about:blank",
-        stderr=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.DEVNULL,
-    )
-    assert process.stderr is not None
-    try:
+    sandbox = ["--no-sandbox"] if is_root else []
+    command = [CHROMIUM, *FLAGS, *sandbox, f"--user-data-dir={profile}", "about:blank"]
+    streams = {"stdout": asyncio.subprocess.DEVNULL, "stderr": asyncio.subprocess.PIPE}
+    async with async_process(command, is_group=True, **streams) as process:
         async for line in process.stderr:
             if line.startswith(b"DevTools listening on "):
                 break
         port = line.decode().split(":")[2].partition("/")[0]
         reading = asyncio.create_task(process.stderr.read())
-        async with aiohttp.ClientSession() as session:
-            async with session.get(f"http://127.0.0.1:{port}/json") as response:
-                tabs = await response.json()
-            url = next(tab["webSocketDebuggerUrl"] for tab in tabs if tab["type"] == "page")
-            async with session.ws_connect(url, max_msg_size=0) as socket:
-                yield Page(socket)
-    finally:
-        process.terminate()
-        await process.wait()
-        await reading
+        try:
+            async with aiohttp.ClientSession() as session:
+                async with session.get(f"http://127.0.0.1:{port}/json") as response:
+                    tabs = await response.json()
+                url = next(tab["webSocketDebuggerUrl"] for tab in tabs if tab["type"] == "page")
+                async with session.ws_connect(url, max_msg_size=0) as socket:
+                    yield Page(socket)
+        finally:
+            process.terminate()
+            await asyncio.wait_for(reading, PATIENCE)
 
 
 needs_browser = (

@@ -11,11 +11,11 @@ import contextlib
 import itertools
 import json
 import os
-import subprocess
 import sys
 from collections import Counter
 
 from tests.budgets.cluster import NAMES, Cluster, MeasurementError
+from tests.harness.commands import LONG_SECONDS, run_process
 from tests.harness.processes import ROOT
 
 STREAMS = ("call", "concurrent-call", "records", "omitted-fields")
@@ -36,7 +36,9 @@ def measure(operations):
 def _measure_stream(operation):
     command = [sys.executable, "-m", "tests.budgets.stream", operation]
     variables = os.environ | {"PYTHONHASHSEED": "0"}
-    done = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True)
+    done = run_process(
+        command, cwd=ROOT, env=variables, capture_output=True, text=True, timeout=LONG_SECONDS
+    )
     if done.returncode:
         raise MeasurementError(f"the stream of {operation!r} failed: {done.stderr}")
     return Counter(json.loads(done.stdout))

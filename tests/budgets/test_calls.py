@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import subprocess
 import sys
 from collections import Counter
 
@@ -12,6 +11,7 @@ from tests.budgets import probe
 from tests.budgets.calls import PYTHON, RECORDS, check, lower
 from tests.budgets.measurement import OPERATIONS, measure
 from tests.cluster_lifecycle.children import SOURCE
+from tests.harness.commands import run_process
 
 PROGRAM = """
 import threading
@@ -90,7 +90,7 @@ def test_each_recorded_python_has_all_operations():
 def test_probe_counts_the_calls_of_all_threads(tmp_path):
     script, counters = tmp_path / "program.py", tmp_path / "counters"
     script.write_text(PROGRAM)
-    subprocess.run([sys.executable, "-P", probe.__file__, counters, script], check=True)
+    run_process([sys.executable, "-P", probe.__file__, counters, script], check=True)
     counted = probe.Probe(counters)
     calls = counted.by_function([0] * probe.SLOTS, counted.read())
     assert calls[f"{script}:work"] == 31

@@ -1,10 +1,9 @@
 """The limit on the wheel's code lines."""
 
-import subprocess
-
 import pytest
 
 from tests.budgets.size import PACKAGE, check, code_lines
+from tests.harness.commands import run_process
 
 PYTHON = '''"""A docstring
 of two lines."""
@@ -36,7 +35,7 @@ def test_blank_lines_comments_and_docstrings_are_not_counted(suffix, text, expec
 
 @pytest.fixture
 def checkout(tmp_path):
-    subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
+    run_process(["git", "init", "--quiet", tmp_path], check=True)
     return tmp_path
 
 

@@ -16,6 +16,7 @@ from clusterconsensus.simulation.faults.plan import Plan
 from clusterconsensus.simulation.runner import seeds
 from clusterconsensus.simulation.runner.options import lost
 from clusterconsensus.simulation.runner.seeds import Result
+from tests.harness.processes import Process
 
 QUICK = ["--members", "3", "--seconds", "1", "--faults", "cut,loss,kill"]
 FRAGILE = [
@@ -46,14 +47,14 @@ def pretend(monkeypatch: pytest.MonkeyPatch, **changes: Any) -> None:
     monkeypatch.setattr(seeds, "run", pretended)
 
 
-def child(*arguments: str, **environment: str) -> subprocess.Popen[str]:
-    return subprocess.Popen(
+def child(*arguments: str, **environment: str) -> Process:
+    return Process(
         [sys.executable, "-m", "clusterconsensus", *arguments],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
         env={**os.environ, **environment},
-        start_new_session=True,
+        is_group=True,
     )
 
 

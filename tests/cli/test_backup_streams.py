@@ -15,6 +15,8 @@ import pytest
 
 from clusterconsensus.cli import main
 from tests.cluster_lifecycle.served import PROGRAM, Served
+from tests.harness.commands import run_process
+from tests.harness.processes import Process
 from tests.participant.helpers import FAST, cluster, run
 from tests.patience import PATIENCE
 
@@ -81,7 +83,7 @@ def test_full_standard_output_exits_with_4(directory, capsys):
 
 def redirected(redirection, *arguments):
     command = ["sh", "-c", f'"$@" {redirection}', "sh", *PROGRAM, *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, timeout=PATIENCE)
+    return run_process(command, capture_output=True, timeout=PATIENCE)
 
 
 @pytest.mark.slow
@@ -149,7 +151,7 @@ def test_signal_during_save_leaves_no_file(number, file):
         silent.settimeout(PATIENCE)
         options = [f"--address=127.0.0.1:{silent.getsockname()[1]}", f"--timeout={PATIENCE}"]
         save = [*PROGRAM, "snapshot", "save", file, *options]
-        with subprocess.Popen(save, stderr=subprocess.PIPE) as process, silent.accept()[0] as peer:
+        with Process(save, stderr=subprocess.PIPE) as process, silent.accept()[0] as peer:
             assert peer.recv(3) == b"GET"
             assert os.listdir()
             process.send_signal(number)
@@ -177,7 +179,7 @@ def on_terminal(kind, *arguments):
     """Run a command whose standard error is a terminal; return its output and the terminal's."""
     ours, theirs = pty.openpty()
     with tempfile.TemporaryFile() as output, open(ours, "rb", buffering=0) as terminal:
-        with subprocess.Popen(
+        with Process(
             [sys.executable, "-c", ON_TERMINAL, kind, *arguments],
             stdout=output,
             stderr=theirs,
@@ -188,7 +190,7 @@ def on_terminal(kind, *arguments):
             with contextlib.suppress(OSError):  # Linux reports the end as an error
                 while chunk := terminal.read(65536):
                     shown += chunk
-        assert process.returncode == 0, shown
+            assert process.wait(PATIENCE) == 0, shown
         output.seek(0)
         return output.read(), shown.decode()
 
@@ -202,7 +204,7 @@ def test_large_backup_shows_progress_only_on_a_terminal(kind, tmp_path):
             assert served.command("kv", "put", str(number), "x" * 1_000_000).returncode == 0
         save = ("snapshot", "save", "-", "--address", served.clients["a"])
         backup, shown = on_terminal(kind, *save)
-        piped = subprocess.run([*PROGRAM, *save], capture_output=True, timeout=PATIENCE)
+        piped = run_process([*PROGRAM, *save], capture_output=True, timeout=PATIENCE)
     size = round(len(backup) / 2**20)
     assert size >= 3
     assert "waiting for a member" in shown

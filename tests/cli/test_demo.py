@@ -20,6 +20,8 @@ from clusterconsensus import NotAppliedError, OutcomeUnknownError
 from clusterconsensus.cli.demo import member
 from clusterconsensus.cli.demo.report import Report
 from clusterconsensus.cli.demo.writer import TransferOutcome, read_journal
+from tests.harness.commands import run_process
+from tests.harness.processes import Process
 from tests.patience import PATIENCE, until
 from tests.searches import how_many
 
@@ -40,9 +42,7 @@ def temporary_fixture(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def run_demo(*options: str, command: tuple[str, ...] = COMMAND) -> tuple[int, Report]:
-    process = subprocess.run(
-        [*command, *options], capture_output=True, timeout=PATIENCE, check=False
-    )
+    process = run_process([*command, *options], capture_output=True, timeout=PATIENCE)
     if process.returncode not in (0, 1):
         pytest.fail(f"exit status {process.returncode}: {process.stderr.decode()}")
     return process.returncode, msgspec.json.decode(process.stdout, type=Report)
@@ -125,22 +125,19 @@ def test_early_acknowledger_retries_and_keeps_its_newest_transfer_until_a_flush(
 
 
 @contextlib.contextmanager
-def running_demo(temporary: Path) -> Iterator[subprocess.Popen[bytes]]:
+def running_demo(temporary: Path) -> Iterator[Process]:
     """A demonstration whose writers have begun."""
-    with subprocess.Popen(
+    with Process(
         [*COMMAND, "--members", "1", "--seconds", "60"],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     ) as process:
-        try:
-            deadline = time.monotonic() + PATIENCE
-            while not any(path.stat().st_size for path in temporary.glob("*/w*.journal")):
-                assert process.poll() is None, process.communicate()
-                assert time.monotonic() < deadline
-                time.sleep(0.05)
-            yield process
-        finally:
-            process.kill()
+        deadline = time.monotonic() + PATIENCE
+        while not any(path.stat().st_size for path in temporary.glob("*/w*.journal")):
+            assert process.poll() is None, process.communicate()
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+        yield process
 
 
 @pytest.mark.slow

@@ -1,12 +1,12 @@
 """``serve`` obeys SIGTERM while its disk is stuck."""
 
 import os
-import subprocess
 import sys
 from contextlib import closing
 
 import pytest
 
+from tests.harness.commands import run_process
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 
@@ -31,7 +31,7 @@ sys.exit(main(sys.argv[2:]))
 def test_sigterm_ends_serve_during_startup_and_during_a_write(tmp_path, stuck_call):
     with closing(Ports()) as ports:
         options = ["--name=a", f"--members=a={ports.take()}", f"--client={ports.take()}"]
-        done = subprocess.run(
+        done = run_process(
             [sys.executable, "-c", PROGRAM, stuck_call, "serve", *options, "--directory", tmp_path],
             capture_output=True,
             text=True,

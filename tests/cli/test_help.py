@@ -3,7 +3,6 @@
 import argparse
 import os
 import shlex
-import subprocess
 import sys
 from itertools import takewhile
 from pathlib import Path
@@ -12,6 +11,7 @@ import pytest
 
 from clusterconsensus.cli.examples import EXAMPLES
 from clusterconsensus.cli.main import build_parser, main
+from tests.harness.commands import process_output
 from tests.patience import PATIENCE
 
 
@@ -85,7 +85,7 @@ def test_bash_completes_commands_actions_options_and_files(tmp_path):
         "recover --acc": "--accept-loss",
         "snapshot restore mon": "monday.snap",
     }
-    output = subprocess.check_output(
+    output = process_output(
         ["bash", "-c", COMPLETE, "bash", *(f"clusterconsensus {line}" for line in expected)],
         cwd=tmp_path,
         env={"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},

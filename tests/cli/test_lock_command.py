@@ -13,7 +13,8 @@ import pytest
 from clusterconsensus.cli import main, supervisor
 from clusterconsensus.store.model.operations import RevokeLease
 from tests.cluster_lifecycle.served import PROGRAM
-from tests.harness.processes import is_alive
+from tests.harness.commands import process_output
+from tests.harness.processes import Process, is_alive, send
 from tests.patience import PATIENCE
 from tests.sync.helpers import served, until
 
@@ -33,15 +34,13 @@ def running(address, script, *options, pids):
     """Yield ``lock`` and the pids that its script prints."""
     arguments = [*PROGRAM, "lock", "--address", address, *options, "job", "--", "sh", "-c", script]
     printed = []
-    with subprocess.Popen(arguments, stdout=subprocess.PIPE, start_new_session=True) as process:
+    with Process(arguments, stdout=subprocess.PIPE, is_group=True) as process:
         try:
             printed.extend(int(process.stdout.readline()) for _ in range(pids))
             yield process, printed
         finally:
-            process.kill()
-            for pid in filter(is_alive, printed):
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+            for pid in filter(is_alive, printed):  # some have left the group
+                send(pid, signal.SIGKILL)
 
 
 @needs_subreaper
@@ -103,9 +102,8 @@ def test_terminal_input_and_ctrl_c_reach_the_command(tmp_path):
         stack.callback(os.close, terminal)
         stack.callback(os.close, device)
         lock = [*PROGRAM, "lock", "--address", address, "job", "--", "sh", "-c", script]
-        process = subprocess.Popen([sys.executable, "-c", login, *lock], stdin=device)
+        process = Process([sys.executable, "-c", login, *lock], stdin=device)
         stack.enter_context(process)
-        stack.callback(process.kill)
         os.write(terminal, b"hello\n")
         shown = b""
         while b"got hello." not in shown:
@@ -126,7 +124,7 @@ def test_grace_longer_than_half_the_ttl_is_rejected(capsys):
 def test_portable_scan_remembers_orphans(monkeypatch):
     monkeypatch.setattr(supervisor, "IS_LINUX", False)
     tree = supervisor.ProcessTree(excluded=supervisor.ProcessTree().scan())
-    with subprocess.Popen(["sh", "-c", "sleep 300 & echo $!; wait"], stdout=subprocess.PIPE) as sh:
+    with Process(["sh", "-c", "sleep 300 & echo $!; wait"], stdout=subprocess.PIPE) as sh:
         child = int(sh.stdout.readline())
         try:
             assert tree.scan() == [sh.pid, child]
@@ -153,5 +151,5 @@ print(scan.call_count)
 @pytest.mark.slow
 @pytest.mark.needs("ps")
 def test_exit_of_ps_does_not_start_the_next_portable_scan():
-    scans = subprocess.check_output([sys.executable, "-c", COUNT_SCANS], timeout=PATIENCE)
+    scans = process_output([sys.executable, "-c", COUNT_SCANS], timeout=PATIENCE)
     assert int(scans) < 15  # one at the start, and a few for the kill

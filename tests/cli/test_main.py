@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
@@ -11,6 +10,7 @@ import pytest
 
 from clusterconsensus import __version__
 from clusterconsensus.cli import demo, main
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 
@@ -129,12 +129,11 @@ for command in commands:
 def test_command_with_missing_dependency_names_the_extra(
     packages: str, extra: str, commands: list[str], tmp_path: Path
 ) -> None:
-    run = subprocess.run(
+    run = run_process(
         [sys.executable, "-c", BARE, packages, *commands],
         capture_output=True,
         text=True,
         timeout=PATIENCE,
-        check=False,
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": ""},
     )

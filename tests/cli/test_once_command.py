@@ -1,5 +1,6 @@
 """``once``, as the crontabs of several hosts would start it."""
 
+import contextlib
 import subprocess
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from clusterconsensus.cli import main
 from clusterconsensus.store.model.schedule_record import parse_record
 from tests.cluster_lifecycle.served import PROGRAM
+from tests.harness.processes import Process
 from tests.patience import PATIENCE
 from tests.sync.helpers import served
 
@@ -19,9 +21,9 @@ def once(address, script, *options):
 
 def test_one_of_three_hosts_runs_a_short_job(tmp_path):
     script = "echo $CLUSTERCONSENSUS_TICK $CLUSTERCONSENSUS_TOKEN; exit 7"
-    with served(tmp_path) as (store, address):
+    with served(tmp_path) as (store, address), contextlib.ExitStack() as stack:
         arguments = once(address, script, "--every", "1700000000")
-        hosts = [subprocess.Popen([*PROGRAM, *arguments], **PIPES) for _ in range(3)]
+        hosts = [stack.enter_context(Process([*PROGRAM, *arguments], **PIPES)) for _ in range(3)]
         results = sorted((each.communicate(timeout=PATIENCE)[0], each.returncode) for each in hosts)
         record = parse_record(store.entry(".schedules/job"))
         assert results == [("", 0), ("", 0), (f"2023-11-14T22:13:20+00:00 {record.token}\n", 7)]
@@ -33,15 +35,12 @@ def test_one_of_three_hosts_runs_a_short_job(tmp_path):
 def test_a_running_job_blocks_the_next_period_and_stops_with_its_lease(tmp_path, capsys):
     with served(tmp_path) as (store, address):
         arguments = once(address, "echo; exec sleep 100", "--cron", "@yearly")
-        with subprocess.Popen([*PROGRAM, *arguments], **PIPES) as first:
-            try:
-                assert first.stdout.readline() == "\n"
-                assert main(once(address, "true", "--every", "10ms", "--wait", "0")) == 75
-                assert "previous job" in capsys.readouterr().err
-                store.delete_range("schedule/")
-                assert first.wait(PATIENCE) == 76
-            finally:
-                first.kill()
+        with Process([*PROGRAM, *arguments], **PIPES) as first:
+            assert first.stdout.readline() == "\n"
+            assert main(once(address, "true", "--every", "10ms", "--wait", "0")) == 75
+            assert "previous job" in capsys.readouterr().err
+            store.delete_range("schedule/")
+            assert first.wait(PATIENCE) == 76
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 import signal
 import socket
-import subprocess
 import sys
 import tomllib
 from contextlib import ExitStack, closing
@@ -13,6 +12,7 @@ from clusterconsensus.runtime import event_loop
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.util.clock import is_uvloop
 from tests.cluster_lifecycle.served import Served
+from tests.harness.commands import run_process
 from tests.lowest import ROOT, lowest
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
@@ -50,7 +50,7 @@ def test_serve_refuses_an_unavailable_loop_before_it_creates_data(tmp_path, kind
         "from clusterconsensus.cli import main; sys.exit(main(sys.argv[1:]))"
     )
     options = ["--name=a", "--members=a=127.0.0.1:0", "--client=127.0.0.1:0", f"--loop={kind}"]
-    done = subprocess.run(
+    done = run_process(
         [sys.executable, "-c", program, "serve", *options, "--directory", tmp_path / "data"],
         capture_output=True,
         text=True,
@@ -91,7 +91,7 @@ sys.exit(main(sys.argv[1:]))
 def test_second_sigint_ends_serve_at_once(tmp_path):
     with closing(Ports()) as ports:
         options = ["--name=a", f"--members=a={ports.take()}", f"--client={ports.take()}"]
-        done = subprocess.run(
+        done = run_process(
             [sys.executable, "-c", INTERRUPTED_TWICE, "serve", *options, "--directory", tmp_path],
             capture_output=True,
             timeout=PATIENCE,

@@ -1,9 +1,9 @@
 """``serve`` loads its code before the member starts, because an import blocks the event loop."""
 
-import subprocess
 import sys
 from contextlib import closing
 
+from tests.harness.commands import process_output
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 
@@ -30,5 +30,5 @@ def test_running_member_opens_its_listeners_without_importing_the_library(tmp_pa
     with closing(Ports()) as ports:
         options = ["--name=a", f"--members=a={ports.take()}", f"--client={ports.take()}"]
         command = [sys.executable, "-c", PROGRAM, "serve", *options, "--directory", tmp_path]
-        late = subprocess.check_output(command, text=True, timeout=PATIENCE).split()
+        late = process_output(command, text=True, timeout=PATIENCE).split()
     assert [name for name in late if name.startswith("clusterconsensus")] == []

@@ -9,7 +9,6 @@ import os
 import pty
 import signal
 import struct
-import subprocess
 import sys
 import termios
 from pathlib import Path
@@ -25,6 +24,7 @@ from clusterconsensus.simulation.runner.options import lost
 from clusterconsensus.simulation.runner.seeds import Result
 from clusterconsensus.verification.mutants import MUTANTS
 from tests.cli.simulate_helpers import QUICK, child, lines_of, pretend, run
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 # -- options
@@ -229,29 +229,28 @@ def test_interrupted_run_reports_completed_seed_count(
 
 @pytest.mark.slow
 def test_sigint_stops_all_workers_without_traceback() -> None:
-    process = child("simulate", "--minutes", "5", "--json", "--jobs", "2", *QUICK)
-    assert process.stdout is not None
-    assert json.loads(process.stdout.readline())["violation"] is None
-    os.killpg(process.pid, signal.SIGINT)
-    _, errors = process.communicate(timeout=PATIENCE)
-    assert process.returncode == 130
-    assert "Traceback" not in errors
-    assert "interrupted after " in errors
-    with pytest.raises(ProcessLookupError):
-        os.killpg(process.pid, 0)
+    with child("simulate", "--minutes", "5", "--json", "--jobs", "2", *QUICK) as process:
+        assert process.stdout is not None
+        assert json.loads(process.stdout.readline())["violation"] is None
+        os.killpg(process.pid, signal.SIGINT)
+        _, errors = process.communicate(timeout=PATIENCE)
+        assert process.returncode == 130
+        assert "Traceback" not in errors
+        assert "interrupted after " in errors
+        with pytest.raises(ProcessLookupError):
+            os.killpg(process.pid, 0)
 
 
 def test_a_closed_pipe_ends_the_run() -> None:
-    process = child("simulate", "--minutes", "5", "--json", "--jobs", "1", *QUICK)
-    assert process.stdout is not None
-    process.stdout.readline()
-    process.stdout.close()
-    assert process.wait(timeout=PATIENCE) == 141
-    assert process.stderr is not None
-    assert "Traceback" not in process.stderr.read()
-    process.stderr.close()
-    with pytest.raises(ProcessLookupError):
-        os.killpg(process.pid, 0)
+    with child("simulate", "--minutes", "5", "--json", "--jobs", "1", *QUICK) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        process.stdout.close()
+        assert process.wait(timeout=PATIENCE) == 141
+        assert process.stderr is not None
+        assert "Traceback" not in process.stderr.read()
+        with pytest.raises(ProcessLookupError):
+            os.killpg(process.pid, 0)
 
 
 # -- progress
@@ -272,7 +271,7 @@ def test_progress_bar_is_shown_on_a_terminal() -> None:
     ours, theirs = pty.openpty()
     fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 100, 0, 0))
     try:
-        process = subprocess.Popen(
+        run_process(
             [
                 sys.executable,
                 "-m",
@@ -282,8 +281,9 @@ def test_progress_bar_is_shown_on_a_terminal() -> None:
             ],
             stdout=theirs,
             env={**os.environ, "TERM": "xterm", "COLUMNS": "100", "PYTHONIOENCODING": "utf-8"},
+            timeout=PATIENCE,
+            check=True,
         )
-        assert process.wait(timeout=PATIENCE) == 0
         written = os.read(ours, 1 << 16).decode()
     finally:
         os.close(ours)

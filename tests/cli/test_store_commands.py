@@ -2,7 +2,6 @@
 
 import json
 import re
-import subprocess
 import sys
 from pathlib import Path
 
@@ -12,7 +11,7 @@ from clusterconsensus.cli import main
 from clusterconsensus.cli.main import build_parser
 from clusterconsensus.cli.parsers.connection import addresses
 from tests.cluster_lifecycle.served import PROGRAM, Served, command
-from tests.harness.processes import is_alive
+from tests.harness.processes import PIPES, Process, is_alive
 from tests.patience import PATIENCE
 from tests.sync.helpers import until
 
@@ -52,17 +51,12 @@ def test_kv_commands_work_against_served_store_after_member_is_killed(
 def _locks(served):
     """Check that commands run one at a time and receive their fencing tokens."""
     script = "echo $CLUSTERCONSENSUS_TOKEN; read line; exit 7"
-    first = subprocess.Popen(
-        [*PROGRAM, "lock", "job", "--", "sh", "-c", script],
-        env=served.environment,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    token = int(first.stdout.readline())
-    busy = served.command("lock", "--wait", "0", "job", "--", "true")
-    assert (busy.returncode, busy.stderr.count("\n")) == (75, 1)
-    first.communicate("\n")
+    options = {"env": served.environment, "text": True, **PIPES}
+    with Process([*PROGRAM, "lock", "job", "--", "sh", "-c", script], **options) as first:
+        token = int(first.stdout.readline())
+        busy = served.command("lock", "--wait", "0", "job", "--", "true")
+        assert (busy.returncode, busy.stderr.count("\n")) == (75, 1)
+        first.communicate("\n", PATIENCE)
     assert first.returncode == 7
     later = command(
         "lock", "job", "--", "sh", "-c", "echo $CLUSTERCONSENSUS_TOKEN", env=served.environment
@@ -71,24 +65,19 @@ def _locks(served):
     missing = command("lock", "job", "--", "no-such-command", env=served.environment)
     assert (missing.returncode, "no-such-command" in missing.stderr) == (127, True)
 
-    holder = subprocess.Popen(
-        [*PROGRAM, "lock", "--ttl", "2", "job", "--", "sh", "-c", "echo $$; exec sleep 100"],
-        env=served.environment,
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    works = int(holder.stdout.readline())
-    waiting = subprocess.Popen([*PROGRAM, "lock", "job", "--", "true"], env=served.environment)
-
     def places():
         return served.command("kv", "get", "lock/job/", "--prefix").stdout.count("\n")
 
-    until(lambda: places() == 2)
-    waiting.terminate()
-    assert waiting.wait(PATIENCE) == 143
-    assert places() == 1, "who is told to end leaves the line"
-    holder.kill()
-    holder.communicate()
+    hold = [*PROGRAM, "lock", "--ttl", "2", "job", "--", "sh", "-c", "echo $$; exec sleep 100"]
+    with Process(hold, **options) as holder:
+        works = int(holder.stdout.readline())
+        with Process([*PROGRAM, "lock", "job", "--", "true"], env=served.environment) as waiting:
+            until(lambda: places() == 2)
+            waiting.terminate()
+            assert waiting.wait(PATIENCE) == 143
+        assert places() == 1, "who is told to end leaves the line"
+        holder.kill()
+        holder.communicate(timeout=PATIENCE)
     until(lambda: not is_alive(works))
 
 

@@ -7,6 +7,7 @@ its standard input closes, and the kernel sends it a parent-death signal.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import random
 import signal
@@ -23,6 +24,7 @@ from clusterconsensus.simulation.checkers.linearizability import check as linear
 from clusterconsensus.simulation.checkers.models import MapModel
 from tests.cluster_lifecycle.member import Order
 from tests.cluster_lifecycle.operations import gathered, outcomes, placed
+from tests.harness.async_processes import async_process
 from tests.harness.ports import Ports
 from tests.harness.processes import ROOT
 from tests.patience import PATIENCE, until
@@ -137,6 +139,11 @@ class Child:
         await self._process.wait()
         await self._reading
 
+    async def stop_reading(self) -> None:
+        """End the task that reads the output."""
+        self._reading.cancel()
+        await asyncio.wait([self._reading])
+
     async def leave(self) -> int:
         """Stop the process cleanly and return its exit status."""
         assert self._process.stdin is not None
@@ -187,6 +194,7 @@ class Group:
         self.chance = random.Random(seed)
         self.acknowledged: list[tuple[str, int, int]] = []
         self.running: dict[str, Child] = {}
+        self._processes = contextlib.AsyncExitStack()
         self._lives: dict[str, int] = dict.fromkeys(names, 0)
         self._ports = Ports()
         self.addresses = {name: self.take_address(name) for name in names}
@@ -227,13 +235,10 @@ class Group:
 
     async def spawn(self, name: str, module: str, order: object, source: Path = SOURCE) -> Child:
         """Run a module as a member, and wait until it has started."""
+        command = [*self.launcher(name), sys.executable, "-m", module]
         with self._log(name) as log:
-            process = await asyncio.create_subprocess_exec(
-                *self.launcher(name),
-                sys.executable,
-                "-m",
-                module,
-                msgspec.json.encode(order).decode(),
+            starting = async_process(
+                [*command, msgspec.json.encode(order).decode()],
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=log,
@@ -241,7 +246,9 @@ class Group:
                 env=with_source(source),
                 limit=2**26,  # a response is one line, and may hold a whole state
             )
+            process = await self._processes.enter_async_context(starting)
         child = self.running[name] = Child(self, name, process)
+        self._processes.push_async_callback(child.stop_reading)
         await child.begin()
         return child
 
@@ -326,8 +333,9 @@ class Group:
 
     async def close(self) -> None:
         """End what still runs."""
-        await self.kill(*self.running)
-        self._ports.close()
+        with self._ports:
+            async with self._processes:
+                await self.kill(*self.running)
 
 
 def read_history(path: Path) -> Changes:

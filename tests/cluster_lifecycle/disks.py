@@ -13,6 +13,8 @@ import sys
 from pathlib import Path
 from types import TracebackType
 
+from tests.harness.processes import Process
+
 DISK_BYTES = 16 * 1024 * 1024
 
 MOUNT = """
@@ -42,7 +44,7 @@ class Disks:
         for place in places:
             place.mkdir(parents=True)
         become = () if os.geteuid() == 0 else ("--map-root-user",)
-        self._holder = subprocess.Popen(
+        self._holder = Process(
             ["unshare", "--mount", *become, "sh", "-c", MOUNT, "sh", str(size_bytes), *places],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -66,8 +68,7 @@ class Disks:
 
     def close(self) -> None:
         """Have them vanish."""
-        with self._holder:  # closes its input, and waits for its end
-            pass
+        self._holder.end()
 
     def place(self, name: str) -> Path:
         """Where a member's disk is."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import io
 import os
-import subprocess
 import sys
 import tarfile
 from collections.abc import Awaitable, Callable
@@ -16,6 +15,7 @@ import pytest
 
 from clusterconsensus.levels import FEATURE_LEVEL
 from tests.cluster_lifecycle.children import ROOT, SOURCE, Child, Group
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 from tests.programs import unavailable
 from tests.searches import how_many
@@ -42,9 +42,7 @@ def levels_from(oldest: int) -> list[int]:
 
 
 def unpacked(commit: str, places: pytest.TempPathFactory) -> Path:
-    found = subprocess.run(
-        ["git", "archive", commit, "src"], cwd=ROOT, capture_output=True, check=False
-    )
+    found = run_process(["git", "archive", commit, "src"], cwd=ROOT, capture_output=True)
     if found.returncode:
         unavailable(f"this clone lacks the commit {commit}: run 'git fetch --unshallow'")
     place = places.mktemp(commit)

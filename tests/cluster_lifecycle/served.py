@@ -21,6 +21,7 @@ from unittest.mock import patch
 
 from clusterconsensus.cli import main
 from clusterconsensus.cli.cluster_view import ClusterView
+from tests.harness.commands import run_process
 from tests.harness.ports import Ports
 from tests.harness.processes import Process
 from tests.harness.web import fetch
@@ -31,13 +32,8 @@ PROGRAM = [sys.executable, "-m", "clusterconsensus"]
 
 def command(*arguments: str, **options: Any) -> subprocess.CompletedProcess[str]:
     """Run a command to its end."""
-    return subprocess.run(
-        [*PROGRAM, *arguments],
-        capture_output=True,
-        text=True,
-        timeout=PATIENCE,
-        check=False,
-        **options,
+    return run_process(
+        [*PROGRAM, *arguments], capture_output=True, text=True, timeout=PATIENCE, **options
     )
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -43,7 +43,7 @@ def run(
     **options: object,
 ) -> list[str]:
     """Run a program, which must report no errors, and return its output lines."""
-    found = subprocess.run(
+    found = run_process(
         [*before, sys.executable, "-W", "error", "-c", beginning + program, *map(str, words)],
         capture_output=True,
         text=True,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ from clusterconsensus import DirectoryInUseError
 from clusterconsensus.cli import main
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.identity import open_directory
+from tests.harness.processes import PIPES, Process
 from tests.namespaces import has_namespaces
 
 pytestmark = pytest.mark.skipif(not has_namespaces(), reason="needs Linux and root")
@@ -36,15 +36,11 @@ def held_in_a_container(path: str) -> Iterator[None]:
     """A directory is held by process 1 of another process namespace."""
     command = ["unshare", "--pid", "--fork", "--mount-proc", sys.executable, "-c", HOLDER, path]
     root = Path(__file__).resolve().parents[2]
-    with subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=root
-    ) as holder:
+    with Process(command, is_group=True, text=True, cwd=root, **PIPES) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == "1\n"
         yield
-        assert holder.stdin is not None
-        holder.stdin.close()
-        assert holder.wait(20) == 0
+        assert holder.finish(20) == 0
 
 
 def test_directory_lock_held_in_another_container_is_respected(

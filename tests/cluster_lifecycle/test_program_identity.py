@@ -4,13 +4,13 @@ Otherwise members would digest their whole states at each restart, which pauses 
 """
 
 import os
-import subprocess
 import sys
 
 import pytest
 
 from tests.cluster_lifecycle.children import SOURCE
 from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
+from tests.harness.commands import process_output
 from tests.patience import PATIENCE
 
 PROGRAM = """
@@ -60,7 +60,7 @@ print(program_of(Shop()), fingerprint(Shop()))
 def identity(source):
     environment = os.environ | {"PYTHONPATH": str(source)}
     command = [sys.executable, "-c", PROGRAM]
-    return subprocess.check_output(command, env=environment, timeout=PATIENCE)
+    return process_output(command, env=environment, timeout=PATIENCE)
 
 
 @pytest.mark.search

@@ -5,7 +5,6 @@ import os
 import re
 import shutil
 import socket
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -15,6 +14,7 @@ from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.sync import StoreClient
 from tests.cluster_lifecycle.served import Served
 from tests.documents import ROOT
+from tests.harness.processes import Process
 from tests.harness.web import fetch
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
@@ -41,7 +41,6 @@ def localized(name, served, probes, plain, tls):
     return text
 
 
-@contextlib.contextmanager
 def proxy(name, text, home):
     program, file = shutil.which(name, path=PATH), home / FILES[name]
     if name == "haproxy":
@@ -53,11 +52,7 @@ def proxy(name, text, home):
         settings = f"daemon off; master_process off; pid {home}/pid; error_log stderr;"
         command = [program, "-e", "stderr", "-c", file, "-g", settings]
     file.write_text(text)
-    with subprocess.Popen(command) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+    return Process(command)
 
 
 def accepts(address):

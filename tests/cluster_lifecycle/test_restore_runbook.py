@@ -3,7 +3,6 @@
 import contextlib
 import os
 import shutil
-import subprocess
 import sys
 
 import pytest
@@ -11,6 +10,7 @@ import pytest
 from clusterconsensus import WrongClusterError, sync
 from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
 from tests.cluster_lifecycle.served import Served
+from tests.harness.processes import PIPES, Process
 from tests.patience import PATIENCE
 
 RELEASED_CLIENT = """
@@ -73,8 +73,9 @@ def test_client_of_0_6_0_retries_and_follows_once_the_member_is_added(released, 
         served = stack.enter_context(Served(tmp_path, "ab"))
         succeed(served, "kv", "put", "k", "old", "--timeout", str(PATIENCE))
         command = [sys.executable, "-P", "-c", RELEASED_CLIENT, ",".join(served.clients.values())]
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-        client = stack.enter_context(subprocess.Popen(command, env=os.environ | released, **pipes))
+        client = stack.enter_context(
+            Process(command, env=os.environ | released, text=True, **PIPES)
+        )
         assert get(PATIENCE) == "old"
         restore_first_member(served, str(tmp_path / "backup"))
         assert get(2) == "not_applied"

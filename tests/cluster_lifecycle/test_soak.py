@@ -10,19 +10,21 @@ import sys
 import pytest
 
 from tests.cluster_lifecycle.children import ROOT, with_source
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 from tests.searches import IS_FULL, how_many
 
 SEED = how_many(1, random.randrange(1, 1_000_000), "CLUSTERCONSENSUS_SOAK_SEED")
 MINUTES = os.environ.get("CLUSTERCONSENSUS_SOAK_MINUTES", "0.2" if IS_FULL else "")
+LIMIT_SECONDS = 60 * float(MINUTES or 0) + 6 * PATIENCE
 
 
 @pytest.mark.search
 @pytest.mark.skipif(not MINUTES, reason="`make search` has a soak")
-@pytest.mark.timeout(60 * float(MINUTES or 0) + 6 * PATIENCE)
+@pytest.mark.timeout(LIMIT_SECONDS)
 def test_cluster_under_continuous_faults_loses_no_writes() -> None:
     """In a process of its own, which ends by itself: its disks are gone with it."""
-    found = subprocess.run(
+    found = run_process(
         [
             sys.executable,
             "-m",
@@ -37,7 +39,7 @@ def test_cluster_under_continuous_faults_loses_no_writes() -> None:
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        check=False,
+        timeout=LIMIT_SECONDS,
     )
     print(found.stdout)
     assert found.returncode == 0, f"seed {SEED}"

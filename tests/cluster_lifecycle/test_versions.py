@@ -23,6 +23,7 @@ from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.inspect import WHOLE, inspect
 from tests.cluster_lifecycle.children import SOURCE
 from tests.cluster_lifecycle.releases import RELEASES, Mixed, levels_from, run, unpacked
+from tests.harness.async_processes import async_process
 from tests.participant.helpers import cluster
 from tests.patience import eventually
 
@@ -254,12 +255,12 @@ asyncio.run(main())
 def test_a_client_of_the_released_version_works(released: Path, tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held, Admin(held["a"], address="127.0.0.1:0") as admin:
-            process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-c", CLIENT, str(admin.address)),
+            async with async_process(
+                [sys.executable, "-c", CLIENT, admin.address],
                 stdout=asyncio.subprocess.PIPE,
                 env={**os.environ, "PYTHONPATH": str(released)},
-            )
-            said, _ = await process.communicate()
+            ) as process:
+                said, _ = await process.communicate()
             assert said.decode().splitlines() == ["2 [5, 1]", "master None"]
             assert held["a"].status().members[0].priority == 7
 

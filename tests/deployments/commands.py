@@ -2,6 +2,7 @@
 
 import subprocess
 
+from tests.harness.commands import run_process
 from tests.harness.waiting import until
 
 SECONDS = 240
@@ -16,13 +17,14 @@ def run(*command, input="", seconds=SECONDS, **options):
     """Return the standard output of a command that must succeed."""
     words = [*map(str, command)]
     try:
-        done = subprocess.run(
+        done = run_process(
             words,
             input=input,
             capture_output=True,
             text=True,
             errors="replace",
             timeout=seconds,
+            is_group=False,  # containers outlive the commands that start them
             **options,
         )
     except subprocess.TimeoutExpired as error:

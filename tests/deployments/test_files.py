@@ -4,7 +4,6 @@ import configparser
 import inspect
 import os
 import re
-import subprocess
 import sys
 
 import pytest
@@ -12,6 +11,7 @@ import yaml
 
 from tests.deployments import life, shipped
 from tests.documents import DOCS, PAGES, read
+from tests.harness.commands import run_process
 
 TABS = re.findall(r'^=== "(.*)"$', shipped.section("runbook.md", "Prepare the shell"), re.MULTILINE)
 
@@ -65,7 +65,7 @@ def test_lost_volume_is_not_deleted_until_the_reader_names_it():
 
     def calls(script):
         command = ["sh", "-c", f'kubectl() {{ echo "$@"; }}\n{script}']
-        return subprocess.run(command, capture_output=True, text=True).stdout
+        return run_process(command, capture_output=True, text=True).stdout
 
     assert calls(script) == ""
     assert "pvc data-store-1 " in calls(shipped.with_names(script, LOST="store-1"))
@@ -76,7 +76,7 @@ def test_failed_backup_keeps_the_previous_one(tmp_path):
     (command,) = re.findall(r"docker compose .*snapshot save.*", shipped.file("compose.yaml"))
     (backup := tmp_path / "backup.snap").write_text("yesterday")
     failing = "kubectl() { false; }; docker() { false; }"
-    subprocess.run(["sh", "-c", f"{failing}\n{script}{command}"], cwd=tmp_path)
+    run_process(["sh", "-c", f"{failing}\n{script}{command}"], cwd=tmp_path)
     assert backup.read_text() == "yesterday"
 
 
@@ -97,7 +97,7 @@ def test_names_change_only_in_the_lines_that_set_them():
     ],
 )
 def test_block_passes_only_with_its_documented_status(script, passes):
-    assert (subprocess.call(["sh", "-ec", shipped.checked(script)]) == 0) == passes
+    assert (run_process(["sh", "-ec", shipped.checked(script)]).returncode == 0) == passes
 
 
 @pytest.mark.slow
@@ -115,4 +115,4 @@ clusterconsensus certs show client-app.pem --days 30
 cmp client-app.key certs/client-app.key
 """
     variables = os.environ | {"HOME": str(tmp_path)}
-    subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=variables, check=True)
+    run_process(["bash", "-ec", script], cwd=tmp_path, env=variables, check=True)

@@ -6,7 +6,6 @@ import json
 import os
 import re
 import signal
-import subprocess
 import sys
 from pathlib import Path
 from typing import NamedTuple
@@ -14,6 +13,7 @@ from typing import NamedTuple
 import django
 
 from tests.documents import DOCS, FENCE, read
+from tests.harness.commands import run_process
 from tests.harness.members import member_pid, stop_member
 from tests.harness.ports import Ports
 from tests.harness.processes import Process, at_home, read_text
@@ -92,7 +92,7 @@ class Host(contextlib.ExitStack):
     def run(self, command, *arguments):
         """Return the output of a command, which must succeed."""
         options = {"cwd": self.home, "env": self.environment, "capture_output": True, "text": True}
-        done = subprocess.run([*_arguments(command), *arguments], timeout=2 * PATIENCE, **options)
+        done = run_process([*_arguments(command), *arguments], timeout=2 * PATIENCE, **options)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout + done.stderr
 

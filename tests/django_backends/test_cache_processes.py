@@ -1,7 +1,6 @@
 """A project with the manual's settings: commands, forks and web workers share one member."""
 
 import os
-import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
@@ -10,6 +9,7 @@ import pytest
 
 from tests.django_backends.hosts import SETTINGS
 from tests.documents import free_ports
+from tests.harness.commands import process_output
 from tests.manual.pages import as_program, stated_output, tabs
 from tests.patience import PATIENCE
 from tests.shared_store import servers
@@ -69,7 +69,7 @@ def data(tmp_path, monkeypatch):
 
 def manage(*arguments):
     command = [sys.executable, "-m", "django", *arguments, "--verbosity=0"]
-    return subprocess.check_output(command, text=True, timeout=PATIENCE)
+    return process_output(command, text=True, timeout=PATIENCE)
 
 
 @pytest.mark.parametrize("has_own_store", [False, True])

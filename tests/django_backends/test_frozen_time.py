@@ -4,7 +4,6 @@ import dataclasses
 import datetime
 import os
 import re
-import subprocess
 import sys
 
 import pytest
@@ -12,6 +11,7 @@ from freezegun import freeze_time
 
 from clusterconsensus.store import WaitTimeoutError
 from clusterconsensus.testing import BlockingTemporaryStore
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 SETTINGS = """
@@ -135,7 +135,7 @@ def test_frozen_classes_and_functions_use_tasks_sessions_and_the_cache(tmp_path,
         "TMPDIR": str(tmp_path),
     }
     options = {"cwd": tmp_path, "env": os.environ | variables, "timeout": 2 * PATIENCE}
-    done = subprocess.run(
+    done = run_process(
         [sys.executable, "-m", *command.split()], capture_output=True, text=True, **options
     )
     assert done.returncode == 0, done.stdout + done.stderr

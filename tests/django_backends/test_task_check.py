@@ -1,11 +1,11 @@
 """``manage.py check`` examines ``TASKS`` even if nothing has imported a task."""
 
 import os
-import subprocess
 import sys
 
 import pytest
 
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 SETTINGS = """
@@ -25,7 +25,7 @@ TASKS = {
 @pytest.mark.slow
 def test_check_names_a_bad_schedule_in_a_project_whose_urls_import_no_task(tmp_path):
     (tmp_path / "settings.py").write_text(SETTINGS)
-    done = subprocess.run(
+    done = run_process(
         [sys.executable, "-m", "django", "check"],
         cwd=tmp_path,
         env=os.environ | {"DJANGO_SETTINGS_MODULE": "settings"},

@@ -1,15 +1,15 @@
 """``ON_COMMIT``, with Django's own test runner and real transactions."""
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 
 def test_tasks_follow_their_transactions():
-    done = subprocess.run(
+    done = run_process(
         [sys.executable, "-m", "django", "test", f"{__package__}.committing_cases"],
         cwd=Path(__file__).parents[2],
         env=os.environ | {"DJANGO_SETTINGS_MODULE": f"{__package__}.committing"},

@@ -10,6 +10,7 @@ import pytest
 
 from clusterconsensus.django.testing import current_store
 from tests.documents import DOCS, read
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 PAGE = read(DOCS / "unit-tests.md")
@@ -146,7 +147,7 @@ def test_documented_line_gives_each_test_an_empty_store_and_starts_no_member(
     }
     if not has_variable:
         del variables["CLUSTERCONSENSUS_DIRECTORY"]
-    done = subprocess.run(
+    done = run_process(
         [sys.executable, "-m", *COMMANDS[runner]],
         cwd=tmp_path,
         env=os.environ | variables,

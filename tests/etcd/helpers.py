@@ -15,7 +15,9 @@ import pytest
 from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
+from tests.harness.async_processes import async_process
 from tests.participant.helpers import Ports
+from tests.patience import PATIENCE
 
 ETCD = shutil.which("etcd")
 needs_etcd = pytest.mark.needs("etcd", "etcdctl")
@@ -77,44 +79,29 @@ async def ours(base, quota_bytes=None, **options):
 @asynccontextmanager
 async def theirs(base):
     """Run a one-member etcd. Pytest shows its log after a failure, and its stacks after a hang."""
-    ports = Ports()
-    peer, client = ports.take(), ports.take()
-    process = await asyncio.create_subprocess_exec(
-        *(ETCD, "--data-dir", str(base / "etcd")),
-        *(
-            "--listen-client-urls",
-            f"http://{client}",
-            "--advertise-client-urls",
-            f"http://{client}",
-        ),
-        *(
-            "--listen-peer-urls",
-            f"http://{peer}",
-            "--initial-advertise-peer-urls",
-            f"http://{peer}",
-        ),
-        *("--initial-cluster", f"default=http://{peer}"),
-    )
-    try:
-        async with aiohttp.ClientSession() as session:
-            gateway = Gateway(session, client)
-            for _ in range(400):
-                try:
-                    if (await gateway("/kv/put", key="AA=="))[0] == 200:
-                        break
-                except aiohttp.ClientError:
-                    pass
-                await asyncio.sleep(0.05)
-            yield gateway
-    except asyncio.CancelledError:
-        process.send_signal(signal.SIGQUIT)
-        await process.wait()
-        raise
-    finally:
-        if process.returncode is None:
-            process.kill()
-        await process.wait()
-        ports.close()
+    with Ports() as ports:
+        peer, client = f"http://{ports.take()}", ports.take()
+        command = [
+            *(ETCD, "--data-dir", base / "etcd", "--initial-cluster", f"default={peer}"),
+            *("--listen-client-urls", f"http://{client}"),
+            *("--advertise-client-urls", f"http://{client}"),
+            *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
+        ]
+        async with async_process(command) as process, aiohttp.ClientSession() as session:
+            try:
+                gateway = Gateway(session, client)
+                for _ in range(400):
+                    try:
+                        if (await gateway("/kv/put", key="AA=="))[0] == 200:
+                            break
+                    except aiohttp.ClientError:
+                        pass
+                    await asyncio.sleep(0.05)
+                yield gateway
+            except asyncio.CancelledError:
+                process.send_signal(signal.SIGQUIT)
+                await asyncio.wait_for(process.wait(), PATIENCE)
+                raise
 
 
 def caller(channel, call, kind="unary_unary"):
@@ -135,21 +122,7 @@ async def channel_to(address, **options):
         yield channel
 
 
-@asynccontextmanager
-async def etcdctl(address, *arguments):
+def etcdctl(address, *arguments):
     """Start etcdctl, and kill it at the end of the block if it still runs."""
-    process = await asyncio.create_subprocess_exec(
-        shutil.which("etcdctl"),
-        f"--endpoints={address}",
-        *arguments,
-        env={"ETCDCTL_API": "3"},
-        stdin=PIPE,
-        stdout=PIPE,
-        stderr=STDOUT,
-    )
-    try:
-        yield process
-    finally:
-        if process.returncode is None:
-            process.kill()
-        await process.communicate()
+    command = [shutil.which("etcdctl"), f"--endpoints={address}", *arguments]
+    return async_process(command, env={"ETCDCTL_API": "3"}, stdin=PIPE, stdout=PIPE, stderr=STDOUT)

@@ -10,7 +10,6 @@ import re
 import secrets
 import shutil
 import ssl
-import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -22,6 +21,7 @@ import trustme
 
 from tests.cluster_lifecycle.served import Served
 from tests.documents import ROOT
+from tests.harness.processes import Process
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 
@@ -80,21 +80,18 @@ class ApiServer:
 
     @contextmanager
     def running(self, *options):
-        with self.log.open("w") as log:  # an empty environment names no proxy
-            process = subprocess.Popen([*self._command, *options], stdout=log, stderr=log, env={})
-
         def is_ready():
             assert process.poll() is None, "kube-apiserver has exited"
             return all(self.request("GET", path)[0] == 200 for path in ("/readyz", NAMESPACE))
 
-        try:
-            wait_for(is_ready)
-            assert socket_hosts(process.pid) == {LOOPBACK}
-            yield
-            assert socket_hosts(process.pid) == {LOOPBACK}
+        self.log.write_text("")
+        try:  # an empty environment names no proxy
+            with Process([*self._command, *options], self.log, env={}) as process:
+                wait_for(is_ready)
+                assert socket_hosts(process.pid) == {LOOPBACK}
+                yield
+                assert socket_hosts(process.pid) == {LOOPBACK}
         finally:
-            process.kill()
-            process.wait()
             print(self.log.read_text()[-5000:])
 
     @contextmanager

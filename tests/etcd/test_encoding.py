@@ -3,7 +3,6 @@
 import asyncio
 import json
 import random
-import subprocess
 import sys
 from pathlib import Path
 
@@ -21,12 +20,13 @@ from clusterconsensus.store.model.operations import (
     RangeResult,
     TransactionResult,
 )
+from tests.harness.commands import run_process
 
 
 def test_descriptor_set_matches_the_proto_file(tmp_path):
     schema = Path(messages.__file__).parent
     protoc = [sys.executable, "-m", "grpc_tools.protoc", f"-I{schema}", f"-o{tmp_path}/set"]
-    subprocess.run([*protoc, "messages.proto"], check=True)
+    run_process([*protoc, "messages.proto"], check=True)
     assert (tmp_path / "set").read_bytes() == (schema / "messages.binpb").read_bytes()
 
 

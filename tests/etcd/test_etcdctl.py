@@ -2,12 +2,10 @@
 
 import asyncio
 import re
-import shutil
-from asyncio.subprocess import PIPE, STDOUT
 
 import pytest
 
-from tests.etcd.helpers import ours, theirs
+from tests.etcd.helpers import etcdctl, ours, theirs
 
 pytestmark = pytest.mark.needs("etcd", "etcdctl")
 
@@ -57,20 +55,14 @@ def normal(said):
 async def say(side, command):
     line, _, given = command.partition(" <<< ")
     arguments = line.replace("-- ", "").split() if line.startswith("lock") else line.split()
-    process = await asyncio.create_subprocess_exec(
-        *(shutil.which("etcdctl"), f"--endpoints={side.address}", *arguments),
-        env={"ETCDCTL_API": "3"},
-        stdin=PIPE,
-        stdout=PIPE,
-        stderr=STDOUT,
-    )
-    try:
-        async with asyncio.timeout(1 if line.startswith("elect") else 20):
-            said, _ = await process.communicate(given.replace("\\n", "\n").encode())
-    except TimeoutError:  # it leads until it is ended
-        process.terminate()
-        await process.wait()
-        return "leads"
+    async with etcdctl(side.address, *arguments) as process:
+        try:
+            async with asyncio.timeout(1 if line.startswith("elect") else 20):
+                said, _ = await process.communicate(given.replace("\\n", "\n").encode())
+        except TimeoutError:  # it leads until it is ended
+            process.terminate()
+            await process.wait()
+            return "leads"
     return f"{process.returncode}\n{normal(said.decode())}"
 
 

@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from tests.harness.async_processes import async_process
 from tests.harness.ports import free_ports
 from tests.patience import PATIENCE
 
@@ -59,10 +60,10 @@ class Member:
 class Shop:
     """The processes of a test."""
 
-    def __init__(self, base: Path) -> None:
+    def __init__(self, base: Path, stack: contextlib.AsyncExitStack) -> None:
         self._base = base
         self._ports = dict(zip("abcd", free_ports(4), strict=True))
-        self._started: list[Member] = []
+        self._stack = stack
 
     def address(self, name: str) -> str:
         return f"127.0.0.1:{self._ports[name]}"
@@ -73,34 +74,20 @@ class Shop:
     async def start(self, name: str, *options: str, listen: bool = True) -> Member:
         if listen:
             options = ("--listen", self.address(name), *options)
-        process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            str(STORE),
-            *("--id", name, "--directory", str(self.directory(name)), *options),
+        starting = async_process(
+            [sys.executable, STORE, "--id", name, "--directory", self.directory(name), *options],
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
             env={**os.environ, "PYTHONPATH": str(ROOT / "src")},
         )
-        member = Member(process)
-        self._started.append(member)
-        return member
-
-    async def close(self) -> None:
-        for member in self._started:
-            with contextlib.suppress(ProcessLookupError):
-                member.process.kill()
-            await member.process.communicate()
+        return Member(await self._stack.enter_async_context(starting))
 
 
 @contextlib.asynccontextmanager
 async def shop_in(base: Path) -> AsyncIterator[Shop]:
-    shop = Shop(base)
-    try:
-        async with asyncio.timeout(PATIENCE):
-            yield shop
-    finally:
-        await shop.close()
+    async with contextlib.AsyncExitStack() as stack, asyncio.timeout(PATIENCE):
+        yield Shop(base, stack)
 
 
 async def three(shop: Shop) -> tuple[Member, Member, Member]:

@@ -36,7 +36,10 @@ from clusterconsensus.transport.grpc import members_pb2 as pb
 from clusterconsensus.transport.grpc.batches import wrap_batch
 from tests.fuzz.mutating import mutated
 from tests.fuzz.targets import CALLS, TESTS, golden, request
+from tests.harness.async_processes import async_process
+from tests.harness.processes import PIPES
 from tests.http.helpers import golden as bodies
+from tests.patience import PATIENCE
 from tests.transport.helpers import free_port, run
 
 INPUTS = 60
@@ -171,28 +174,19 @@ Report = Callable[[], Awaitable[dict[str, Any]]]
 async def running(kind: str, address: str, directory: Path) -> AsyncIterator[Report]:
     """Run a member in a subprocess that must exit cleanly; yield a function that queries its
     health."""
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "tests.fuzz.member", kind, address, str(directory)),
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-    )
-    orders, answers = process.stdin, process.stdout
-    assert orders is not None
-    assert answers is not None
+    command = [sys.executable, "-m", "tests.fuzz.member", kind, address, directory]
 
     async def report() -> dict[str, Any]:
-        orders.write(b"\n")
-        reported = await answers.readline()
+        process.stdin.write(b"\n")
+        reported = await process.stdout.readline()
         assert reported, "the member has ended"
         found: dict[str, Any] = json.loads(reported)
         return found
 
-    try:
+    async with async_process(command, **PIPES) as process:
         yield report
-    finally:
-        orders.close()
-        status = await process.wait()
-    assert status == 0
+        process.stdin.close()
+        assert await asyncio.wait_for(process.wait(), PATIENCE) == 0
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ from pathlib import Path
 from clusterconsensus import Participant
 from clusterconsensus.transport import grpc as package
 from tests.grpc.helpers import QUICK, member
+from tests.harness.async_processes import async_process
 from tests.manual.pages import Page
 from tests.transport.helpers import run
 
@@ -22,14 +23,9 @@ ALONE = '\nassert not any(name.startswith("clusterconsensus") for name in sys.mo
 
 async def call(*arguments: str, directory: Path) -> str:
     """Run Python in a directory and return its output."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable,
-        *arguments,
-        cwd=directory,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-    )
-    out, errors = await process.communicate()
+    pipes = {"stdout": asyncio.subprocess.PIPE, "stderr": asyncio.subprocess.PIPE}
+    async with async_process([sys.executable, *arguments], cwd=directory, **pipes) as process:
+        out, errors = await process.communicate()
     assert process.returncode == 0, errors.decode()
     return out.decode()
 

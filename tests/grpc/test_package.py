@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
+
+from tests.harness.commands import run_process
 
 PROGRAM = """
 import sys
@@ -18,7 +19,7 @@ except ModuleNotFoundError as error:
 
 
 def test_missing_grpc_package_error_names_the_extra() -> None:
-    found = subprocess.run([sys.executable, "-c", PROGRAM], check=True, capture_output=True)
+    found = run_process([sys.executable, "-c", PROGRAM], check=True, capture_output=True)
     assert found.stdout.decode() == (
         "clusterconsensus.transport.grpc needs grpc, which comes with the extra 'grpc': "
         "pip install 'clusterconsensus[grpc]'\n"

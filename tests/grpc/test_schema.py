@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import ast
 import re
-import subprocess
 import sys
 from pathlib import Path
 from typing import get_args
@@ -30,6 +29,7 @@ from clusterconsensus.transport.grpc.batches import Packer, Reader, unpack, wrap
 from clusterconsensus.transport.grpc.conversion import message_from_proto, message_to_proto
 from tests.core.messages import EARLIER, EXAMPLES
 from tests.core.messages import GOLDEN as PACKED
+from tests.harness.commands import run_process
 
 SOURCE = Path(package.__file__).parents[3]
 HEADER = envelope.Header(1, "c1", "a", "d1", "10.0.0.1:4000", "b", "d2")
@@ -99,7 +99,7 @@ def test_generated_code_is_up_to_date(tmp_path: Path) -> None:
     assert [file.name for file in files] == ["clients.proto", "members.proto"]
     names = [str(file.relative_to(SOURCE)) for file in files]
     command = [sys.executable, "-m", "grpc_tools.protoc", f"-I{SOURCE}", *outputs, *names]
-    subprocess.run(command, check=True, cwd=SOURCE)
+    run_process(command, check=True, cwd=SOURCE)
     made = {str(file.relative_to(tmp_path)): file for file in tmp_path.rglob("*.py*")}
     assert len(made) == 6
     for name, file in made.items():

@@ -13,6 +13,7 @@ from clusterconsensus.transport.grpc import GrpcTransport, incoming, server, una
 from clusterconsensus.transport.grpc import clients_pb2 as pb
 from clusterconsensus.transport.grpc.member_calls import KINDS
 from tests.grpc.helpers import bank, participant, sealed
+from tests.harness.async_processes import async_process
 from tests.patience import until
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import Recorder, member, run
@@ -135,14 +136,14 @@ def test_browser_request_without_te_header_is_rejected(tmp_path: Path) -> None:
             body.write_bytes(b"\0" + len(request).to_bytes(4, "big") + request)
             where = members["a"].member.address
             for header, expected in (("X-TE: trailers", 0), ("TE: trailers", 5)):
-                asking = await asyncio.create_subprocess_exec(
+                command = [
                     *("curl", "-sS", "-m", "10", "--http2-prior-knowledge", "-H", header),
                     *("-H", "Content-Type: text/plain", "-H", "Origin: http://evil.example"),
                     *("--data-binary", f"@{body}", "-o", str(tmp_path / "answer")),
                     f"http://{where}/clusterconsensus.clients.v1.Clients/Submit",
-                    stderr=asyncio.subprocess.DEVNULL,
-                )
-                assert (await asking.wait() == 0) == bool(expected)
+                ]
+                async with async_process(command, stderr=asyncio.subprocess.DEVNULL) as asking:
+                    assert (await asking.wait() == 0) == bool(expected)
                 assert await members["a"].read(lambda held: held.amounts.get("ann", 0)) == expected
 
     run(main())

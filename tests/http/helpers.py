@@ -6,7 +6,6 @@ import asyncio
 import os
 import socket
 import ssl
-import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -24,6 +23,7 @@ from clusterconsensus.state import Readable
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.asgi.client_api import client_routes
 from clusterconsensus.transport.asgi.listener import Listener
+from tests.harness.processes import Process
 from tests.patience import PATIENCE
 
 
@@ -128,14 +128,10 @@ class Stock:
 @contextmanager
 def running(directory: Path, port: int, *arguments: str) -> Iterator[None]:
     """A process of this Python that listens on a port."""
-    with (directory / "log").open("ab") as log:
-        process = subprocess.Popen(
-            [sys.executable, *arguments],
-            cwd=directory,
-            env={**os.environ, "HOME": str(directory)},
-            stderr=log,
-        )
-    try:
+    options = {"cwd": directory, "env": {**os.environ, "HOME": str(directory)}}
+    with Process(
+        [sys.executable, *arguments], directory / "log", stdout=None, **options
+    ) as process:
         deadline = time.monotonic() + PATIENCE
         while True:
             with socket.socket() as knocking:
@@ -146,6 +142,3 @@ def running(directory: Path, port: int, *arguments: str) -> Iterator[None]:
             assert time.monotonic() < deadline, said
             time.sleep(0.02)
         yield
-    finally:
-        process.kill()
-        process.wait()

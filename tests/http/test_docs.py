@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 from pathlib import Path
 
 import pytest
 
+from tests.harness.commands import run_process
 from tests.http.helpers import running
 from tests.patience import PATIENCE
 from tests.transport.certificates import names_of, write
@@ -43,7 +43,7 @@ def commands(*, secured: bool) -> list[tuple[str, str]]:
 def ask_all(directory: Path, address: str, asked: list[tuple[str, str]]) -> None:
     """Run commands in one shell, and compare; ``...`` stands for anything."""
     script = f"\necho '{MARK}'\n".join(command for command, _ in asked)
-    run = subprocess.run(
+    run = run_process(
         ["bash", "-O", "expand_aliases", "-c", script.replace("127.0.0.1:8001", address)],
         cwd=directory,
         capture_output=True,

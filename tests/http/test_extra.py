@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 PROGRAM = """
@@ -36,12 +36,8 @@ import clusterconsensus.admin
 
 
 def test_missing_package_error_names_the_http_extra() -> None:
-    run = subprocess.run(
-        [sys.executable, "-c", PROGRAM],
-        capture_output=True,
-        text=True,
-        timeout=PATIENCE,
-        check=False,
+    run = run_process(
+        [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=PATIENCE
     )
     assert not run.stderr
     lines = run.stdout.splitlines()

@@ -6,7 +6,6 @@ import asyncio
 import dataclasses
 import functools
 import queue as queues
-import subprocess
 import sys
 import threading
 import typing
@@ -18,6 +17,7 @@ from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import Entry
 from clusterconsensus.sync import StoreClient
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 
@@ -185,7 +185,7 @@ asyncio.run(main())
 
 @pytest.mark.slow
 def test_each_job_gets_a_working_django_connection_only_if_django_is_in_use(tmp_path):
-    subprocess.run([sys.executable, "-c", DJANGO], cwd=tmp_path, check=True, timeout=PATIENCE)
+    run_process([sys.executable, "-c", DJANGO], cwd=tmp_path, check=True, timeout=PATIENCE)
 
 
 def test_lifespan_on_an_open_store_names_the_remedy_and_leaves_it_open():

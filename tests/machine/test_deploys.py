@@ -3,7 +3,6 @@
 import itertools
 import os
 import shutil
-import subprocess
 import sys
 from asyncio import run
 from random import Random
@@ -18,6 +17,7 @@ from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.runtime.versions.replay import records
 from clusterconsensus.runtime.versions.replay.fingerprint import fingerprint
 from clusterconsensus.storage.files import RealFiles
+from tests.harness.commands import process_output
 from tests.machine.deploys import (
     LOG_ONLY,
     NEW_FIELD,
@@ -398,6 +398,6 @@ print(program_of(Users()))
 def test_program_does_not_depend_on_the_order_of_sets():
     def program(role, seed):
         command = [sys.executable, "-c", PROGRAM_WITH_SETS % role]
-        return subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": seed})
+        return process_output(command, env=os.environ | {"PYTHONHASHSEED": seed})
 
     assert program("audit", "1") == program("audit", "2") != program("other", "1")

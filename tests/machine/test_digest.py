@@ -2,7 +2,6 @@
 
 import os
 import re
-import subprocess
 import sys
 from collections import OrderedDict, deque, namedtuple
 from copy import deepcopy
@@ -26,6 +25,7 @@ from clusterconsensus import Machine
 from clusterconsensus.machine.digests import digest
 from clusterconsensus.machine.digests.digest import digest_steps
 from tests.codec.values import Colour, Crate, Maker, Size
+from tests.harness.commands import process_output
 from tests.machine.helpers import Account, Bank, holding, restarted, untyped
 
 
@@ -137,9 +137,7 @@ def test_digests_do_not_depend_on_the_hash_seed():
     expected = str([sorted(each.items()) for each in random_digests()])
     for seed in "12":
         environment = {**os.environ, "PYTHONHASHSEED": seed}
-        output = subprocess.check_output(
-            [sys.executable, "-c", program], env=environment, text=True
-        )
+        output = process_output([sys.executable, "-c", program], env=environment, text=True)
         assert output.strip() == expected
 
 

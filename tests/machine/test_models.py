@@ -1,7 +1,6 @@
 """pydantic models as arguments, results and attributes of a machine, and as JSON."""
 
 import io
-import subprocess
 import sys
 from datetime import date
 from decimal import Decimal
@@ -12,6 +11,7 @@ from pydantic import BaseModel, Field, HttpUrl, SecretStr
 
 from clusterconsensus import InvalidChangeError, Machine
 from clusterconsensus.codec.models import json_dec_hook, json_enc_hook
+from tests.harness.commands import run_process
 from tests.machine.helpers import NOW, holding, restarted, through
 
 
@@ -82,4 +82,4 @@ def test_machine_works_without_pydantic():
         "class Till(Machine): sold: list[int] = [1]\n"
         "Till().snapshot()"
     )
-    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
+    assert run_process([sys.executable, "-c", program]).returncode == 0

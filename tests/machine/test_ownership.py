@@ -12,7 +12,6 @@ import math
 import os
 import pickle
 import signal
-import subprocess
 import sys
 import threading
 import weakref
@@ -31,6 +30,8 @@ from clusterconsensus.machine import call
 from clusterconsensus.machine.protection import ownership, shallow_copy, time_budget, write_access
 from clusterconsensus.machine.protection.ownership import Ownership
 from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
+from tests.harness.commands import process_output, run_process
+from tests.harness.forks import Fork
 from tests.machine.helpers import NOW, exact, holding, untyped
 from tests.patience import PATIENCE
 
@@ -308,13 +309,12 @@ def test_machine_that_was_never_released_is_freed():
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_forked_child_may_change_its_machine(till, owner):
-    child = os.fork()
-    if not child:
-        try:
-            till.order_and_sell()
-        finally:
-            os._exit(till.sold + 10)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 11
+    def sell():
+        till.order_and_sell()
+        return till.sold + 10
+
+    with Fork(sell) as child:
+        assert child.wait() == 11
 
 
 def test_without_budget_only_new_and_caught_functions_are_checked(till, owner, monkeypatch):
@@ -479,7 +479,7 @@ def write():
 owner.run_query(lambda _: gevent.spawn(write).get())
 assert till.sold == [1]
 """
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=PATIENCE)
+    run_process([sys.executable, "-c", program], check=True, timeout=PATIENCE)
 
 
 def test_methods_look_and_are_called_as_before(till, owner):
@@ -582,7 +582,7 @@ print(fingerprint(till).hex())
 def test_fingerprint_equals_that_of_the_release_without_guards(level, tmp_path_factory):
     def output(program, **environment):
         command = [sys.executable, "-c", program]
-        return subprocess.check_output(command, env={**os.environ, **environment}, text=True)
+        return process_output(command, env={**os.environ, **environment}, text=True)
 
     package = "runtime.replay" if level < 6 else "runtime.versions.replay"
     program = FINGERPRINTED.replace("runtime.versions.replay", package)

@@ -2,7 +2,6 @@
 
 import math
 import os
-import subprocess
 import sys
 from collections import Counter, deque
 from dataclasses import dataclass, field
@@ -34,6 +33,7 @@ from clusterconsensus.codec import MsgpackCodec, pairing
 from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.machine import call
 from clusterconsensus.testing import BlockingTemporaryStore
+from tests.harness.commands import process_output
 from tests.machine.helpers import holding, restarted
 
 T = TypeVar("T")
@@ -399,7 +399,7 @@ def test_encoding_of_sets_is_independent_of_the_hash_seed():
         "print([holding(*each).snapshot() for each in SETS])"
     )
     outputs = {
-        subprocess.check_output(
+        process_output(
             [sys.executable, "-c", program],
             env=os.environ | {"PYTHONHASHSEED": seed},
             cwd=Path(__file__).parents[2],

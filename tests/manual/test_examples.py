@@ -7,7 +7,6 @@ import functools
 import os
 import re
 import shlex
-import subprocess
 import sys
 import textwrap
 import time
@@ -30,6 +29,7 @@ from clusterconsensus.store import Store
 from clusterconsensus.transport.grpc import GrpcTransport, clients_pb2, clients_pb2_grpc
 from clusterconsensus.transport.http import HttpTransport
 from tests.documents import FENCE, PAGES, ROOT, TEXTS, read
+from tests.harness.commands import process_output
 from tests.harness.processes import PIPES, Process, at_home
 from tests.http.helpers import running
 from tests.manual.pages import ADDRESS, Page, stated_output
@@ -508,7 +508,7 @@ def test_files_suite_passes_for_real_files(page):
     Path("suites.py").write_text(page.take("FilesSuite"))
     Path("shop.py").write_text("from clusterconsensus.storage.files import RealFiles as MyFiles\n")
     check = "import suites, clusterconsensus.testing as t; print(t.examine(suites.TestMyFiles).ok)"
-    assert subprocess.check_output([sys.executable, "-c", check], timeout=PATIENCE) == b"True\n"
+    assert process_output([sys.executable, "-c", check], timeout=PATIENCE) == b"True\n"
 
 
 @pytest.mark.slow
@@ -522,6 +522,6 @@ def test_shell_commands_reach_the_tls_server(page, tls):
     script = f'clusterconsensus() {{ {shlex.quote(sys.executable)} -m clusterconsensus "$@"; }}\n'
     port = int(page.localize("10.0.0.1:7200").rpartition(":")[2])
     with running(Path.cwd(), port, "-m", *serve.split()):
-        output = subprocess.check_output(["sh", "-ec", script + commands], timeout=PATIENCE)
+        output = process_output(["sh", "-ec", script + commands], timeout=PATIENCE)
     assert b"red" in output.split()
     assert int(read(Path("token"))) > 0

@@ -2,11 +2,11 @@
 
 import re
 import shutil
-import subprocess
 
 import pytest
 
 from tests.documents import DOCS, read
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 BASH = shutil.which("bash")
@@ -22,7 +22,7 @@ def variables_of(script):
 def paste(script, variables, home):
     """Feed an interactive shell, which goes on after an error. Return its calls and errors."""
     stubs = "".join(f'{name}() {{ echo {name} "$@"; }}\n' for name in PROGRAMS)
-    done = subprocess.run(
+    done = run_process(
         [BASH, "--norc", "--noediting", "-i"],
         input=stubs + script,
         cwd=home,
@@ -30,7 +30,6 @@ def paste(script, variables, home):
         capture_output=True,
         text=True,
         timeout=PATIENCE,
-        start_new_session=True,
     )
     return done.stdout.splitlines(), done.stderr
 

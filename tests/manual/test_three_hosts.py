@@ -13,6 +13,7 @@ import pytest
 
 from clusterconsensus.storage.files import RealFiles
 from tests.documents import DOCS, read
+from tests.harness.processes import Process
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.sync.helpers import until
@@ -49,11 +50,12 @@ class Site:
     def shell(self, host, script, **options):
         profile = "" if host == "laptop" else self.profile
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        return subprocess.Popen(
+        return Process(
             ["sh", "-ec", SCP + self.localize(profile + script, host)],
             cwd=self.root / host,
             env={"HOME": str(self.root / host), "PATH": path},
             text=True,
+            is_group=True,
             **options,
         )
 
@@ -89,9 +91,9 @@ class Site:
 
     def switch_off(self, host):
         """Kill a host's web server and its member's process."""
-        server = self.servers.pop(host)
-        server.send_signal(signal.SIGQUIT)
-        server.wait(PATIENCE)
+        with self.servers.pop(host) as server:
+            server.send_signal(signal.SIGQUIT)
+            server.wait(PATIENCE)
         for lock in (self.root / host).glob("**/workers/../lock"):
             if holder := RealFiles().lock_holder(str(lock)):
                 os.kill(int(holder), signal.SIGKILL)
@@ -99,10 +101,10 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path):
-    with contextlib.closing(Ports()) as ports:
+    with contextlib.closing(Ports()) as ports, contextlib.ExitStack() as stack:
         yield (site := Site(tmp_path, ports))
-        for host in [*site.servers]:
-            site.switch_off(host)
+        for host in site.servers:
+            stack.callback(site.switch_off, host)
 
 
 @pytest.mark.slow

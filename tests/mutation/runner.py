@@ -6,9 +6,7 @@ runs only the tests that reach it, the likeliest and quickest first, until one f
 
 import contextlib
 import multiprocessing
-import os
 import resource
-import signal
 import sys
 import threading
 import time
@@ -19,6 +17,8 @@ from itertools import zip_longest
 import pytest
 from _pytest.runner import runtestprotocol
 
+from tests.harness.forks import Fork
+
 MEMORY_BYTES = 4 * 2**30
 """Limits a mutant that allocates without end."""
 UNNOTICED = ("survived", "uncovered")
@@ -28,25 +28,17 @@ UNNOTICED = ("survived", "uncovered")
 def forked(generate):
     """Run a generator in a child, and provide the pipe that carries its values."""
     reader, writer = multiprocessing.Pipe(duplex=False)
-    child = os.fork()
-    if not child:
-        try:
-            os.setpgid(0, 0)
-            if sys.platform == "linux":  # macOS refuses a limit below the mapped size
-                resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
+
+    def send_values():
+        if sys.platform == "linux":  # macOS refuses a limit below the mapped size
+            resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
+        with contextlib.suppress(BaseException):  # a mutant may raise anything
             for value in generate():
                 writer.send(value)
-        finally:
-            os._exit(0)
-    writer.close()
-    try:
+
+    with reader, Fork(send_values):
+        writer.close()
         yield reader
-    finally:
-        os.kill(child, signal.SIGKILL)
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(child, signal.SIGKILL)  # processes that its tests started
-        os.waitpid(child, 0)
-        reader.close()
 
 
 def run_tests(items):

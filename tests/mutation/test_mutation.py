@@ -2,12 +2,12 @@
 
 import ast
 import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.harness.commands import run_process
 from tests.mutation.kinds import KINDS
 from tests.mutation.mutants import mutants_of
 from tests.patience import PATIENCE
@@ -23,7 +23,7 @@ def test_survivors_and_uncovered_mutants_are_listed(tmp_path, test):
     (tmp_path / "subject.py").write_text(SOURCE + UNUSED)
     (tmp_path / "test_subject.py").write_text(test)
     root = str(Path(__file__).parents[2])
-    done = subprocess.run(
+    done = run_process(
         [sys.executable, "-m", "tests.mutation", "subject.py", "--tests", "test_subject.py"],
         cwd=tmp_path,
         env=os.environ | {"PYTHONPATH": root, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},

@@ -21,6 +21,7 @@ from functools import cache
 from itertools import permutations
 from pathlib import Path
 
+from tests.harness.commands import run_process
 from tests.harness.processes import ENDING_WITH_PARENT, PIPES, Process
 from tests.harness.waiting import until
 
@@ -192,6 +193,6 @@ class Hosts:
         self._do(name, ["ip", "-batch", "-"], "\n".join(lines))
 
     def _do(self, name: str, command: list[str], orders: str) -> None:
-        subprocess.run(
+        run_process(
             [*self.inside(name), *command], input=orders, text=True, check=True, capture_output=True
         )

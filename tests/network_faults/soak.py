@@ -15,7 +15,6 @@ import json
 import random
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -26,6 +25,7 @@ from pathlib import Path
 
 from tests.cluster_lifecycle.children import with_source
 from tests.cluster_lifecycle.soak import Deck
+from tests.harness.commands import run_process
 from tests.harness.processes import ENDING_WITH_PARENT, Process
 from tests.harness.waiting import until
 from tests.network_faults.hosts import NEEDED, PORT, Hosts, missing
@@ -155,7 +155,7 @@ class Soak:
         url = f"http://{self.hosts.address(member, CLIENT_PORT)}/readyz"
         fetch = f"import urllib.request as u; u.build_opener(u.ProxyHandler({{}})).open({url!r})"
         command = [*self.hosts.inside(member), sys.executable, "-c", fetch]
-        attempt = partial(subprocess.run, command, capture_output=True, timeout=LIMIT_SECONDS)
+        attempt = partial(run_process, command, capture_output=True, timeout=LIMIT_SECONDS)
         what = f"{member} is ready"
         until(lambda: not attempt().returncode, what, seconds=LIMIT_SECONDS, pause=0.2)
 

@@ -19,6 +19,7 @@ from clusterconsensus import (
 )
 from clusterconsensus.client import Client
 from clusterconsensus.participant.participant import Participant as Asynchronous
+from tests.harness.forks import Fork
 from tests.participant.helpers import STEADY, Book
 
 CALLS: list[Callable[[Asynchronous[Book]], Coroutine[Any, Any, Any]]] = [
@@ -110,19 +111,19 @@ def test_call_in_forked_child_raises_descriptive_error(tmp_path: Path) -> None:
     async def main() -> None:
         async with make(tmp_path) as a:
             read, write = os.pipe()
-            child = os.fork()
-            if not child:
+
+            def use() -> None:
                 try:
                     for look in (lambda: a.is_master, lambda: a.current_master, a.status):
                         with pytest.raises(ParticipantClosedError):
                             look()
-                    await a.init_master()
+                    a.init_master().send(None)  # it must fail before it needs the parent's loop
                 except BaseException as error:
                     os.write(write, str(error).encode())
-                finally:
-                    os._exit(0)
-            os.close(write)
-            await asyncio.to_thread(os.waitpid, child, 0)
+
+            with Fork(use) as child:
+                os.close(write)
+                await asyncio.to_thread(child.wait)
             said = os.read(read, 1000).decode()
             os.close(read)
             assert "cannot be used in its forked child" in said

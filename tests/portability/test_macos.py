@@ -1,11 +1,11 @@
 """A sample of the tests under the imitation of macOS. ``macos/run make test`` runs all of them."""
 
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.harness.commands import process_output
 from tests.harness.processes import ROOT, Process
 from tests.namespaces import has_namespaces
 
@@ -31,7 +31,7 @@ SAMPLE = [
 
 def test_imitation_hides_linux():
     program = "import os, sys; print(sys.platform, os.listdir('/proc'), hasattr(os, 'fdatasync'))"
-    assert subprocess.check_output([RUN, sys.executable, "-c", program]) == b"darwin [] False\n"
+    assert process_output([RUN, sys.executable, "-c", program]) == b"darwin [] False\n"
 
 
 def test_sample_passes(tmp_path):

@@ -3,7 +3,6 @@
 import gc
 import os
 import platform
-import subprocess
 import sys
 import sysconfig
 import textwrap
@@ -11,6 +10,7 @@ import textwrap
 import pytest
 
 from clusterconsensus import sync
+from tests.harness.commands import process_output
 from tests.harness.processes import Process
 from tests.patience import PATIENCE
 
@@ -319,7 +319,7 @@ def test_collections_continue_without_a_free_file_descriptor():
 def test_own_process_schedules_its_collections(start, tmp_path):
     check = "import gc\nasync def check(*_): print(gc.isenabled(), flush=True)\n"
     command = [sys.executable, "-c", check + start]
-    assert subprocess.check_output(command, cwd=tmp_path, timeout=PATIENCE) == b"False\n"
+    assert process_output(command, cwd=tmp_path, timeout=PATIENCE) == b"False\n"
 
 
 @pytest.mark.parametrize("shared", [False, True])

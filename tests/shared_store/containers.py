@@ -7,10 +7,10 @@ members of the hosts ``b`` and ``c`` run as services. All processes see the same
 import contextlib
 import os
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
+from tests.harness.commands import run_process
 from tests.harness.processes import Process, read_text
 from tests.network_faults.hosts import NETWORK
 from tests.patience import PATIENCE
@@ -53,7 +53,7 @@ class Site:
         }}"""
         script = "echo 1 > /proc/sys/net/ipv4/ip_forward; nft flush ruleset; nft -f -"
         command = [*self.hosts.inside("a"), "sh", "-ec", script]
-        subprocess.run(command, input=rules, text=True, check=True)
+        run_process(command, input=rules, text=True, check=True)
 
     def _environment(self, more):
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -79,20 +79,19 @@ class Site:
         return self.start(name, "clusterconsensus", "serve", **own)
 
     def run(self, name, *command):
-        return subprocess.run(
+        return run_process(
             [*self.hosts.inside(name), *command],
             env=self._environment({}),
             capture_output=True,
             text=True,
             timeout=PATIENCE,
-            check=False,
         )
 
     def write(self):
         """Wait until host ``a`` can write."""
         command = ["kv", "put", "key", "value", "--address", str(self.directory)]
         environment = {"PATH": self._environment({})["PATH"]}
-        until(lambda: not subprocess.call(["clusterconsensus", *command], env=environment))
+        until(lambda: not run_process(["clusterconsensus", *command], env=environment).returncode)
 
     def log(self, name):
         return read_text(self.home / f"{name}.log")

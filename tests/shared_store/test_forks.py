@@ -2,13 +2,13 @@
 
 import contextlib
 import json
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from clusterconsensus import Settings, sync
+from tests.harness.commands import run_process
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.shared_store.helpers import stop_member
@@ -28,7 +28,7 @@ def test_child_drops_the_connections_of_its_parent_and_leaves_its_locks(tmp_path
             settings = Settings(submit_timeout_seconds=120)
             stack.enter_context(sync.Store("a", **options, settings=settings)).get("ready")
         command = [sys.executable, "-W", "ignore", WORKER, json.dumps(options)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+        done = run_process(command, capture_output=True, text=True, timeout=PATIENCE)
     assert done.returncode == 0, done.stderr
     assert [json.loads(line) for line in done.stdout.splitlines()] == [
         {"async child keeps": 0},

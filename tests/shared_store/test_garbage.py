@@ -4,13 +4,13 @@ import contextlib
 import json
 import sys
 from collections import Counter
-from subprocess import PIPE, Popen
 
 import pytest
 
 from clusterconsensus import sync
 from tests.documents import ROOT
 from tests.garbage import left_in_cycles
+from tests.harness.processes import PIPES, Process
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.shared_store.lines import record_http, wait_for_line
@@ -73,10 +73,11 @@ def test_repeated_calls_leave_no_cycles_in_the_members(tmp_path):
         store.put("key", "", timeout=PATIENCE)
         program = f"import sys, {__name__} as test; test.work(*sys.argv[1:])"
         command = [sys.executable, "-c", program, tmp_path / "a", json.dumps(members)]
-        worker = stack.enter_context(Popen(command, cwd=ROOT, stdin=PIPE, stdout=PIPE, text=True))
+        worker = stack.enter_context(Process(command, cwd=ROOT, text=True, **PIPES))
         for name in CALLS:
             with left_in_cycles(object) as garbage:
                 print(name, file=worker.stdin, flush=True)
                 assert worker.stdout.readline() == "done\n"
             kinds = Counter(type(each).__name__ for each in garbage)
             assert len(garbage) < REPEATS, (name, kinds)
+        worker.finish()

@@ -3,7 +3,6 @@
 import contextlib
 import os
 import shutil
-import subprocess
 import sys
 import sysconfig
 import time
@@ -14,6 +13,7 @@ import pytest
 
 from clusterconsensus.store.shared.process.roster import LINGER_SECONDS, OFFER_SECONDS
 from tests.cluster_lifecycle.releases import unpacked
+from tests.harness.commands import run_process
 from tests.harness.processes import PIPES, Process
 from tests.patience import PATIENCE
 from tests.shared_store.helpers import member_pid, stop_member
@@ -60,7 +60,7 @@ class Host:
 
     def command(self, *words):
         command = [sys.executable, "-m", "clusterconsensus", *words]
-        return subprocess.call(command, cwd=self.home, env=self._variables, timeout=PATIENCE)
+        return run_process(command, cwd=self.home, env=self._variables, timeout=PATIENCE).returncode
 
     def restarted(self, pid):
         until(lambda: member_pid(self.directory) not in (None, pid))

@@ -4,7 +4,6 @@ import contextlib
 import json
 import os
 import signal
-import subprocess
 import sys
 import threading
 from pathlib import Path
@@ -14,6 +13,8 @@ import pytest
 from clusterconsensus import ConsensusError, Outcome, OutcomeUnknownError, Settings, sync
 from tests.cluster_lifecycle.children import SOURCE
 from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
+from tests.harness.commands import process_output, run_process
+from tests.harness.processes import PIPES, Process
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.shared_store.helpers import member_pid, stop_member
@@ -48,13 +49,12 @@ def store(options, http):
 
 def run(name, options, source=None):
     """Run a worker, and return its sums and the number of its interrupted additions."""
-    done = subprocess.run(
+    done = run_process(
         [sys.executable, "-W", "ignore::DeprecationWarning", PROGRAMS, name, json.dumps(options)],
         capture_output=True,
         text=True,
         timeout=PATIENCE,
         env=os.environ | ({"PYTHONPATH": str(source)} if source else {}),
-        check=False,
     )
     assert (done.returncode, done.stderr) == (0, "")
     reports = [json.loads(each) for each in done.stdout.splitlines()]
@@ -70,10 +70,10 @@ def running_member(options, source):
         "print(store.runs_member, flush=True); sys.stdin.read()"
     )
     env = os.environ | {"PYTHONPATH": str(source)}
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-c", program], env=env, text=True, **pipes) as process:
+    with Process([sys.executable, "-c", program], env=env, text=True, **PIPES) as process:
         assert process.stdout.readline() == "True\n"
         yield process
+        process.finish()
 
 
 @pytest.mark.parametrize("name", ["forks", "greenlets", "signals"])
@@ -108,7 +108,7 @@ def test_calls_to_a_frozen_member_time_out_and_a_retry_counts_once(store, option
     os.kill(pid, signal.SIGSTOP)
     try:
         state = ["ps", "-o", "state=", "-p", str(pid)]
-        until(lambda: subprocess.check_output(state, text=True).strip().startswith("T"))
+        until(lambda: process_output(state, text=True).strip().startswith("T"))
         with pytest.raises(OutcomeUnknownError) as unknown:
             counter.add(timeout=0.3)
         with pytest.raises(ConsensusError) as failed:

@@ -33,6 +33,7 @@ from clusterconsensus.store import Store
 from clusterconsensus.store.shared.endpoint import Endpoint
 from clusterconsensus.store.shared.process import spawn
 from clusterconsensus.transport.address import parse_address
+from tests.harness.processes import PIPES, Process
 from tests.harness.web import fetch
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
@@ -74,8 +75,8 @@ from clusterconsensus import Settings, sync
 store = sync.Store("a", **{given!r} | dict(settings=Settings(submit_timeout_seconds={PATIENCE})))
 {code}
 """
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    return subprocess.Popen([sys.executable, "-c", program], text=True, **pipes, **more)
+    pipes = PIPES | {"stderr": subprocess.STDOUT}
+    return Process([sys.executable, "-c", program], text=True, **pipes, **more)
 
 
 def test_one_detached_process_serves_racing_workers_and_outlives_them(
@@ -132,13 +133,14 @@ def test_process_keeps_no_pipe_or_socket_of_its_worker(options, directory):
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = server.getsockname()
         process = worker(options, WAIT, pass_fds=[server.fileno()])
-    process.stdout.readline()
-    with sync.Store("a", **options):
-        pid = member_pid(directory)
-        process.communicate(timeout=PATIENCE)
-        assert member_pid(directory) == pid
-        with pytest.raises(ConnectionRefusedError):
-            socket.create_connection(address).close()
+    with process:
+        process.stdout.readline()
+        with sync.Store("a", **options):
+            pid = member_pid(directory)
+            process.communicate(timeout=PATIENCE)
+            assert member_pid(directory) == pid
+            with pytest.raises(ConnectionRefusedError):
+                socket.create_connection(address).close()
 
 
 @pytest.mark.slow
@@ -146,11 +148,8 @@ def test_suspended_worker_that_started_the_process_stops_nobody(options):
     with worker(options, WAIT, process_group=0) as shell:
         shell.stdout.readline()
         os.killpg(shell.pid, signal.SIGSTOP)
-        try:
-            with sync.Store("a", **options) as store:
-                assert store.counter("n").add() == 1
-        finally:
-            shell.kill()
+        with sync.Store("a", **options) as store:
+            assert store.counter("n").add() == 1
 
 
 def test_new_settings_apply_once_the_old_workers_have_gone(options, directory, ports):
@@ -180,11 +179,13 @@ def test_new_folder_and_new_library_version_each_restart_the_process(options, di
         store.close()
         until(lambda: member_pid(directory) not in (None, original))
         first = member_pid(directory)
+        release.finish()
     with (copy / "errors.py").open("a") as source:
         source.write("import sys\nopen(f'{__file__}.{len(sys.argv)}', 'w').close()\n")
     with worker(options, WAIT, cwd=copy.parent) as release:
         release.stdout.readline()
         assert member_pid(directory) not in (None, first)
+        release.finish()
     assert (copy / "errors.py.2").exists()  # the member, which has two arguments, ran this copy
 
 

@@ -6,13 +6,13 @@ import json
 import os
 import shutil
 import signal
-import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from tests.harness.commands import run_process
 from tests.harness.processes import Process
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
@@ -57,7 +57,7 @@ def test_workers_exclude_each_other_across_restarts(name, mode, tmp_path):
         if name == "celery":
             (tmp_path / "broker").mkdir()
             send = "from applications import count; [count.delay() for _ in range(12)]"
-            subprocess.run([sys.executable, "-c", send], check=True, timeout=PATIENCE, **options)
+            run_process([sys.executable, "-c", send], check=True, timeout=PATIENCE, **options)
         arguments = SERVERS[name].format(address=address, port=address.split(":")[1]).split()
         stack.callback(lambda: print(log.read_text()))
         with Process([sys.executable, *arguments], log, is_group=True, **options) as server:

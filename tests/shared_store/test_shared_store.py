@@ -8,7 +8,6 @@ import os
 import signal
 import socket
 import stat
-import subprocess
 import sys
 
 import pytest
@@ -26,6 +25,7 @@ from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.store import SharedStore, Store
 from clusterconsensus.transport.address import parse_address
+from tests.harness.processes import PIPES, Process
 from tests.participant.helpers import FaultyFiles, Ports
 from tests.patience import PATIENCE
 from tests.sync.helpers import Background, until
@@ -89,7 +89,7 @@ sys.stdin.read()
 
 def test_idle_child_takes_over_and_a_kill_loses_or_repeats_nothing(options):
     arguments = [sys.executable, "-c", FORKING, options["members"]["a"], options["directory"]]
-    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+    with Process(arguments, is_group=True, **PIPES) as process:
         child = int(process.stdout.readline())
         with sync.Store("a", **options) as store, store.lock("job", ttl=600) as lock:
             assert store.get("key") == b"parent"
@@ -162,14 +162,14 @@ asyncio.run(main())
 def test_orphan_of_an_async_member_keeps_neither_its_port_nor_its_connections(options):
     address = options["members"]["a"]
     arguments = [sys.executable, "-c", ASYNC_FORKING, address, options["directory"]]
-    with subprocess.Popen(arguments, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+    with Process(arguments, bufsize=0, is_group=True, **PIPES) as process:
         process.stdout.readline()
         with sync.Store("a", **options) as store:
             assert store.counter("n").add() == 1
             with socket.create_connection(parse_address(address), PATIENCE) as peer:
                 assert peer.recv(1000)
                 process.stdin.write(b"\n")
-                process.wait()
+                process.wait(PATIENCE)
                 assert store.counter("n").add() == 2
                 while peer.recv(1000):
                     pass

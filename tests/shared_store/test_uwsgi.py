@@ -3,13 +3,13 @@
 import contextlib
 import os
 import signal
-import subprocess
 import sys
 
 import pytest
 
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.sync import Store
+from tests.harness.commands import process_output
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.programs import require
@@ -172,7 +172,7 @@ def test_client_must_be_closed_before_the_fork(site, closes):
 
 
 def test_default_without_threads_works_or_names_the_option(site):
-    version = subprocess.check_output([site.program, "--version"], text=True)
+    version = process_output([site.program, "--version"], text=True)
     with site.serve("--master --processes 2") as server:
         if tuple(map(int, version.partition("-")[0].split(".")[:3])) >= (2, 0, 27):
             assert site.get().split()[0] == "1"

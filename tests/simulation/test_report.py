@@ -6,10 +6,7 @@ import base64
 import hashlib
 import html.parser
 import json
-import os
 import re
-import signal
-import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
@@ -20,6 +17,7 @@ from clusterconsensus.simulation.report.explanations import INVARIANTS, explain
 from clusterconsensus.simulation.report.recording import Finding, Recorder, Recording, Span
 from clusterconsensus.simulation.report.report import render, verdict
 from tests.admin.browser import CHROMIUM, needs_browser
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 from .synthetic import HOSTILE, long_run, lost_write
@@ -314,13 +312,4 @@ def in_browser(path: Path, directory: Path) -> str:
         "--dump-dom",
         path.as_uri(),
     ]
-    # In a session of its own, so that what it starts ends with it.
-    with subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True
-    ) as browser:
-        try:
-            text, _ = browser.communicate(timeout=PATIENCE)
-        finally:
-            if browser.poll() is None:
-                os.killpg(browser.pid, signal.SIGKILL)
-    return text.decode()
+    return run_process(command, capture_output=True, timeout=PATIENCE).stdout.decode()

@@ -8,7 +8,6 @@ import asyncio
 import errno
 import os
 import signal
-import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +18,7 @@ import pytest
 from clusterconsensus.storage import disk_thread
 from clusterconsensus.storage.disk_thread import DiskThread
 from clusterconsensus.storage.files import RealFile
+from tests.harness.commands import run_process
 from tests.patience import until
 from tests.programs import require_compiled
 from tests.resources import descriptors, thread_ids
@@ -206,7 +206,7 @@ async def main():
 asyncio.run(main())
 """
     environment = {**os.environ, disk_thread.VARIABLE: ""}
-    found = subprocess.run(
+    found = run_process(
         [sys.executable, "-W", "ignore", "-c", program, str(tmp_path / "f")],
         capture_output=True,
         text=True,

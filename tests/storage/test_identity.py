@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import signal
-import subprocess
 import sys
 from pathlib import Path
 from zlib import crc32
@@ -24,6 +23,7 @@ from clusterconsensus.errors import (
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.identity import IDENTITY, open_directory, read_identity
+from tests.harness.processes import PIPES, Process
 from tests.storage.model import DISK, PATH, after_power_failure, failing, open_journal
 
 HOLDER = """
@@ -187,12 +187,7 @@ def test_directory_lock_is_released_when_process_exits(
     tmp_path: Path, how: signal.Signals | None
 ) -> None:
     path = str(tmp_path / "member")
-    holder = subprocess.Popen(
-        [sys.executable, "-c", HOLDER, path], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    )
-    assert holder.stdin is not None
-    assert holder.stdout is not None
-    try:
+    with Process([sys.executable, "-c", HOLDER, path], **PIPES) as holder:
         assert holder.stdout.readline() == b"held\n"
         with pytest.raises(DirectoryInUseError) as raised:
             open_directory(RealFiles(), path, "shop", "a", DISK)
@@ -204,11 +199,6 @@ def test_directory_lock_is_released_when_process_exits(
         else:
             holder.stdin.close()
         holder.wait(20)
-    finally:
-        holder.kill()
-        holder.wait()
-        holder.stdin.close()
-        holder.stdout.close()
     directory = open_directory(RealFiles(), path, "shop", "a", DISK)
     assert directory.identity.disk_id == "0" * 32
     directory.close()

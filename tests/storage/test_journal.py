@@ -7,7 +7,6 @@ from __future__ import annotations
 import errno
 import os
 import random
-import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -29,6 +28,7 @@ from clusterconsensus.storage.files import Files, RealFiles, WritableFile
 from clusterconsensus.storage.index import SPACING_BYTES
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.verification.journals.crash_states import crash_states, whole_writes
+from tests.harness.commands import run_process
 from tests.programs import require
 from tests.searches import how_many
 from tests.storage.model import (
@@ -409,13 +409,13 @@ def tiny_disk(tmp_path: Path) -> Iterator[Path]:
     target = tmp_path / "tiny"
     target.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", "size=256k", "tmpfs", str(target)]
-    mounted = subprocess.run(command, capture_output=True, text=True, check=False)
+    mounted = run_process(command, capture_output=True, text=True)
     if mounted.returncode:
         pytest.skip(f"a tmpfs cannot be mounted here: {mounted.stderr.strip()}")
     try:
         yield target
     finally:
-        subprocess.run(["umount", str(target)], check=True)
+        run_process(["umount", str(target)], check=True)
 
 
 def test_real_full_file_system_raises_disk_full_without_data_loss(tiny_disk: Path) -> None:

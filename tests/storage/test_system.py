@@ -7,7 +7,6 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import subprocess
 import sys
 from pathlib import Path
 
@@ -15,6 +14,7 @@ import pytest
 
 from clusterconsensus.storage import system
 from clusterconsensus.storage.files import RealFiles
+from tests.harness.commands import run_process
 from tests.namespaces import has_namespaces
 
 FREE = """
@@ -34,7 +34,7 @@ def test_file_system_without_size_limit_is_not_reported_full(
 ) -> None:
     mount = f'mount -t {kind} -o {options} none "$1" && exec "$2" -c "$3" "$1"'
     words = ["sh", "-c", mount, "sh", str(tmp_path), sys.executable, FREE]
-    found = subprocess.run(["unshare", "--mount", *words], capture_output=True, text=True)
+    found = run_process(["unshare", "--mount", *words], capture_output=True, text=True)
     assert found.returncode == 0, found.stderr
     assert (int(found.stdout) < 1_000_000) is is_full
 

@@ -1,6 +1,7 @@
 """Each documented recipe runs on three processes and keeps working when they are killed."""
 
 import asyncio
+import contextlib
 import json
 import sys
 import textwrap
@@ -10,6 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from tests.documents import FENCE, read
+from tests.harness.async_processes import async_process
 from tests.manual.pages import stated_output
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
@@ -32,13 +34,12 @@ def test_documented_recipes_survive_process_kills(tmp_path, members):
     sources = json.dumps({name: each.replace("ttl=10", "ttl=1") for name, each in RECIPES.items()})
     processes = {}
     waits_for = {}
+    stack = contextlib.AsyncExitStack()
 
     async def start(name):
-        processes[name] = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "tests.store.hosted"),
-            *(name, json.dumps(members), str(tmp_path / name), sources),
-            stdout=PIPE,
-        )
+        command = [sys.executable, "-m", "tests.store.hosted", name, json.dumps(members)]
+        starting = async_process([*command, tmp_path / name, sources], stdout=PIPE)
+        processes[name] = await stack.enter_async_context(starting)
 
     async def goes_on(name):
         """Wait until the process has run each recipe twice more."""
@@ -59,7 +60,7 @@ def test_documented_recipes_survive_process_kills(tmp_path, members):
 
     async def main():
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with stack, asyncio.timeout(PATIENCE):
                 await all_of(start)
                 await all_of(goes_on)
                 for name in "ab":
@@ -69,11 +70,6 @@ def test_documented_recipes_survive_process_kills(tmp_path, members):
                     await all_of(goes_on)
         except TimeoutError:
             pytest.fail(f"these were not done: {waits_for}")
-        finally:
-            for process in processes.values():
-                if process.returncode is None:
-                    process.kill()
-                await process.communicate()
 
     asyncio.run(main())
 

@@ -1,8 +1,8 @@
 """A forked child neither holds nor releases what its parent holds."""
 
-import subprocess
 import sys
 
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 from tests.sync.helpers import served
 
@@ -40,5 +40,5 @@ run(parent())
 
 def test_child_neither_holds_nor_releases_the_locks_and_leases_of_its_parent(tmp_path):
     with served(tmp_path) as (store, address):
-        subprocess.run([sys.executable, "-c", PROGRAM, address], check=True, timeout=PATIENCE)
+        run_process([sys.executable, "-c", PROGRAM, address], check=True, timeout=PATIENCE)
         assert store.range().kvs == ()

@@ -14,7 +14,9 @@ from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.store import StoreClient
 from tests.cluster_lifecycle.children import SOURCE
 from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
+from tests.harness.async_processes import async_process
 from tests.participant.helpers import Ports, run
+from tests.patience import PATIENCE
 from tests.searches import how_many
 from tests.store import sharing
 from tests.store.sharing import ROUNDS
@@ -33,18 +35,11 @@ def released(level, tmp_path_factory):
 @contextlib.asynccontextmanager
 async def child(source, *arguments):
     environment = {**os.environ, "PYTHONPATH": str(source)}
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-P", sharing.__file__, *arguments, stdin=PIPE, stdout=PIPE, env=environment
-    )
-    try:
+    command = [sys.executable, "-P", sharing.__file__, *arguments]
+    async with async_process(command, stdin=PIPE, stdout=PIPE, env=environment) as process:
         yield process
-    except BaseException:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        raise
-    finally:
         process.stdin.close()
-        await process.communicate()
+        await asyncio.wait_for(process.communicate(), PATIENCE)
 
 
 @pytest.mark.slow

@@ -1,7 +1,6 @@
 """An oversized value raises one error in every call, and logged entries keep their old one."""
 
 import json
-import subprocess
 import sys
 
 import pytest
@@ -12,6 +11,7 @@ from clusterconsensus.store import InvalidOperationError, Put, RequestTooLargeEr
 from clusterconsensus.store.model.layout import DEADLINE_BYTES
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from tests.cluster_lifecycle.releases import RELEASES, unpacked
+from tests.harness.commands import process_output
 from tests.patience import PATIENCE
 from tests.store import oversized
 from tests.store.oversized import LARGE
@@ -69,6 +69,6 @@ def test_logged_entry_fails_with_the_class_of_its_level(level):
 def test_members_of_both_versions_compare_equal_outcomes(tmp_path_factory):
     environment = {"PYTHONPATH": str(unpacked(RELEASES[6], tmp_path_factory))}
     command = [sys.executable, "-P", oversized.__file__]
-    released = subprocess.check_output(command, env=environment, timeout=PATIENCE)
+    released = process_output(command, env=environment, timeout=PATIENCE)
     current = [outcomes.comparable(outcomes.failure(each), 6) for each in oversized.errors_at(6)]
     assert list(map(bytes.fromhex, json.loads(released))) == current

@@ -33,6 +33,8 @@ from clusterconsensus.transport.grpc import clients_pb2 as pb
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
 from tests.grpc.helpers import client_stub
+from tests.harness.async_processes import async_process
+from tests.harness.processes import PIPES
 from tests.patience import PATIENCE, until
 from tests.store_client.rig import take
 from tests.transport.certificates import names_of, write
@@ -58,16 +60,9 @@ async def exercise(store, address, **options):
     await until(lambda: not len(store.state.watches))
 
 
-async def python(program, *arguments, **environment):
-    return await asyncio.create_subprocess_exec(
-        sys.executable,
-        "-c",
-        program,
-        *map(str, arguments),
-        env=os.environ | environment,
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-    )
+def python(program, *arguments, **environment):
+    command = [sys.executable, "-c", program, *arguments]
+    return async_process(command, is_group=True, env=os.environ | environment, **PIPES)
 
 
 def test_a_client_works_over_tls(tmp_path):
@@ -287,8 +282,8 @@ loop.run_until_complete(client.aclose())
 def test_forked_children_get_their_own_sessions_and_leave_the_parents_lease(tmp_path):
     async def main():
         async with served(tmp_path) as (store, admin):
-            process = await python(FORKING, admin.address)
-            await process.communicate()
+            async with python(FORKING, admin.address) as process:
+                await process.communicate()
             assert (process.returncode, (await store.range("k/")).count) == (0, 25)
 
     run(main())
@@ -343,15 +338,10 @@ def test_clients_and_members_of_different_versions_work_together(
             "client": {},
             old: {"PYTHONPATH": str(unpacked(commit, tmp_path_factory))},
         }
-        member = await python(
-            MEMBER, f"127.0.0.1:{free_port()}", tmp_path, **environments["member"]
-        )
-        try:
+        peer = f"127.0.0.1:{free_port()}"
+        async with python(MEMBER, peer, tmp_path, **environments["member"]) as member:
             address = (await member.stdout.readline()).decode().strip()
-            clients = await python(CLIENTS, address, **environments["client"])
-            assert (await clients.communicate())[0] == b"3\n"
-        finally:
-            member.kill()
-            await member.communicate()
+            async with python(CLIENTS, address, **environments["client"]) as clients:
+                assert (await clients.communicate())[0] == b"3\n"
 
     run(main())

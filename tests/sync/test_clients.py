@@ -2,13 +2,13 @@
 
 import gc
 import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from clusterconsensus import ParticipantClosedError, sync
+from tests.harness.commands import run_process
 from tests.harness.ports import Ports
 from tests.patience import PATIENCE
 from tests.sync.helpers import Background, served, until
@@ -22,12 +22,11 @@ PROGRAMS = Path(__file__).with_name("client_programs.py")
 def test_program_exits_silently_and_leaves_no_lock(tmp_path, name):
     with served(tmp_path) as (store, address):
         by_name = address.replace("127.0.0.1", "localhost")  # the lookup needs another thread
-        done = subprocess.run(
+        done = run_process(
             [sys.executable, "-W", "ignore::DeprecationWarning", PROGRAMS, name, by_name],
             capture_output=True,
             text=True,
             timeout=PATIENCE,
-            check=False,
         )
         errors = [line for line in done.stderr.splitlines() if "skipped the tick" not in line]
         assert (done.returncode, errors) == (0, []), done.stderr
@@ -67,12 +66,11 @@ def test_dropped_client_is_closed(tmp_path):
 def test_exit_does_not_crash_while_a_thread_starts(tmp_path, name):
     program = PROGRAMS.with_name("early_exits.py")
     with Ports() as ports:
-        done = subprocess.run(
+        done = run_process(
             [sys.executable, program, name, ports.take(), tmp_path],
             env={**os.environ, "MALLOC_PERTURB_": "165"},  # glibc then overwrites freed memory
             capture_output=True,
             timeout=3 * PATIENCE,
-            check=False,
         )
     assert done.returncode == 0, done.stderr
 
@@ -101,5 +99,5 @@ def test_tls_client_works_in_a_worker_that_gevent_patches_after_the_fork(tmp_pat
     tls = write(tmp_path / "tls", [*names_of("a"), *permissions])
     with served(tmp_path, tls=tls) as (store, address):
         arguments = address, tls.certificate, tls.key, tls.authority, str(early_calls)
-        subprocess.run([sys.executable, "-c", PRELOADED, *arguments], timeout=PATIENCE, check=True)
+        run_process([sys.executable, "-c", PRELOADED, *arguments], timeout=PATIENCE, check=True)
         assert store.counter("hits").value() == early_calls + 1

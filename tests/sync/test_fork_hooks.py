@@ -1,10 +1,10 @@
 """The cleanup of a forked child where the selector is a kqueue, which a fork does not copy."""
 
 import os
-import subprocess
 import sys
 
 from clusterconsensus.transport.forking import drop_inherited
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 PROGRAM = """
@@ -37,7 +37,7 @@ with LoopThread() as calls:
 
 def test_child_drops_the_loops_sockets_although_its_kqueue_is_closed():
     command = [sys.executable, "-W", "ignore", "-c", PROGRAM]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+    done = run_process(command, capture_output=True, text=True, timeout=PATIENCE)
     assert (done.returncode, done.stderr) == (0, "")
 
 

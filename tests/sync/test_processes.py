@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.processes import Process
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.sync.child import make
@@ -23,9 +24,10 @@ def ports() -> Iterator[Ports]:
     held.close()
 
 
-def start(what: str, base: Path, *addresses: str) -> subprocess.Popen[str]:
-    return subprocess.Popen(
+def start(what: str, base: Path, *addresses: str) -> Process:
+    return Process(
         [sys.executable, "-m", "tests.sync.child", what, str(base), *addresses],
+        is_group=True,
         cwd=ROOT,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

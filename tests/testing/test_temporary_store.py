@@ -13,6 +13,7 @@ from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import LeaseLostError
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
 from tests.documents import DOCS, FENCE, read
+from tests.harness.commands import run_process
 from tests.manual.pages import tabs
 from tests.patience import PATIENCE
 
@@ -124,7 +125,7 @@ def run_pytest(tmp_path, monkeypatch):
         (tmp_path / "shop.py").write_text(shop)
         (tmp_path / "test_manual.py").write_text(source)
         command = [sys.executable, "-m", "pytest", "-q", "-Werror", *options]
-        done = subprocess.run(
+        done = run_process(
             command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, timeout=PATIENCE
         )
         assert done.returncode == 0, done.stdout

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import signal
 import socket
 import sys
+from collections.abc import AsyncIterator
 
 import pytest
 
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.transport.tcp import TcpTransport, incoming, outgoing
 from clusterconsensus.transport.tcp.incoming import TcpServer
+from tests.harness.async_processes import async_process
+from tests.harness.processes import PIPES
 from tests.patience import until
 from tests.transport.helpers import Recorder, attached, member, raw_peer, run, source_path
 
@@ -38,29 +42,21 @@ asyncio.run(main())
 """
 
 
-async def child(b: Member, a: Member, dials_back: bool) -> asyncio.subprocess.Process:
-    process = await asyncio.create_subprocess_exec(
-        sys.executable,
-        "-c",
-        CHILD,
-        b.address,
-        a.address,
-        str(dials_back),
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        env={"PYTHONPATH": source_path()},
-    )
-    assert process.stdout is not None
-    assert await process.stdout.readline() == b"ready\n"
-    return process
+@contextlib.asynccontextmanager
+async def child(
+    b: Member, a: Member, dials_back: bool
+) -> AsyncIterator[asyncio.subprocess.Process]:
+    command = [sys.executable, "-c", CHILD, b.address, a.address, dials_back]
+    async with async_process(command, env={"PYTHONPATH": source_path()}, **PIPES) as process:
+        assert await process.stdout.readline() == b"ready\n"
+        yield process
 
 
 @pytest.mark.parametrize("dials_back", [False, True])
 def test_killed_peer_is_reported_lost(dials_back: bool) -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
-        async with attached(a) as (left, at_a):
-            process = await child(b, a, dials_back)
+        async with attached(a) as (left, at_a), child(b, a, dials_back) as process:
             left.send("shop", b, [b"x"])
             await until(lambda: left.statistics()["now_connected"])
             await until(lambda: at_a.messages or not dials_back)

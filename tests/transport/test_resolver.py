@@ -2,7 +2,6 @@
 
 import asyncio
 import socket
-import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +19,7 @@ from clusterconsensus.transport.address import connect, listen, parse_address, r
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.resolver import RESOLVER, NameLookupError
+from tests.harness.commands import run_process
 from tests.harness.ports import Ports
 from tests.patience import PATIENCE, until
 from tests.transport.helpers import attached, member, run
@@ -277,7 +277,7 @@ def test_hanging_lookup_delays_neither_a_forked_child_nor_the_exit(threads):
     with Ports() as ports:
         _, unused = parse_address(ports.take())
         command = [sys.executable, "-c", PROGRAM, threads, f"a.test:{unused}"]
-        ended = subprocess.run(command, capture_output=True, timeout=PATIENCE, check=False)
+        ended = run_process(command, capture_output=True, timeout=PATIENCE)
     assert (ended.returncode, ended.stderr) == (0, b"")
 
 
@@ -305,7 +305,7 @@ asyncio.run(main())
 @pytest.mark.parametrize("options", ["", "dns=False", "socket=False"])
 def test_lookup_under_gevent_survives_a_lack_of_descriptors(options):
     command = [sys.executable, "-c", WITHOUT_DESCRIPTORS.format(options=options)]
-    ended = subprocess.run(command, capture_output=True, timeout=PATIENCE, check=False)
+    ended = run_process(command, capture_output=True, timeout=PATIENCE)
     assert (ended.returncode, ended.stderr) == (0, b"")
 
 
@@ -360,4 +360,4 @@ asyncio.run(main())
 )
 def test_lookup_under_gevent_gets_the_applications_answer_and_leaks_no_descriptor(setup):
     command = [sys.executable, "-c", CUSTOM_RESOLVER.format(setup=setup)]
-    subprocess.run(command, timeout=PATIENCE, check=True)
+    run_process(command, timeout=PATIENCE, check=True)

@@ -20,6 +20,7 @@ from clusterconsensus.transport import endpoint
 from clusterconsensus.transport.frames import Accepted, Open, Welcome, encode_control, preamble
 from clusterconsensus.transport.tcp import TcpTransport, incoming, outgoing
 from clusterconsensus.transport.tls import CLIENT_NAME, Tls
+from tests.harness.async_processes import async_process
 from tests.patience import until
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import RawPeer, Recorder, attached, member, raw_peer, run, source_path
@@ -275,16 +276,11 @@ asyncio.run(main())
     async def main() -> None:
         a, b = member("a"), member("b")
         write(tmp_path / "b", names_of("b"))
-        async with attached(a, tls=write(tmp_path / "a", names_of("a"))) as (left, at_a):
-            process = await asyncio.create_subprocess_exec(
-                sys.executable,
-                "-c",
-                program,
-                b.address,
-                str(tmp_path / "b"),
-                a.address,
-                env={"PYTHONPATH": source_path()},
-            )
+        command = [sys.executable, "-c", program, b.address, tmp_path / "b", a.address]
+        async with (
+            attached(a, tls=write(tmp_path / "a", names_of("a"))) as (left, at_a),
+            async_process(command, env={"PYTHONPATH": source_path()}) as process,
+        ):
             await until(lambda: at_a.messages)
             left.send("shop", b, [b"x"])
             await until(lambda: left.statistics()["now_connected"])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import ssl
-import subprocess
 import textwrap
 import time
 from collections.abc import Callable
@@ -24,6 +23,7 @@ from clusterconsensus.errors import SettingsError, TransportError
 from clusterconsensus.transport import certificate_files
 from clusterconsensus.transport.certificate_files import periods
 from clusterconsensus.transport.tls import Tls, check_protection
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 from tests.transport.certificates import authority, handshake, names_of, write
 
@@ -258,7 +258,7 @@ def test_suggested_command_converts_binary_file_to_usable_pem(name: str, tmp_pat
         words = command.replace("NEW", str(tmp_path / "new")).split()
         if "pkcs12" in words:
             words += ["-passin", "pass:"]
-        subprocess.run(words, check=True, capture_output=True)
+        run_process(words, check=True, capture_output=True)
         (tmp_path / "new").replace(path)
         tls.server_context()
 

@@ -1,13 +1,13 @@
 """Each deliberate bug of ``bugs.txt`` is caught by a test that ``make test`` runs."""
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from clusterconsensus.simulation.runner.patching import changed
+from tests.harness.commands import LONG_SECONDS, run_process
 from tests.verification.bugs import BUGS
 
 ROOT = Path(__file__).parents[2]
@@ -25,6 +25,8 @@ def test_every_bug_fits_the_source_and_names_a_test():
 def test_every_bug_is_caught():
     environment = {name: value for name, value in os.environ.items() if name != "SEARCH"}
     command = [sys.executable, "-m", "tests.verification.bugs"]
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
+    done = run_process(
+        command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=LONG_SECONDS
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.count(": caught by ") == len(BUGS)

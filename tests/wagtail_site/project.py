@@ -1,11 +1,11 @@
 """Creates the site's files. A directory that the hosts share replaces the database server."""
 
-import subprocess
 import sys
 from pathlib import Path
 
 from tests.django_backends.hosts import SETTINGS
 from tests.documents import read
+from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 USERS = ["ada", "grace", "edsger", "barbara"]
@@ -78,7 +78,7 @@ def create(shared):
     """Return the text of each file, by its path in the project."""
     (source := shared / "source").mkdir(parents=True)
     command = [sys.executable, "-m", "wagtail.bin.wagtail", "start", "shop", source]
-    subprocess.run(command, check=True, timeout=PATIENCE)
+    run_process(command, check=True, timeout=PATIENCE)
     paths = (path for path in source.rglob("*") if path.is_file())
     files = {str(path.relative_to(source)): read(path) for path in paths}
     files["shop/settings/base.py"] += f"SHARED = Path({str(shared)!r}){OWN_SETTINGS}{SETTINGS}"
