@@ -151,5 +151,6 @@ print(scan.call_count)
 @pytest.mark.slow
 @pytest.mark.needs("ps")
 def test_exit_of_ps_does_not_start_the_next_portable_scan():
-    scans = process_output([sys.executable, "-c", COUNT_SCANS], timeout=PATIENCE)
+    command = [sys.executable, "-c", COUNT_SCANS]
+    scans = process_output(command, timeout=PATIENCE, is_group=False)  # it starts its own session
     assert int(scans) < 15  # one at the start, and a few for the kill

@@ -27,7 +27,7 @@ def run_process(
 
     Arguments:
         is_group: Start a session, and kill what is left of its process group at the end. Pass False
-            if the command needs the terminal, or leaves a background process on purpose.
+            if the command needs the terminal, calls ``setsid``, or leaves a process on purpose.
         options: Those of ``Process``.
     """
     pipes = {} if input is None else {"stdin": subprocess.PIPE}
