@@ -38,7 +38,7 @@ def stop_points(code: CodeType) -> StopPoints:
     steps = list(dis.get_instructions(code))
     handlers = {
         offset: entry.target
-        for entry in dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]
+        for entry in dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]  # not in the stubs
         for offset in range(entry.start, entry.end, 2)
     }
     chains = {step.offset: set(_chain(handlers, step.offset)) for step in steps}
