@@ -89,15 +89,15 @@ class Host(contextlib.ExitStack):
         for command in SERVICES:
             self.start(command.replace("0.0.0.0:8000", self.address), **variables)
 
-    def run(self, command, *arguments):
+    def run(self, command, *arguments, seconds=2 * PATIENCE):
         """Return the output of a command, which must succeed."""
         options = {"cwd": self.home, "env": self.environment, "capture_output": True, "text": True}
-        done = run_process([*_arguments(command), *arguments], timeout=2 * PATIENCE, **options)
+        done = run_process([*_arguments(command), *arguments], timeout=seconds, **options)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout + done.stderr
 
-    def shell(self, program):
-        return self.run("python manage.py shell --verbosity 0 --command", program)
+    def shell(self, program, **options):
+        return self.run("python manage.py shell --verbosity 0 --command", program, **options)
 
     def make_master(self, name):
         command = f"clusterconsensus master transfer {name}"

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import re
 import shutil
 import threading
 import time
@@ -25,6 +26,8 @@ TITLES = ["apple", "birch", "cedar", "elder", "hazel", "larch", "maple", "olive"
 MAX_FLOODS = 150
 MAX_VISITS = 10_000
 CLAIM_TTL = 30
+LONG_SECONDS = 600
+"""For migrations and the replacement. ``PATIENCE`` ignores load that begins later."""
 
 
 def wait(condition, what, extra_seconds=0):
@@ -52,18 +55,18 @@ class Site:
         return read_text(self.shared / name).split()
 
     def deploy(self):
-        """Migrate without a member, then on all hosts at once, and start the services."""
-        self.hosts[0].run("python manage.py migrate")
+        """Migrate without a member, start the services, and migrate on all hosts at once."""
+        self.hosts[0].run("python manage.py migrate", seconds=LONG_SECONDS)
         assert not self.hosts[0].data.exists()
-        for host in self.hosts:
-            (host.home / "home/migrations/0003_users.py").write_text(project.MIGRATION)
-        with ThreadPoolExecutor() as pool:
-            outputs = list(pool.map(lambda host: host.shell(MIGRATE), self.hosts))
-        assert sum("Applying home.0003_users" in output for output in outputs) == 1
-        for host in self.hosts:
+        for host in self.hosts:  # or the last migration could outlast the other members
             host.start_services()
         for host in self.hosts:
             wait(lambda host=host: Browser().get(host, "/").status == 200, f"{host.name} serves")
+        for host in self.hosts:
+            (host.home / "home/migrations/0003_users.py").write_text(project.MIGRATION)
+        with ThreadPoolExecutor() as pool:
+            outputs = pool.map(lambda host: host.shell(MIGRATE, seconds=LONG_SECONDS), self.hosts)
+        assert sum("Applying home.0003_users" in output for output in outputs) == 1
 
     def log_in(self, browser, name, password=PASSWORD):
         page = browser.post(self.host(), "/accounts/login/", login=name, password=password)
@@ -139,7 +142,8 @@ class Site:
         assert (status, self.editor.cookies["sessionid"]) == (500, cookie)
         members = victim.environment["CLUSTERCONSENSUS_MEMBERS"]
         address = dict(each.split("=") for each in members.split(","))[victim.name]
-        self.host().run(f"clusterconsensus member replace {victim.name} {address} --timeout 10m")
+        command = f"clusterconsensus member replace {victim.name} {address} --timeout 10m"
+        self.host().run(command, seconds=LONG_SECONDS)
         for name, browser in self.browsers.items():
             wait(lambda n=name, b=browser: b.get(victim, "/me") == (200, n), f"{name} is known")
 
@@ -190,7 +194,8 @@ def test_site_keeps_its_users_documents_limits_and_tasks_while_a_host_is_replace
         "flaky": "SUCCESSFUL ConnectionError ConnectionError",
         "broken": "FAILED" + " LookupError" * OPTIONS["MAX_ATTEMPTS"],
     }
-    [failed] = site.host().run("python manage.py clusterconsensus_failed").splitlines()
+    output = site.host().run("python manage.py clusterconsensus_failed")
+    [failed] = re.findall(r"(?m)^\d{4}-.*", output)  # the member's warnings have no date here
     assert failed.endswith(f"{ids['broken']}  shop.tasks.broken  LookupError: no such customer")
     (site.shared / "repaired").touch()
     site.host().run("python manage.py clusterconsensus_failed --retry-all")
