@@ -197,3 +197,14 @@ def test_follower_shows_its_master_and_does_not_vouch_for_the_others(seconds, ro
     view.take("state", data)
     assert without_listener(view, "b", "c") == [role, "unknown"]
     assert "the status of c is unknown (?). Run this on the master's host" in headline(view).plain
+
+
+@pytest.mark.parametrize(("seconds", "role"), [(0.1, "unknown"), (9.0, "unreachable")])
+def test_silent_follower_is_not_blamed_while_a_live_master_is_silent_too(seconds, role):
+    view, data = ClusterView(), state("a", "b", "a", "b", "c")
+    data["status"]["master_seconds"] = seconds
+    view.take("state", data)
+    for name in "bc":
+        view.take("silent", {"cluster": "s", "member": name, "reason": "refused"})
+    assert view.cells(view.members["c"])["role"][0] == role
+    assert "c did not answer (refused)" in headline(view).plain

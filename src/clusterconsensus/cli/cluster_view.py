@@ -175,10 +175,11 @@ class ClusterView:
             return ("connected", False) if has_answered else ("unreachable", True)
         for each in self._statuses():
             if each["master"] and each["master"]["id"] == member.id:
-                if each["master_seconds"] is not None and each["master_seconds"] <= SILENT_SECONDS:
-                    return "master", False
-                return "unreachable", True
-        return ("unreachable", True) if member.has_listener else ("unknown", False)
+                return ("master", False) if _hears_master(each) else ("unreachable", True)
+        # If a live master has not answered either, the admin addresses are in doubt.
+        if member.has_listener and not any(map(_hears_master, self._statuses())):
+            return "unreachable", True
+        return "unknown", False
 
     @property
     def summary(self) -> str:
@@ -265,6 +266,11 @@ def ballot(status: dict[str, Any]) -> str:
     """Format a ballot as in log messages: ``3:b``."""
     owner = status["ballot"]["owner"].partition("@")[0]
     return f"{status['ballot']['instance']}:{owner}"
+
+
+def _hears_master(status: dict[str, Any]) -> bool:
+    seconds = status["master_seconds"]
+    return bool(status["master"]) and seconds is not None and seconds <= SILENT_SECONDS
 
 
 def _rank(finding: dict[str, Any]) -> int:
