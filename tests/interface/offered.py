@@ -19,6 +19,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock
 
+from django.core.management import load_command_class
+
 from clusterconsensus import Member, Participant, TcpTransport
 from clusterconsensus.admin import Admin
 from clusterconsensus.cli.main import build_parser
@@ -26,6 +28,7 @@ from clusterconsensus.etcd.methods import methods
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.transport.grpc import clients_pb2
 from clusterconsensus.transport.paths import ENDPOINTS, PREFIX
+from tests.django_backends.project import project
 
 RELEASED = Path(__file__).with_name("released.txt")
 
@@ -60,9 +63,8 @@ MODULES = (
 )
 """The modules that the documentation imports from, and those of returned objects."""
 
-DOCUMENTED = re.compile(r"^::: (?!clusterconsensus.django.tasks)([\w.]+)", re.MULTILINE)
-"""Finds the entries of the API reference, which also names classes of other modules. The task
-backend can be imported only with Django's settings; its own tests use its documented names."""
+DOCUMENTED = re.compile(r"^::: ([\w.]+)", re.MULTILINE)
+"""Finds the entries of the API reference, which also names classes of other modules."""
 
 INTERNAL = re.compile(
     r"\.recipes\..*\.(Holding|Taking|Presence|\w+T|all_of_it|alone|end|holder|is_held_by"
@@ -70,7 +72,9 @@ INTERNAL = re.compile(
     r"|\.(chosen_version|versions_of|installed_packages|event_loop)\b|\.testing\.Runner\."
     r"|\.LoopThread\.(add_user|remove_user|keep_running)|\.client\.(AnswerT|P|Ts)$"
     r"|\.queue\.(charged_tries|count_outage|failure_of|set_backoff)\b"
-    r"|\.QueueLoops\.(describe|lease_of)\b|\.recipes\.replace_entry\b"
+    r"|\.QueueLoops\.(describe|lease_of|use_permit)\b|\.recipes\.replace_entry\b"
+    r"|\.queue\.(accompany|postpone)\b|\.(blank_error|is_built_in)\b"
+    r"|\.jobs\.(Task|TaskResult|RunningTask)\(|\.TaskBackend\.busy_queues\b"
 )
 """Implementation details that have public-looking names."""
 
@@ -189,6 +193,19 @@ def command_line(parser: argparse.ArgumentParser | None = None) -> Iterator[str]
     yield f"{parser.prog} ({', '.join([*placed, '*', *named])})"
 
 
+def django() -> Iterator[str]:
+    """List the options of the Django backends, and those of the management commands."""
+    cache = import_module("clusterconsensus.django.cache_settings")
+    tasks = import_module("clusterconsensus.django.tasks.options")
+    yield from (f"CACHES option {name}" for name in cache.DEFAULT_OPTIONS)
+    yield from (f"TASKS option {name}" for name in tasks.NAMES)
+    commands = import_module("clusterconsensus.django.management.commands")
+    for module in pkgutil.iter_modules(commands.__path__):
+        parser = argparse.ArgumentParser(f"manage.py {module.name}")
+        load_command_class("clusterconsensus.django", module.name).add_arguments(parser)
+        yield from command_line(parser)
+
+
 def routes() -> Iterator[str]:
     """List the HTTP routes, the calls with their fields, and the gRPC equivalents."""
     for route in Admin(participant()).app.routes:
@@ -247,8 +264,10 @@ def metrics() -> Iterator[str]:
 async def offered(names: Iterable[str] = ()) -> dict[str, list[str]]:
     """Return the whole interface by section. The metrics collector needs an event loop."""
     parts = {"commands": command_line, "routes": routes, "metrics": metrics, "etcd": etcd}
-    lines = [line for line in python(names) if not INTERNAL.search(line)]
-    return {"Python": lines} | {name: [*part()] for name, part in parts.items()}
+    with project():  # the task backend can be imported only with Django's settings
+        lines = [line for line in python(names) if not INTERNAL.search(line)]
+        sections = {"Python": lines, "django": [*django()]}
+    return sections | {name: [*part()] for name, part in parts.items()}
 
 
 def released_names() -> list[str]:
