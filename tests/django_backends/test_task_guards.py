@@ -11,12 +11,21 @@ from clusterconsensus import (
     ParticipantClosedError,
     SessionExpiredError,
 )
+from clusterconsensus.jobs import handover
 from clusterconsensus.jobs.tasks.steps import drive
 from clusterconsensus.store import QuotaExceededError, UnsupportedOperationError
-from clusterconsensus.store.model.atomic_operations import Finish
+from clusterconsensus.store.model.atomic_operations import Finish, Reject
 from clusterconsensus.sync.wrapper import wrapped
 from tests.django_backends import task_app
-from tests.django_backends.task_app import QUEUE, backend, configured, deliver, keys, refreshed
+from tests.django_backends.task_app import (
+    QUEUE,
+    backend,
+    configured,
+    deliver,
+    keys,
+    refreshed,
+    work,
+)
 from tests.error_table import example
 from tests.patience import PATIENCE
 from tests.sync.helpers import Background, until
@@ -185,6 +194,34 @@ def test_abandoned_task_runs_when_its_entry_is_delivered_again(app):
     assert refreshed(result).status == "FAILED"
     deliver(app, result, token=1)
     assert (refreshed(result).status, app.calls) == ("SUCCESSFUL", [[]])
+
+
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_failure_after_a_crash_is_final_although_its_entry_stays(app, monkeypatch, attempts):
+    from clusterconsensus.django.tasks.execution import Execution
+
+    async def time_out(store, claim):
+        raise OutcomeUnknownError("timed out")
+
+    def crash(context):
+        app.hook = lambda context: "rerun"
+        claim = handover.Claim("", "", Reject(b"", b"", 0, "", ""), result.id, token=1, tries=1)
+        execution = Execution(backend(app), backend(app)._records())
+        with pytest.raises(OutcomeUnknownError):
+            execution.fail_blocked(claim, ChildProcessError("died"))
+
+    monkeypatch.setattr("clusterconsensus.jobs.tasks.execution.acknowledge", time_out)
+    with configured(MAX_TRIES=1, MAX_ATTEMPTS=attempts):
+        app.hook, result = crash, app.call_hook.enqueue()
+        deliver(app, result, token=1)
+        assert refreshed(result).status == "FAILED"
+        work(app)
+        assert refreshed(result).status == "FAILED"
+        assert "died in its last try" in result.errors[-1].traceback
+        task_app.failed_command()  # it sweeps
+        assert app.store.queue(QUEUE).revive() == 1
+        work(app)
+        assert refreshed(result).return_value == "rerun"
 
 
 def test_outcome_of_a_task_whose_record_was_deleted_is_dropped(app, signalled, caplog):

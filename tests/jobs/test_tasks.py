@@ -11,6 +11,7 @@ import pytest
 
 from clusterconsensus import OutcomeUnknownError
 from clusterconsensus.jobs import Jobs, PermanentError, RetryLater, TaskFailedError, current_task
+from clusterconsensus.jobs.handover import Claim
 from clusterconsensus.jobs.tasks.records import Records
 from clusterconsensus.store import LeaseLostError, PartlyAddedError, WaitTimeoutError
 from clusterconsensus.sync.wrapper import wrapped
@@ -219,11 +220,12 @@ def test_cancelled_task_whose_process_has_crashed_ends_as_cancelled(jobs):
     @jobs.task
     def crash():
         assert not result.cancel()
-        token = current_task().internals._record.token
-        jobs.internals.own_limits.on_timeout(result.id, token, ChildProcessError("SIGKILL"))
+        claim = Claim("", "", id=result.id, token=current_task().internals._record.token)
+        has_ended.append(jobs.internals.own_limits.on_timeout(claim, ChildProcessError("SIGKILL")))
 
-    result = crash.enqueue()
+    result, has_ended = crash.enqueue(), []
     jobs.store.run_until_empty(crash)
+    assert has_ended == [True]
     assert (jobs.get_result(result.id).status, crash.queue.dead()) == ("cancelled", [])
 
 

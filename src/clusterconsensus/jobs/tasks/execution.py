@@ -392,8 +392,9 @@ class Execution(ABC):
         is_last = isinstance(claim.failure, Reject)
         if isinstance(error, ChildProcessError) and not self.resets_tries:
             tries, most = self.tries_of(record, claim.tries)  # a crash uses a try, and no attempt
-            if is_last or tries >= most:
-                await self._abandon(record, revision, f"{error} in its last try", None)
+            if is_last or tries >= most:  # not ``_abandon``: its entry would run it again
+                lost = self.abandoned_error(f"{error} in its last try")
+                await self._fail(record, revision, lost, None)
         elif (ready := self.for_retry(record, error, is_last)) is not None:
             entry_id = await self.records.entry_id(record.queue_name, record.id)
             await self._save_retry(ready, revision, entry_id)
