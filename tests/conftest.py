@@ -11,7 +11,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -21,6 +21,7 @@ from tests.harness.ports import free_ports, port_scope
 from tests.patience import BUSY
 from tests.programs import require
 from tests.released_ports import BindWatch
+from tests.searches import sample
 
 MOST_WORK_SECONDS = 60.0
 """The CPU time limit of one test, including its subprocesses. It is independent of the machine's
@@ -49,11 +50,28 @@ def pytest_configure() -> None:
         signal.signal(signal.SIGHUP, lambda *_: None)  # subprocesses then get the default action
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, object, object]:
+    """Apply the marker ``sample`` to the cases of a test, before any is deselected."""
+    cases = yield
+    if isinstance(cases, list) and cases and (marker := cases[0].get_closest_marker("sample")):
+        quick = {each.name: each for each in cases if not _is_slow(each)}
+        for name in quick.keys() - sample(quick, *marker.args):
+            quick[name].add_marker("slow")
+    return cases
+
+
+def _is_slow(item: pytest.Item) -> bool:
+    return item.get_closest_marker("slow") is not None or any(
+        all(item.callspec.params[name] in values for name, values in marker.kwargs.items())
+        for marker in item.iter_markers("slow_with")
+    )
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Apply the marker ``slow_with``."""
-    for marker in item.iter_markers("slow_with"):
-        if all(item.callspec.params[name] in values for name, values in marker.kwargs.items()):
-            item.add_marker("slow")
+    if _is_slow(item):
+        item.add_marker("slow")
 
 
 @pytest.hookimpl(trylast=True)

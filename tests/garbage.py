@@ -8,7 +8,8 @@ from contextlib import contextmanager
 def left_in_cycles(kind):
     """Yield a list that gets the block's objects of a class that only a collection would free."""
     found, debug = [], gc.get_debug()
-    gc.collect()
+    while gc.collect():  # finalizers can keep an earlier test's garbage for another collection
+        pass
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
         yield found

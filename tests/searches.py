@@ -8,6 +8,7 @@ tests with the marker ``slow``, which ``make test`` runs only if ``TESTS`` selec
 from __future__ import annotations
 
 import os
+import zlib
 from collections.abc import Collection, Iterable
 from typing import TypeVar
 
@@ -25,3 +26,8 @@ def combined(every: Iterable[AnyT], part: Collection[AnyT]) -> list[AnyT]:
     """Return a subset of combinations that covers each value; in ``make search``, return the
     rest."""
     return [one for one in every if (one in part) is not IS_FULL]
+
+
+def sample(names: Iterable[str], count: int) -> list[str]:
+    """Return a fixed selection of names, which follows no pattern of their order."""
+    return sorted(names, key=lambda name: zlib.crc32(name.encode()))[:count]

@@ -312,7 +312,6 @@ def test_store_is_repaired_and_its_watches_fail(tmp_path):
     run(main())
 
 
-@pytest.mark.slow
 def test_bit_flip_in_a_store_master_is_outvoted_under_steady_writes(tmp_path):
     async def main():
         async with cluster(tmp_path) as ports, contextlib.AsyncExitStack() as stack:

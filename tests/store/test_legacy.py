@@ -33,6 +33,20 @@ def test_random_changes_have_the_results_of_the_release_even_across_snapshots():
     assert legacy_digest(40, reloaded) == printed_by_911e203
 
 
+@pytest.mark.parametrize(
+    ("digest", "printed_by_its_release"),
+    [
+        (level_4_digest, "d2ffd05277bd58bbf9593ac3d7c42ee8f694a22b21532a1aa304a1e377ada09b"),
+        (level_5_digest, "32f6ac8bed5dd08beb07ed82f0ea01e44de7487036cf4e327f574bae77b2bc85"),
+        (level_6_digest, "c0a4b84d7492c1c70130da3ef1beb838d25edb1b98085a755a2687f1a82db1fe"),
+        (level_7_digest, "48df87363e77302b234d1f5b41598c65aaa63ecd09d5dba41ff0bb447be25624"),
+        (level_8_digest, "6c6c68d83face3e118fd605bd8499526adf6a5921fe6050dd96f35b7453b0601"),
+    ],
+)
+def test_two_seeds_of_each_level_have_the_results_of_its_release(digest, printed_by_its_release):
+    assert digest(2, reloaded) == printed_by_its_release
+
+
 @pytest.mark.slow
 def test_random_changes_of_level_4_have_the_results_and_snapshots_of_the_release():
     printed_by_6d15076 = "69fdd73f43f3b71c0a0def69db6ee0c3daeed58ce0ac5067f9e25f40e1544ae1"
@@ -57,6 +71,7 @@ def test_random_changes_of_level_7_have_the_results_and_snapshots_of_the_release
     assert level_7_digest(20, reloaded) == printed_by_762a2140
 
 
+@pytest.mark.slow
 def test_random_changes_of_level_8_have_the_results_and_snapshots_of_the_release():
     printed_by_a0852116 = "42dc72ceceabb839f83d309282cbf7099c41b1928b3e92b48f99eb921e02192e"
     assert level_8_digest(20, reloaded) == printed_by_a0852116
