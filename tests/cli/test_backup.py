@@ -119,6 +119,7 @@ def rebuild(request, directory, file):
     return ["recover", "--accept-loss", str(directory)]
 
 
+@pytest.mark.slow
 def test_cluster_runs_from_new_volume_whose_lost_and_found_is_kept(rebuild, tmp_path):
     (found := tmp_path / "made/lost+found").mkdir(parents=True)
     (found / "#12").write_text("orphan")
@@ -126,6 +127,7 @@ def test_cluster_runs_from_new_volume_whose_lost_and_found_is_kept(rebuild, tmp_
     assert content(found) == {"#12": b"orphan"}
 
 
+@pytest.mark.sample(1)
 def test_volume_with_another_file_is_refused_and_the_file_is_named(rebuild, tmp_path, capsys):
     (tmp_path / "made/lost+found").mkdir(parents=True)
     (tmp_path / "made/notes").touch()
@@ -146,6 +148,7 @@ def set_variables(monkeypatch, variables):
         monkeypatch.setenv(f"CLUSTERCONSENSUS_{name}", value)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("variables", "options", "expected"),
     [
@@ -167,6 +170,7 @@ def test_new_cluster_defaults_to_the_variables_of_serve(
     assert [made["cluster"], *made["member"]] == expected.split()
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("variables", "options", "message"),
     [
@@ -191,6 +195,7 @@ def test_incomplete_variables_are_refused(
     assert not (tmp_path / "made").exists()
 
 
+@pytest.mark.sample(1)
 def test_certificate_without_member_list_does_not_select_a_cluster_of_one(
     rebuild, tmp_path, monkeypatch, capsys
 ):
@@ -355,6 +360,7 @@ def test_recovery_report_lists_uncertain_lost_and_corrupt_entries() -> None:
 # -- what is refused
 
 
+@pytest.mark.slow
 def test_invalid_input_prints_one_error_line_and_creates_no_files(
     directory: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

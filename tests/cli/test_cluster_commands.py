@@ -318,6 +318,7 @@ def test_top_json_prints_updates_until_its_reader_closes_the_pipe(tmp_path, monk
     run(run_all())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asked", "ab")
 def test_membership_command_says_when_nothing_changed(tmp_path, monkeypatch, command, asked):
     async def run_all():

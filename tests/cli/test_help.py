@@ -25,6 +25,7 @@ def parsers(parser):
     return found
 
 
+@pytest.mark.slow
 def test_help_of_every_command_ends_with_examples_that_parse():
     root, shown = build_parser(), set()
     for prog, parser in parsers(root).items():
@@ -39,6 +40,7 @@ def test_help_of_every_command_ends_with_examples_that_parse():
     assert len(shown) == len(EXAMPLES)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("line", "name", "alias"),
     [

@@ -77,6 +77,7 @@ def test_command_gets_its_grace_period_when_the_lock_is_broken(tmp_path):
         assert not is_alive(pids[0])
 
 
+@pytest.mark.slow
 @needs_subreaper
 def test_background_job_keeps_the_lock_and_a_daemon_does_not(tmp_path):
     script = "echo $$; sleep 300 & echo $!; setsid sh -c 'echo $$; exec sleep 300' & exit 7"
@@ -90,6 +91,7 @@ def test_background_job_keeps_the_lock_and_a_daemon_does_not(tmp_path):
         assert store.lock("job").acquire(timeout=0)
 
 
+@pytest.mark.slow
 @needs_subreaper
 def test_terminal_input_and_ctrl_c_reach_the_command(tmp_path):
     script = 'sleep 300 & read word </dev/tty; echo "$! got $word."; read word'

@@ -14,6 +14,7 @@ from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -106,6 +107,7 @@ for command in commands:
 """
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("packages", "extra", "commands"),
     [

@@ -38,6 +38,7 @@ def connecting_commands():
 COMMANDS = connecting_commands()
 
 
+@pytest.mark.sample(22)
 @pytest.mark.parametrize("named", [[], ["--cluster=store"]], ids=["unnamed", "named"])
 @pytest.mark.parametrize("command", COMMANDS)
 def test_unreachable_cluster_exits_with_3(command, named, tmp_path, monkeypatch, capsys):
@@ -176,6 +177,7 @@ def save(tmp_path, monkeypatch, responses):
     return status
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", CASES)
 def test_failed_download_starts_again_at_the_next_member(fault, tmp_path, monkeypatch):
     responses = [FAULTS[fault][0], FileResponse]
@@ -190,11 +192,13 @@ def test_save_reports_each_member_if_all_downloads_fail(fault, tmp_path, monkeyp
     assert capsys.readouterr().err.count(reason) == 2
 
 
+@pytest.mark.slow
 def test_healthy_cluster_takes_one_snapshot(tmp_path, monkeypatch):
     responses = [FileResponse, FileResponse]
     assert (save(tmp_path, monkeypatch, responses), len(responses)) == (0, 1)
 
 
+@pytest.mark.slow
 def test_denied_download_exits_with_4_and_is_not_repeated(tmp_path, monkeypatch):
     responses = [raising(DeniedError("the permission admin is missing")), FileResponse]
     assert (save(tmp_path, monkeypatch, responses), len(responses)) == (4, 1)

@@ -41,6 +41,7 @@ def test_disabling_compiled_code_affects_only_auto(monkeypatch, kind, compiled, 
         assert is_uvloop(loop) == is_used
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "message"), [("uvloop", "install the extra 'fast'"), ("trio", "asyncio or uvloop")]
 )
@@ -88,6 +89,7 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
+@pytest.mark.slow
 def test_second_sigint_ends_serve_at_once(tmp_path):
     with closing(Ports()) as ports:
         options = ["--name=a", f"--members=a={ports.take()}", f"--client={ports.take()}"]

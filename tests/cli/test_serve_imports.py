@@ -3,6 +3,8 @@
 import sys
 from contextlib import closing
 
+import pytest
+
 from tests.harness.commands import process_output
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
@@ -26,6 +28,7 @@ main(sys.argv[1:])
 """
 
 
+@pytest.mark.slow
 def test_running_member_opens_its_listeners_without_importing_the_library(tmp_path):
     with closing(Ports()) as ports:
         options = ["--name=a", f"--members=a={ports.take()}", f"--client={ports.take()}"]

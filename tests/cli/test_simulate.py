@@ -107,6 +107,7 @@ def test_faults_all_selects_only_survivable_faults(
 # -- many seeds
 
 
+@pytest.mark.slow
 def test_multi_seed_run_prints_summary(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("--seeds", "4", "--first-seed", "7", *QUICK) == 0
     output = capsys.readouterr()
@@ -122,6 +123,7 @@ def test_multi_seed_run_prints_summary(capsys: pytest.CaptureFixture[str]) -> No
     assert "never reached: adoption" in text
 
 
+@pytest.mark.slow
 def test_json_has_a_line_per_seed_and_nothing_else(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("--seeds", "4", "--json", *QUICK) == 0
     lines = lines_of(capsys.readouterr().out)
@@ -241,6 +243,7 @@ def test_sigint_stops_all_workers_without_traceback() -> None:
             os.killpg(process.pid, 0)
 
 
+@pytest.mark.slow
 def test_a_closed_pipe_ends_the_run() -> None:
     with child("simulate", "--minutes", "5", "--json", "--jobs", "1", *QUICK) as process:
         assert process.stdout is not None
@@ -256,6 +259,7 @@ def test_a_closed_pipe_ends_the_run() -> None:
 # -- progress
 
 
+@pytest.mark.slow
 def test_progress_is_printed_as_lines_without_a_terminal(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -35,6 +35,7 @@ def planted() -> Iterator[None]:
 # -- failures
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("planted")
 def test_a_failure_is_explained_and_can_be_replayed(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
@@ -182,6 +183,7 @@ def test_custom_state_machine_is_checked_and_simulated(
     assert "no errors" in output.err
 
 
+@pytest.mark.slow
 def test_state_machine_that_reads_the_clock_fails_before_simulation(
     states: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

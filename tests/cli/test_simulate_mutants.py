@@ -42,6 +42,7 @@ def planted_mutant(**ways: Any) -> Mutant:
     )
 
 
+@pytest.mark.slow
 def test_seed_search_catches_mutant(bug: str, capsys: pytest.CaptureFixture[str]) -> None:
     before = Acceptor.on_prepare
     assert run("--seeds", "9", *FRAGILE, "--mutant", bug) == 1
@@ -197,6 +198,7 @@ def test_explore_writes_replayable_counterexample(
     assert found["violation"]["story"] == story
 
 
+@pytest.mark.slow
 def test_explore_catches_mutant(
     bug: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -13,6 +13,7 @@ from tests.cluster_lifecycle.single_member import BEGINNING, run
 from tests.namespaces import has_namespaces
 
 
+@pytest.mark.slow
 def test_relative_data_directory_survives_chdir(tmp_path: Path) -> None:
     """A daemon changes to ``/``, where the same relative path names another directory."""
     for name in ("home", "other"):
@@ -36,6 +37,7 @@ asyncio.run(main())
     assert os.listdir(other / "data") == []
 
 
+@pytest.mark.slow
 def test_member_recovers_from_temporary_file_descriptor_exhaustion(tmp_path: Path) -> None:
     program = """
 import resource
@@ -65,6 +67,7 @@ asyncio.run(main())
     assert run(program, tmp_path / "a") == ["out_of_files True False", "[1, 2] False"]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="needs another user")
 def test_member_starts_under_execute_only_parent_directory() -> None:
     """As for a service that owns only its data directory."""
@@ -106,6 +109,7 @@ except UnsupportedError as error:
     assert 'shared="process"' in said
 
 
+@pytest.mark.slow
 def test_directory_in_use_by_same_process_suggests_notebook_rerun(tmp_path: Path) -> None:
     program = """
 async def main():
@@ -122,6 +126,7 @@ asyncio.run(main())
     assert "because a notebook cell ran twice" in said
 
 
+@pytest.mark.sample(1)
 @pytest.mark.skipif(not has_namespaces(), reason="needs Linux and root")
 @pytest.mark.parametrize("handles", [False, True])
 def test_pid_1_without_sigterm_handler_logs_warning(tmp_path: Path, handles: bool) -> None:
@@ -145,6 +150,7 @@ asyncio.run(main())
     assert handles or "is process 1 of its container and has no handler for SIGTERM" in said[0]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="needs another user")
 def test_backup_without_permission_suggests_running_as_owner() -> None:
     program = """

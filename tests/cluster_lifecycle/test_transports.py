@@ -13,18 +13,13 @@ import pytest
 
 from clusterconsensus import transports
 from tests.cluster_lifecycle.kills import kill_master, run
-from tests.searches import combined
 from tests.transport import certificates
 
 OURS = [name for name, package in transports().items() if package == "clusterconsensus"]
-PART = (("grpc", "tls"),)
-"""The other tests here have tcp, both ways, and ``examples/test_replicated_map`` has http."""
 
 
-@pytest.mark.search
-@pytest.mark.parametrize(
-    ("transport", "protection"), combined(product(OURS, ("plain", "tls")), PART)
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("transport", "protection"), [*product(OURS, ("plain", "tls"))])
 def test_cluster_survives_master_kill_on_each_transport(
     transport: str, protection: str, tmp_path: Path
 ) -> None:

@@ -26,6 +26,7 @@ plain: st.SearchStrategy[Any] = st.recursive(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @settings(max_examples=how_many(25, 100))
 @given(plain)

@@ -87,6 +87,7 @@ def test_nesting_limit_applies_to_results_of_custom_codec() -> None:
         encode(nested(MAX_NESTING + 1))
 
 
+@pytest.mark.slow
 def test_data_from_earlier_version_is_decoded_at_any_depth() -> None:
     codec = MsgpackCodec()
     for data in (b"\x91" * VERY_DEEP + b"\x01", b"\x81\xa1a" * VERY_DEEP + b"\xc0"):

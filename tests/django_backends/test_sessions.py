@@ -81,6 +81,7 @@ def test_both_engines_read_the_sessions_of_the_other(prefix):
     assert not call(session, f"{prefix}exists", old)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", [OutcomeUnknownError, SettingsError, OSError, ValueError])
 def test_outage_fails_the_request_and_leaves_the_cookie(monkeypatch, kind):
     key = saved()
@@ -90,6 +91,7 @@ def test_outage_fails_the_request_and_leaves_the_cookie(monkeypatch, kind):
     assert visit(key) == ("ada", {})
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("prefix", ["", "a"])
 @pytest.mark.parametrize("name", ["load", "exists", "create", "save", "cycle_key", "flush"])
 def test_outage_at_each_step_raises_and_keeps_the_session(monkeypatch, prefix, name):

@@ -40,6 +40,7 @@ def set_quota(app, size_bytes):
     bridge_of(app.store).call(lambda: wrapped(app.store).change(SetQuota(size_bytes)))
 
 
+@pytest.mark.slow
 def test_failed_task_fires_the_alert_for_a_week_and_then_leaves_nothing(app):
     with configured(MAX_ATTEMPTS=2):
         result, _ = failing(app, 2), app.echo.enqueue()
@@ -57,6 +58,7 @@ def test_failed_task_fires_the_alert_for_a_week_and_then_leaves_nothing(app):
     assert (alerts(app), keys(app), app.store.range("queue/").count) == ([], [], 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["requeue", "retry", "both"])
 def test_rerun_clears_the_alert_restores_the_attempts_and_can_fail_again(app, way):
     def rerun():
@@ -85,6 +87,7 @@ def test_discard_clears_the_alert_and_keeps_the_result(app):
     assert (listed(), alerts(app)) == ({result.id}, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [("MAX_KEPT", 2), ("MAX_KEPT_BYTES", 50_000)])
 def test_failures_above_a_limit_fire_the_alert_and_expire_with_other_results(
     app, monkeypatch, limit
@@ -120,6 +123,7 @@ def test_cancelled_task_fires_no_alert_and_is_not_kept(app):
     assert keys(app) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attempts", [1, 3])
 def test_task_that_no_worker_has_is_kept_and_is_a_dead_letter_again_after_a_requeue(
     app, monkeypatch, attempts

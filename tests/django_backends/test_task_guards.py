@@ -93,6 +93,7 @@ def test_step_is_repeated_after_a_passing_error_and_logs_once(
     assert (app.calls, caplog.text.count("is waiting for the store")) == ([1], 1)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("error", PASSING)
 def test_acknowledgement_is_repeated_after_a_passing_error(app, monkeypatch, signalled, error):
     async def fail_once(change, *arguments):
@@ -119,6 +120,7 @@ def test_outcome_is_saved_if_the_members_cannot_acknowledge_with_it(app, monkeyp
     assert (refreshed(result).status, app.calls, len(keys(app))) == ("SUCCESSFUL", [[]], 1)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("error", LASTING)
 @pytest.mark.parametrize("step", STEPS)
 def test_step_is_not_repeated_after_a_lasting_error(app, monkeypatch, step, error):

@@ -39,6 +39,7 @@ TASKS = "clusterconsensus.django.tasks"
 # -- MAX_ATTEMPTS
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("failures", "status"), [(3, "SUCCESSFUL"), (4, "FAILED")])
 @pytest.mark.parametrize("max_tries", [1, 8])
 def test_task_gets_all_its_attempts_whatever_max_tries_is(
@@ -63,6 +64,7 @@ def test_failed_attempt_shows_its_error_during_the_backoff(app, caplog):
         until(lambda: refreshed(result).status == "SUCCESSFUL")
 
 
+@pytest.mark.slow
 def test_tries_of_a_worker_that_lacks_the_task_use_up_no_attempt(app, monkeypatch, caplog):
     def import_task(path):
         if next(lacks, False):
@@ -102,6 +104,7 @@ def test_deaths_count_towards_max_tries_and_not_towards_the_attempts(
     assert ("TaskAbandonedError" in result.errors[-1].traceback) == (status == "FAILED")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("max_tries", [1, 3])
 def test_task_that_no_worker_imports_gets_max_tries_whatever_its_attempts_are(
     app, monkeypatch, max_tries
@@ -115,6 +118,7 @@ def test_task_that_no_worker_imports_gets_max_tries_whatever_its_attempts_are(
     assert f"in {max_tries} tries: ImportError" in error.traceback
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_applied", [True, False])
 def test_task_is_abandoned_once_despite_a_timeout_and_can_be_rerun(app, monkeypatch, is_applied):
     async def time_out(*arguments, **options):
@@ -148,6 +152,7 @@ def test_invalid_return_value_is_not_retried(app):
     assert (refreshed(result).status, result.attempts) == ("FAILED", 1)
 
 
+@pytest.mark.slow
 def test_oldest_errors_make_room_in_the_record(app):
     with configured(MAX_ATTEMPTS=8):
         result = failing(app, 8, "😀" * 30_000)
@@ -254,6 +259,7 @@ def test_each_tick_in_the_projects_time_zone_enqueues_once_with_two_workers(app,
     assert [each for _, each in signalled].count("READY") == 2
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_applied", [True, False])
 @pytest.mark.parametrize(("sweep_seconds", "wait", "count"), [(60, 120, 1), (10**9, 86400, 2)])
 def test_tick_whose_runner_failed_is_enqueued_once_by_the_next_sweep_or_tick(
@@ -277,6 +283,7 @@ def test_tick_whose_runner_failed_is_enqueued_once_by_the_next_sweep_or_tick(
     assert app.store.queue(QUEUE).size() == count
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("options", "text"),
     [
@@ -399,6 +406,7 @@ def test_earlier_entry_of_a_rerun_task_does_not_run_it(app):
     assert refreshed(result).return_value == 2
 
 
+@pytest.mark.slow
 def test_task_with_a_long_error_runs_again_in_a_full_store(app):
     result = failing(app, 1, "x" * 5000)
     work(app)

@@ -40,6 +40,7 @@ def statuses(signalled):
     return [status for _, status in signalled]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("size", [1, 500_000])
 def test_one_revision_saves_the_outcome_and_removes_the_entry_and_the_pointer(app, size):
     app.echo.enqueue("x" * size)
@@ -146,6 +147,7 @@ def test_outcome_of_two_kilobytes_needs_no_room(app, monkeypatch):
         until(lambda: all(refreshed(each).status == "SUCCESSFUL" for each in results))
 
 
+@pytest.mark.slow
 def test_error_of_a_task_is_recorded_as_its_own_whatever_its_class(app):
     """The worker also handles timeouts and the errors of the store, but only its own."""
 

@@ -65,6 +65,7 @@ def succeed(context):
     pass
 
 
+@pytest.mark.slow
 def test_schedule_shows_the_outcome_of_its_task(app, daily):
     app.store.advance(DAY)
     assert state(app) == "enqueued"
@@ -77,6 +78,7 @@ def test_schedule_shows_the_outcome_of_its_task(app, daily):
     assert (state(app), in_store(app, problems)) == ("done", ([], []))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "options", [{"SKIP_OVERLAPS": True}, {"PER_TASK": {HOOK: {"SKIP_OVERLAPS": True}}}]
 )
@@ -125,6 +127,7 @@ def test_failure_before_the_end_of_the_ticks_job_stays(app, daily):
     assert state(app) == "failed"
 
 
+@pytest.mark.slow
 def test_removed_schedule_stays_removed_although_its_task_ends_later(app, daily):
     app.store.advance(DAY)
     daily.stop()
@@ -137,6 +140,7 @@ def test_removed_schedule_stays_removed_although_its_task_ends_later(app, daily)
         assert in_store(app, problems)[0] == ["QueueHasDeadLetters"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("days_ahead", [1, 30])
 def test_each_tick_enqueues_once_although_its_time_has_a_receipt(app, daily, days_ahead):
     """A reset of the clock rewinds the schedule's record, but not the receipt."""

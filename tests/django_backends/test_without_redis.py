@@ -59,6 +59,7 @@ def test_settings_have_at_most_20_lines_and_the_views_do_not_know_the_library():
     assert "clusterconsensus" not in FILES["shop/views.py"]
 
 
+@pytest.mark.slow
 def test_project_passes_its_own_tests_without_starting_a_member(tmp_path):
     with Host(tmp_path) as host:
         (tmp_path / "shop/tests.py").write_text(PROJECT_TESTS)

@@ -18,6 +18,7 @@ CALLS = 12
 pytestmark = pytest.mark.needs("etcd")
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.timeout(300 + SEQUENCES)
 def test_random_requests_get_same_responses_as_from_etcd(tmp_path):

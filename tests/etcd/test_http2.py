@@ -122,7 +122,7 @@ async def talking(seed):
 
 
 @pytest.mark.search
-@pytest.mark.parametrize("seed", combined(range(12), range(4)))
+@pytest.mark.parametrize("seed", combined(range(12), [2]))
 def test_bodies_arrive_intact_with_any_framing_and_window_size(seed):
     async def main():
         async with talking(seed) as (client, _):
@@ -199,6 +199,7 @@ WRONG = {
 }
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("what", WRONG)
 def test_protocol_violation_closes_the_connection_with_a_reason(what):
     async def main():

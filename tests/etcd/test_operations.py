@@ -54,6 +54,7 @@ def test_backup_saved_by_etcdctl_is_restored_unless_corrupt(tmp_path):
     ports.close()
 
 
+@pytest.mark.slow
 @needs_etcd
 @pytest.mark.parametrize("direction", [1, -1], ids=["from etcd", "to etcd"])
 def test_documented_mirror_copies_keys_and_later_changes(tmp_path, direction):
@@ -104,6 +105,7 @@ def test_size_and_nospace_alarm_follow_the_quota(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_hash_covers_all_keys_of_the_requested_revision(tmp_path):
     async def main():
         async with ours(tmp_path) as here, channel_to(here.address) as channel:

@@ -26,6 +26,7 @@ class UnixWay(CorruptingProxy):
         return await asyncio.open_unix_connection(self.target)
 
 
+@pytest.mark.slow
 class TestUnixTransport(TransportSuite):
     directory: Path
 

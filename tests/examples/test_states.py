@@ -15,7 +15,7 @@ import pytest
 from clusterconsensus import Context, Readable
 from clusterconsensus.state import whole
 from clusterconsensus.testing import StateSuite
-from tests.searches import IS_FULL
+from tests.searches import IS_FULL, how_many
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 sys.path += [str(EXAMPLES), str(EXAMPLES / "state_machines")]
@@ -73,4 +73,4 @@ def any_change(rng: random.Random) -> Any:
 class TestStates(StateSuite):
     state = Together
     change = any_change
-    seeds = 3
+    seeds = how_many(1, 3)

@@ -211,6 +211,7 @@ def test_state_round_trips_through_chunked_snapshot() -> None:
     assert new.values == expected
 
 
+@pytest.mark.slow
 def test_members_started_with_same_member_list_form_cluster(tmp_path: Path) -> None:
     async def story() -> None:
         async with shop_in(tmp_path) as shop:

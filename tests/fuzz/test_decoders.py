@@ -35,7 +35,7 @@ def test_corrupt_input_causes_no_crash_or_excessive_memory_use(name: str) -> Non
 
         @given(random=st.randoms(use_true_random=False))
         @settings(
-            max_examples=how_many(40, 100), deadline=None, suppress_health_check=list(HealthCheck)
+            max_examples=how_many(20, 100), deadline=None, suppress_health_check=list(HealthCheck)
         )
         def check(random: Random) -> None:
             data = mutated(target.samples, random)

@@ -8,6 +8,8 @@ import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import pytest
+
 from clusterconsensus import Participant
 from clusterconsensus.transport import grpc as package
 from tests.grpc.helpers import QUICK, member
@@ -30,6 +32,7 @@ async def call(*arguments: str, directory: Path) -> str:
     return out.decode()
 
 
+@pytest.mark.slow
 def test_documented_client_works_with_only_the_proto_file(tmp_path: Path) -> None:
     found = PROGRAM.search(PAGE.read_text())
     assert found is not None

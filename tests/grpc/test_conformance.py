@@ -6,6 +6,8 @@ import shutil
 import tempfile
 from pathlib import Path
 
+import pytest
+
 from clusterconsensus.settings import MIB
 from clusterconsensus.testing import TransportSuite
 from clusterconsensus.transport.grpc import GrpcTransport
@@ -21,6 +23,7 @@ class TestGrpc(TransportSuite):
         return GrpcTransport(address, settings=SMALL)
 
 
+@pytest.mark.slow
 class TestGrpcWithTls(TestGrpc):
     authenticates = True
 

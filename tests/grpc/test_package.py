@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 
+import pytest
+
 from tests.harness.commands import run_process
 
 PROGRAM = """
@@ -18,6 +20,7 @@ except ModuleNotFoundError as error:
 """
 
 
+@pytest.mark.slow
 def test_missing_grpc_package_error_names_the_extra() -> None:
     found = run_process([sys.executable, "-c", PROGRAM], check=True, capture_output=True)
     assert found.stdout.decode() == (

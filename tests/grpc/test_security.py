@@ -37,6 +37,7 @@ def test_peer_that_rejects_our_certificate_is_not_reported_lost(tmp_path: Path) 
     run(main())
 
 
+@pytest.mark.slow
 def test_tls_connection_renewal_does_not_report_peer_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -62,6 +63,7 @@ def test_tls_connection_renewal_does_not_report_peer_lost(
     run(main())
 
 
+@pytest.mark.slow
 def test_member_joins_over_tls_with_only_an_address(tmp_path: Path) -> None:
     tls = {name: write(tmp_path / f"{name}-tls", names_of(name)) for name in "ab"}
 

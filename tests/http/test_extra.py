@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 
+import pytest
+
 from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
@@ -35,6 +37,7 @@ import clusterconsensus.admin
 """
 
 
+@pytest.mark.slow
 def test_missing_package_error_names_the_http_extra() -> None:
     run = run_process(
         [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=PATIENCE

@@ -196,6 +196,7 @@ def test_client_that_does_not_read_response_is_disconnected(
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="the system has none")
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_client_that_does_not_read_buffered_response_is_disconnected(
@@ -326,6 +327,7 @@ def test_max_connections_limits_client_count() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_hundreds_of_clients_stay_connected(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each client sends a request, and reuses its connection after all others have connected."""
     monkeypatch.setattr(connection, "HEAD_SECONDS", PATIENCE)  # the first waits for 699 others

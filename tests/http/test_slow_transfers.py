@@ -153,6 +153,7 @@ def test_response_is_kept_while_its_client_reads(
     run(serve())
 
 
+@pytest.mark.sample(3)
 @either
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the progress")
 @pytest.mark.parametrize("kind", ["keep-alive", "close"])
@@ -208,6 +209,7 @@ def test_tls_response_is_kept_while_its_client_reads(
         run(main(client))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["waits", "expires", "stops"])
 def test_listener_outlives_a_blocked_tls_connection_that_is_closed_twice(
     then, tmp_path, monkeypatch

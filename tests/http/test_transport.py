@@ -67,6 +67,7 @@ class Https(TestHttp):
         return HttpTransport(address, settings=SMALL, tls=self.certificates[member_id])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "check",
     [

@@ -159,6 +159,7 @@ async def test_blocking_client_calls_and_reads(member, client):
     assert await asyncio.to_thread(work) == (4, 2.0)
 
 
+@pytest.mark.slow
 @scenario
 async def test_many_concurrent_calls_are_each_applied_once(member, client):
     numbers = await asyncio.gather(*(client.call(Till.sell) for _ in range(200)))

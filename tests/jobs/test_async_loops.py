@@ -53,6 +53,7 @@ async def test_running_job_uses_the_store_and_is_acknowledged_during_a_stop(clus
     assert await next_try(cluster) == (b"1", 1)
 
 
+@pytest.mark.slow
 @at_levels(3, 4, 5)
 async def test_stop_at_any_moment_runs_each_entry_once_with_its_first_try(cluster):
     async def job(entry):
@@ -116,6 +117,7 @@ async def test_close_lets_the_job_of_a_tick_record_its_success(cluster):
     assert b'"done"' in await cluster.process().get(".schedules/x")
 
 
+@pytest.mark.slow
 @at_levels(5)
 async def test_many_idle_loops_stop_at_once_even_in_an_outage(cluster):
     store = cluster.process()
@@ -299,6 +301,7 @@ async def by_hand(schedule, form, job):
                     await job(tick)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("form", ["for", "claim"])
 @at_levels(3, 5)
 async def test_close_at_any_moment_records_the_success_of_a_short_tick_block(cluster, form):

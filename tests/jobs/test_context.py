@@ -92,6 +92,7 @@ def test_job_that_empties_a_local_leaves_it_unchanged_for_the_next():
     assert seen == ["en", "en"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["blocking", "async job", "async context"])
 def test_context_encloses_each_job_and_sees_its_failure(kind):
     @contextlib.contextmanager

@@ -22,6 +22,7 @@ from tests.store.virtual import at_levels, hold, only_at_levels, started, stop
 from tests.sync.helpers import until
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("form", ["run", "take", "jobs"])
 @pytest.mark.parametrize(("processes", "max_tries"), [(1, 2), (3, 2), (2, 5), (1, 12)])
 @at_levels(6)
@@ -36,6 +37,7 @@ async def test_only_the_entry_that_kills_its_process_is_buried(
     assert f"entry {letter.id} of queue 'a' is a dead letter" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["run", pytest.param("poll", marks=pytest.mark.slow), "tick"])
 @pytest.mark.parametrize("max_tries", [2, pytest.param(8, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("entries", [("1!", "100"), ("100", "1!"), ("1!", "2!")])
@@ -49,6 +51,7 @@ async def test_quick_culprit_is_found_beside_long_jobs_and_other_culprits(
     assert all(workers.runs[each.value] <= max(4, max_tries) for each in letters)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "form", ["run", *(pytest.param(each, marks=pytest.mark.slow) for each in ("poll", "tick"))]
 )
@@ -116,6 +119,7 @@ async def test_consumer_that_cancels_its_waits_gets_the_suspect(cluster):
     await stop(long)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("losses", [2, 3, 20])
 @pytest.mark.parametrize("kind", ["queue", "schedule"])
 @at_levels(6)
@@ -262,6 +266,7 @@ async def test_suspect_is_not_blamed_for_a_suspect_that_it_takes(cluster):
     await stop(running)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("outer", ["block", "run", "jobs"])
 def test_thread_takes_a_suspect_without_waiting_for_its_own_tick(outer, monkeypatch):
     def job(tick=None):
@@ -292,6 +297,7 @@ def test_thread_takes_a_suspect_without_waiting_for_its_own_tick(outer, monkeypa
     assert seen == [3]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["queue", "schedule"])
 @pytest.mark.parametrize("seconds", [5, 1000])
 @pytest.mark.parametrize("timeout", [None, 0])
@@ -344,6 +350,7 @@ async def suspects_in(cluster, name, count, value):
             await cluster.apply(RevokeLease(lease))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout", [None, 0])
 @pytest.mark.parametrize(("exports", "mails"), [(3, 2), (1, 4)])
 @at_levels(6)
@@ -393,6 +400,7 @@ async def test_suspect_that_waits_for_its_turn_returns_without_another_try(clust
     await stop(alone)
 
 
+@pytest.mark.slow
 @at_levels(6)
 async def test_many_suspects_cost_few_changes_each(cluster):
     store, count = cluster.process(), 40

@@ -46,6 +46,7 @@ def every_kind(
 calls, DAY = [], date(2030, 1, 2)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("args", "kwargs"),
     [
@@ -64,6 +65,7 @@ def test_task_receives_what_a_direct_call_does(jobs, args, kwargs):
     assert Jobs(jobs.store).get_result(result.id).value == {"day": "2030-01-02"}
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("args", "kwargs", "message"),
     [
@@ -99,6 +101,7 @@ def test_enqueue_many_checks_all_calls_first(jobs, wrong):
     assert (note.enqueue_many([]), jobs.store.range("").kvs) == ([], ())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("value", [object(), 7, "x" * 2**19], ids=type)
 def test_result_that_cannot_be_stored_fails_without_another_try(jobs, value):
     @jobs.task

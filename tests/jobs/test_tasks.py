@@ -70,6 +70,7 @@ def on_each_kind(test):
     return run
 
 
+@pytest.mark.sample(1)
 @on_each_kind
 async def test_task_retries_in_its_context_and_returns_its_value(app):
     @contextlib.contextmanager
@@ -98,6 +99,7 @@ async def test_task_retries_in_its_context_and_returns_its_value(app):
     assert seen == ["enter", 1, "exit", "enter", 1, "exit", "enter", 2, "exit"]
 
 
+@pytest.mark.sample(1)
 @on_each_kind
 async def test_running_task_reports_progress_and_sees_its_cancellation(app):
     async def export() -> str:

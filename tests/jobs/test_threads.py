@@ -268,6 +268,7 @@ def test_close_records_the_success_of_a_loop_over_ticks(cluster, monkeypatch):
     assert parse_record(store.entry(SCHEDULES + b"s")).outcome == "done"
 
 
+@pytest.mark.slow
 def test_error_of_a_job_fails_only_its_entry_whatever_its_class(store):
     def job(entry):
         raise errors[int(entry.value)]
@@ -284,6 +285,7 @@ def test_error_of_a_job_fails_only_its_entry_whatever_its_class(store):
     ]
 
 
+@pytest.mark.slow
 def test_error_in_a_block_reaches_its_thread_whatever_its_class(store):
     for error in [*application_errors(), StopIteration()]:
         with pytest.raises(type(error)) as raised, store.lock("x", timeout=PATIENCE):

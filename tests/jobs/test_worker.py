@@ -173,6 +173,7 @@ def restart_under_load(site, signal_number, restarts, count):
     return [tuple(map(int, line.split())) for line in site.lines("done")]
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.timeout(300 * BUSY)
 def test_clean_restarts_under_load_run_each_job_exactly_once(site):

@@ -41,6 +41,7 @@ async def expect_wait_for_c(cluster, version):
     assert charges(cluster, "a")[0] == 1
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("version", CHANGED)
 def test_cluster_waits_for_a_master_that_stopped_without_a_successor(version):
     async def scenario(cluster):
@@ -51,6 +52,7 @@ def test_cluster_waits_for_a_master_that_stopped_without_a_successor(version):
     Deployment(1).run(scenario)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("version", CHANGED)
 @pytest.mark.parametrize("order", ["abc", "acb"])
 def test_followers_that_stop_too_remember_that_they_differ(version, order):
@@ -67,6 +69,7 @@ def test_followers_that_stop_too_remember_that_they_differ(version, order):
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_member_that_was_down_learns_the_acknowledged_results_from_a_saved_record(seed):
     """Only b has the record. It has applied nothing, and restarts too."""
@@ -87,6 +90,7 @@ def test_member_that_was_down_learns_the_acknowledged_results_from_a_saved_recor
     Deployment(seed).run(scenario)
 
 
+@pytest.mark.slow
 def test_follower_with_the_acknowledged_results_takes_over_and_repairs_the_other():
     async def scenario(cluster):
         await call_unnoticed(cluster, CHARGING, "a")
@@ -107,6 +111,7 @@ async def kill_after_an_unnoticed_call(cluster, version):
     cluster.network.blocked_kinds = set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("returning", "ac")
 def test_wait_ends_with_the_old_packages_or_with_the_crashed_master(returning):
     hidden = HIDDEN_CHANGES[0]
@@ -146,6 +151,7 @@ def test_clean_stop_does_not_revive_the_results_of_a_master_that_crashed_earlier
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_start_without_verifying_the_replay_overrules_the_acknowledged_results(monkeypatch):
     async def scenario(cluster):
         await kill_after_an_unnoticed_call(cluster, CHARGING)
@@ -188,6 +194,7 @@ def test_operator_can_overrule_the_acknowledged_results():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_clean", [False, True])
 def test_members_with_one_nondeterministic_program_elect_a_master(is_clean):
     numbers = count(1)

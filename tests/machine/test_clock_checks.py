@@ -127,6 +127,7 @@ class Visit:
         upcoming(self.start)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("method", "argument", "named"),
     [

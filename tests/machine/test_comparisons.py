@@ -48,7 +48,7 @@ async def notes(cluster):
     return {state.bookings[0].note for state in (await cluster.states()).values()}
 
 
-@pytest.mark.slow_with(version=[FIRST])
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [FIRST, DECLARED[3]])
 def test_restarts_elections_and_transfers_digest_no_large_state(monkeypatch, digests, version):
     treat_as_large(monkeypatch, 20)
@@ -68,6 +68,7 @@ def test_restarts_elections_and_transfers_digest_no_large_state(monkeypatch, dig
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_undeclared_change_that_is_rolled_back_unnoticed_is_digested(monkeypatch):
     """Both followers have the master's program again, and agree on a state that is wrong."""
     treat_as_large(monkeypatch)
@@ -87,6 +88,7 @@ def test_undeclared_change_that_is_rolled_back_unnoticed_is_digested(monkeypatch
     Deployment(1).run(scenario)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("bytes_per_second", "is_digested"), [(10**7, True), (1, False)])
 def test_transfer_to_other_packages_digests_a_state_if_that_is_quick_enough(
     monkeypatch, digests, bytes_per_second, is_digested
@@ -118,6 +120,7 @@ def test_equal_results_make_a_copy_only_likely_right(monkeypatch):
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_dict_order_causes_no_repair_and_few_digests(monkeypatch, digests):
     treat_as_large(monkeypatch)
     finish = digester.Digester._finish
@@ -210,6 +213,7 @@ def test_follower_that_has_just_restarted_votes():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("seconds", "note"), [(7, ""), (40, "corrupt")])
 def test_vote_waits_for_a_late_voter_but_not_forever(seconds, note):
     async def scenario(cluster):
@@ -300,6 +304,7 @@ def test_copy_that_a_changed_program_has_replayed_is_not_certain():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "names"), [(REWRITING, "abc"), (HIDDEN, "abc"), (REWRITING, "abcde")]
 )

@@ -94,6 +94,7 @@ def test_version_stays_free_as_the_name_of_an_attribute():
     assert Document().apply(["versions", [], {}], Context(1, 0, 0.0, 1)) == [7, 2]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("chosen", "expected"), [(None, 3), (2, 2)])
 def test_simulation_runs_the_chosen_version(chosen, expected):
     tills = []
@@ -146,6 +147,7 @@ def test_absent_member_holds_the_version_back_until_it_is_removed():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_member_that_has_become_silent_is_not_counted():
     async def scenario(cluster):
         await cluster.book("a")
@@ -209,6 +211,7 @@ def test_cluster_without_changes_can_roll_back_until_the_last_member_is_updated(
     Deployment(1).run(scenario)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
 def test_first_change_of_a_cluster_has_the_declared_version(tmp_path, names):
     async def main():
@@ -304,6 +307,7 @@ def test_older_class_that_meets_the_version_votes_and_forwards_but_is_never_repa
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_old_branch_can_be_deleted_once_its_version_is_no_longer_needed():
     async def scenario(cluster):
         await cluster.book("a")
@@ -355,6 +359,7 @@ class Doubling(Book):
         return super().apply([change[0], change[1] * context.version], context)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", [TcpTransport, HttpTransport, GrpcTransport])
 def test_custom_state_declares_a_version(tmp_path, transport):
     async def main():

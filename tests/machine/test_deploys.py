@@ -50,6 +50,7 @@ def written(tmp_path_factory):
     return base
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("form", "edits", "cause"),
     [
@@ -84,6 +85,7 @@ def test_lossy_version_is_refused_and_rollback_works(written, tmp_path, form, ed
     assert run(reopen(base, version().Shop())) == TRADED
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("form", ["log", "snapshot"])
 @pytest.mark.parametrize(
     "edits",
@@ -105,12 +107,14 @@ def test_compatible_version_and_its_rollback_keep_the_state(written, tmp_path, f
     assert run(reopen(base, version().Shop())) == TRADED
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("edits", [('"none"', '"n/a"'), (NOTE, "note: str"), ("= 5", "= 6")])
 def test_defaults_can_change_after_a_snapshot(written, tmp_path, edits):
     base = shutil.copytree(written / "snapshot", tmp_path / "copy")
     assert run(reopen(base, version(*edits).Shop())) == TRADED
 
 
+@pytest.mark.slow
 def test_removed_attribute_is_kept_until_retired(written, tmp_path):
     base = shutil.copytree(written / "snapshot", tmp_path / "copy")
     removed = ("total: int = 5", "")
@@ -161,6 +165,7 @@ def test_invalid_call_fails_only_for_its_client_and_is_never_applied_later(tmp_p
     run(main())
 
 
+@pytest.mark.slow
 def test_documented_procedure_replaces_a_method_and_admits_a_new_member(tmp_path):
     charge = "    def charge(self, cents: int):\n        self.total += cents\n\n    def count"
     first = version()
@@ -186,6 +191,7 @@ def test_documented_procedure_replaces_a_method_and_admits_a_new_member(tmp_path
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("snapshot", ["clean stop", "call"])
 def test_only_voter_can_remove_a_method_once_it_has_taken_a_snapshot(tmp_path, snapshot):
     app, removed = version(), version("(Machine", "(Machine, version=2", "def pay", "def _gone")
@@ -206,6 +212,7 @@ def test_only_voter_can_remove_a_method_once_it_has_taken_a_snapshot(tmp_path, s
     run(main())
 
 
+@pytest.mark.slow
 def test_old_member_is_repaired_after_a_call_of_a_newer_method(tmp_path):
     new = version(*NEW_METHOD)
 
@@ -237,6 +244,7 @@ def test_old_member_serves_nothing_rather_than_lose_a_newer_field(tmp_path):
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("master", "ac")
 def test_call_that_would_stop_the_majority_is_rejected(tmp_path, master):
     new = version(*NEW_METHOD, *NEW_FIELD, "rebate: int)", "rebate: int, tax: int = 0)")
@@ -266,6 +274,7 @@ def test_call_that_would_stop_the_majority_is_rejected(tmp_path, master):
     run(main())
 
 
+@pytest.mark.slow
 def test_members_with_different_defaults_use_those_of_the_caller(tmp_path):
     old, new = version(), version("copies: int = 1", "copies: int = 10")
 
@@ -331,6 +340,7 @@ def test_unchanged_nondeterministic_program_starts_and_logs_an_error(tmp_path, c
     assert "the state machine is not deterministic" in caplog.text
 
 
+@pytest.mark.slow
 def test_diverged_member_starts_with_the_correct_program(tmp_path):
     async def main():
         async with cluster(tmp_path, "abc") as members:

@@ -111,6 +111,7 @@ async def after_crash(held, path):
 # -- ids
 
 
+@pytest.mark.slow
 def test_context_values_are_distinct_and_equal_on_all_members(tmp_path):
     async def main():
         async with shops(tmp_path, "abc") as held:
@@ -139,6 +140,7 @@ def test_context_values_survive_a_snapshot_and_a_replay(tmp_path, caplog):
 # -- nondeterminism
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("names", ["a", "abc"])
 def test_each_member_reports_a_random_id_at_the_first_call(tmp_path, caplog, names):
     async def main():
@@ -149,6 +151,7 @@ def test_each_member_reports_a_random_id_at_the_first_call(tmp_path, caplog, nam
     run(main())
 
 
+@pytest.mark.slow
 def test_replay_blames_the_method_and_leaves_the_check_to_live_calls(tmp_path, caplog):
     async def main():
         async with shops(tmp_path, "a") as held:
@@ -177,6 +180,7 @@ def test_steady_calls_are_checked_only_when_due(tmp_path, monkeypatch):
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", [Shop.pick, Shop.mark])
 def test_divergence_of_equal_programs_blames_the_method(tmp_path, caplog, method):
     async def main():
@@ -202,6 +206,7 @@ class OtherShop(Shop):
         return 0
 
 
+@pytest.mark.slow
 def test_divergence_of_other_programs_explains_deploys(tmp_path, caplog):
     async def main():
         async with shops(tmp_path, "ab", b=OtherShop) as held:
@@ -216,6 +221,7 @@ def test_divergence_of_other_programs_explains_deploys(tmp_path, caplog):
 # -- tracebacks
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("caller", ["a", "b"])
 def test_each_caller_gets_the_traceback_of_its_own_call(tmp_path, caller):
     async def main():
@@ -293,6 +299,7 @@ def test_blocking_caller_gets_the_traceback(tmp_path):
     assert "in _price_of" in text_of(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_session", [False, True])
 def test_member_logs_each_traceback_of_external_clients_once(tmp_path, caplog, has_session):
     async def main():

@@ -141,6 +141,7 @@ def test_digests_do_not_depend_on_the_hash_seed():
         assert output.strip() == expected
 
 
+@pytest.mark.slow
 def test_digests_do_not_depend_on_set_order_or_batches(monkeypatch):
     expected = random_digests()
     assert random_digests(backwards=True) == expected
@@ -157,6 +158,7 @@ def test_slow_and_fast_paths_agree(monkeypatch):
     assert of(value) == expected
 
 
+@pytest.mark.slow
 def test_restored_random_state_has_equal_digests():
     for seed in range(100):
         rng, made, bank = Random(seed), [], Bank()
@@ -235,6 +237,7 @@ def test_different_values_have_different_digests():
         assert first != second, (one, other)
 
 
+@pytest.mark.slow
 def test_every_permutation_has_its_own_digest():
     for make in (list, lambda order: dict(enumerate(order))):
         assert len({of(make(order))["value"] for order in permutations(range(6))}) == 720
@@ -341,6 +344,7 @@ def test_shared_objects_are_not_a_cycle():
     assert of(nodes) == of([deepcopy(node) for node in nodes])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "make",
     [

@@ -148,6 +148,7 @@ def test_value_that_cannot_be_divided_is_restored(decoded_sizes, annotation, val
     assert installed(snapshot, annotation).value == value
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow_with(piece_bytes=[1])
 @pytest.mark.parametrize("piece_bytes", [1, 9, 60])
 def test_random_states_are_restored_exactly_from_pieces(monkeypatch, piece_bytes):
@@ -194,6 +195,7 @@ def test_error_names_the_position_in_the_whole_value(decoded_sizes):
         installed(snapshot, dict[str, list[int]])
 
 
+@pytest.mark.slow
 def test_corrupt_snapshot_has_the_same_outcome_in_pieces(monkeypatch):
     snapshot = holding(Depot, Depot("d", Shelf(LINES[:40]), {"a": 1})).snapshot()
     rng, errors = Random(0), set()

@@ -30,6 +30,7 @@ RETURNS_ORDERS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", [TcpTransport, HttpTransport, GrpcTransport])
 def test_changed_argument_type_does_not_stop_the_majority(tmp_path, transport):
     old, new = version(), version("rebate: int", "rebate: int | None")
@@ -112,6 +113,7 @@ def test_absent_member_does_not_count_as_accepting_a_call(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "record",
     [
@@ -164,6 +166,7 @@ def test_call_made_before_the_first_election_keeps_its_signature(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_first_call_after_a_restart_keeps_the_defaults_of_its_caller(tmp_path):
     new = version("copies: int = 1", "copies: int = 10")
 

@@ -75,6 +75,7 @@ def test_json_hooks_keep_a_model():
     assert msgspec.json.decode(data, type=list[Line], dec_hook=json_dec_hook) == [LINE]
 
 
+@pytest.mark.slow
 def test_machine_works_without_pydantic():
     program = (
         "import sys; sys.modules['pydantic'] = None\n"

@@ -138,6 +138,7 @@ def test_value_of_the_host_is_logged_beside_one_from_the_parent():
     assert replicated(HostInvoice, {"part": {}}).part.currency == "EUR"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("odds", [0.5, 0.03])
 def test_random_choice_is_not_taken_for_a_change_by_the_parent(odds):
     chance = random.Random(1)

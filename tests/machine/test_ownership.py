@@ -202,6 +202,7 @@ def test_change_of_each_kind_of_object_is_undone(value, change):
     assert pickle.dumps(machine.value) == pickle.dumps(copy.deepcopy(value))
 
 
+@pytest.mark.slow
 def test_random_changes_are_undone_exactly():
     for seed in range(100):
         rng, made = Random(seed), []
@@ -461,6 +462,7 @@ def test_signal_handler_may_read_during_a_check_or_a_write(till, owner):
     assert len(seen) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("patch", ["", "gevent.monkey.patch_all()"])
 def test_greenlet_may_write_while_a_checked_one_waits(patch):
     pytest.importorskip("gevent")
@@ -577,6 +579,7 @@ print(fingerprint(till).hex())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("level", levels_from(4))
 def test_fingerprint_equals_that_of_the_release_without_guards(level, tmp_path_factory):

@@ -195,6 +195,7 @@ def test_custom_state_refuses_changes_and_awaited_queries(tmp_path):
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("define", [dataclass(frozen=True), attrs.frozen, attrs.define])
 def test_record_classes_arrive_and_can_be_printed(tmp_path, define):
     @define

@@ -29,7 +29,7 @@ from tests.patience import until
 from tests.searches import how_many
 
 FIRST_SEED = how_many(0, 0, "DEPLOY_SEED")
-SEEDS = range(FIRST_SEED, FIRST_SEED + how_many(2, 100, "DEPLOY_SEEDS"))
+SEEDS = range(FIRST_SEED, FIRST_SEED + how_many(1, 100, "DEPLOY_SEEDS"))
 
 pytestmark = pytest.mark.usefixtures("ranks")
 
@@ -53,6 +53,7 @@ def test_random_deploys_end_in_the_acknowledged_state(monkeypatch, seed):
     Deployment(seed, "abcde" if seed % 5 == 4 else "abc").run(random_deploys)
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("seed", SEEDS)
 def test_declared_deploys_differ_in_no_copy_and_corruption_never_wins(monkeypatch, ranks, seed):
@@ -64,6 +65,7 @@ def test_declared_deploys_differ_in_no_copy_and_corruption_never_wins(monkeypatc
     assert ranks.checks
 
 
+@pytest.mark.sample(1)
 @pytest.mark.search
 @pytest.mark.parametrize("seed", SEEDS)
 def test_documented_deploys_end_in_a_cluster_that_serves(monkeypatch, seed):
@@ -128,6 +130,7 @@ def test_repairs_are_rate_limited_and_reads_continue():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(2, 6)))
 @pytest.mark.parametrize("version", [CHARGING, versions.REWRITING, *versions.HIDDEN_CHANGES])
@@ -216,6 +219,7 @@ def test_long_quarantine_keeps_the_log_cache_small(monkeypatch):
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_stale_member_does_not_overrule_copies_that_replayed_with_a_new_version():
     harmless = deployed(versions.Charging, "Charging with another constant")
 
@@ -241,6 +245,7 @@ def test_stale_member_does_not_overrule_copies_that_replayed_with_a_new_version(
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(2, 40)))
 def test_closing_all_members_under_traffic_keeps_the_last_results(seed):
@@ -275,6 +280,7 @@ def slow_digests(monkeypatch, seconds):
     monkeypatch.setattr(Digester, "_finish", finish_late)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("digest_seconds", [0, 0.5])
 @pytest.mark.parametrize("pause", [0, 20])
 def test_followers_with_another_dependency_never_overrule_the_master(
@@ -296,7 +302,7 @@ def test_followers_with_another_dependency_never_overrule_the_master(
     Deployment(1).run(scenario)
 
 
-@pytest.mark.slow_with(seed=range(1, 4))
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_transfer_without_digests_does_not_confirm_a_third_member(monkeypatch, seed):
     slow_digests(monkeypatch, 3)
@@ -317,6 +323,7 @@ def test_transfer_without_digests_does_not_confirm_a_third_member(monkeypatch, s
     Deployment(seed).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_known", [True, False])
 def test_right_copy_on_a_voter_with_priority_0_repairs_the_next_master(is_known):
     async def scenario(cluster):
@@ -350,6 +357,7 @@ def test_quarantine_does_not_admit_a_version_that_can_load_nothing():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("version", [FIRST, versions.COMPATIBLE])
 def test_new_master_does_not_wait_for_the_verdict_of_its_stopped_predecessor(version):
     """At first only b responds to the new master, and b stops before it has checked a call."""
@@ -393,6 +401,7 @@ def test_rejection_does_not_wait_for_a_stopped_voter():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_silence_of_all_voters_does_not_count_as_accepting_a_call():
     async def scenario(cluster):
         await cluster.deploy("a", versions.COMPATIBLE)

@@ -24,6 +24,7 @@ class Point(TypedDict):
     x: int
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [3, 20, 4000])
 def test_random_states_are_restored_exactly(monkeypatch, step):
     monkeypatch.setattr(encoder, "STEP_OBJECTS", step + 1)

@@ -18,6 +18,7 @@ TEST = "from subject import *\n\n\ndef test():\n    assert is_less(3, add(2, 2))
 LATE_IMPORT = "def test():\n    import subject as s\n    assert s.is_less(3, s.add(2, 2))\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("test", [TEST, LATE_IMPORT], ids=["early import", "late import"])
 def test_survivors_and_uncovered_mutants_are_listed(tmp_path, test):
     (tmp_path / "subject.py").write_text(SOURCE + UNUSED)

@@ -42,6 +42,7 @@ def cluster_ids(*participants: Participant[Book]) -> set[str]:
     return {participant.status().cluster_id for participant in participants}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["abc", "cab", "bca"])
 def test_cluster_forms_when_last_listed_member_starts(
     tmp_path: Path, members: Members, order: str
@@ -167,6 +168,7 @@ def test_bootstrap_resumes_after_crash(tmp_path: Path, members: Members) -> None
     run(main())
 
 
+@pytest.mark.slow
 def test_losing_bootstrapping_member_early_requires_empty_directories(
     tmp_path: Path, members: Members
 ) -> None:
@@ -270,6 +272,7 @@ def test_init_master_is_refused_when_member_list_is_given(tmp_path: Path, member
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("waits", [True, False])
 def test_wiped_first_member_does_not_bootstrap_second_cluster(
     tmp_path: Path, members: Members, waits: bool, monkeypatch: pytest.MonkeyPatch

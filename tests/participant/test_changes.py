@@ -528,6 +528,7 @@ def test_timed_out_change_is_still_applied_on_master(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_close_fails_pending_calls(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:

@@ -61,6 +61,7 @@ async def works(bank: Cluster) -> None:
     assert bank["a"].is_master
 
 
+@pytest.mark.slow
 def test_disk_failure_in_one_cluster_does_not_affect_another(tmp_path: Path) -> None:
     async def main() -> None:
         files = FaultyFiles()
@@ -79,6 +80,7 @@ def test_disk_failure_in_one_cluster_does_not_affect_another(tmp_path: Path) -> 
     run(main())
 
 
+@pytest.mark.slow
 def test_member_removal_or_failure_does_not_affect_another_cluster(tmp_path: Path) -> None:
     async def main() -> None:
         async with neighbours(tmp_path, FaultyFiles()) as (shop, bank):

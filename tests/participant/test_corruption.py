@@ -74,6 +74,7 @@ def used_bytes(path: str) -> int:
     return len(Path(path).read_bytes().rstrip(b"\0"))
 
 
+@pytest.mark.slow
 def test_intact_member_is_elected_with_help_of_corrupt_member(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=STEADY) as held:
@@ -159,6 +160,7 @@ def test_corrupt_snapshot_falls_back_to_older_one(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_member_with_both_snapshots_corrupt_is_repaired_from_others(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=SMALL) as held:

@@ -252,6 +252,7 @@ class Fragile(EventHandler):
             raise RuntimeError("cannot commit")
 
 
+@pytest.mark.slow
 def test_another_member_leads_if_handler_raises_on_becoming_master(tmp_path: Path) -> None:
     """C-66."""
 

@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from clusterconsensus import ElectionError, NoMasterError, Role
 from clusterconsensus.consensus.types import member_id_of
@@ -104,6 +105,7 @@ def test_even_split_elects_no_master(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_voter_that_receives_nothing_does_not_disrupt_cluster(tmp_path: Path) -> None:
     """C-55: probes do not raise ballots, and followers keep an active master."""
 
@@ -129,6 +131,7 @@ def test_voter_that_receives_nothing_does_not_disrupt_cluster(tmp_path: Path) ->
     run(main())
 
 
+@pytest.mark.slow
 def test_cluster_works_when_only_one_member_reaches_both_others(tmp_path: Path) -> None:
     """E12: the one in the middle is connected to a majority."""
 
@@ -145,6 +148,7 @@ def test_cluster_works_when_only_one_member_reaches_both_others(tmp_path: Path) 
     run(main())
 
 
+@pytest.mark.slow
 def test_wait_for_master_returns_master_or_times_out(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:

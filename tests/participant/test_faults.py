@@ -75,6 +75,7 @@ def test_single_member_resumes_after_full_disk(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("place", ["master", "follower"])
 def test_full_disk_on_one_member_does_not_stop_cluster(tmp_path: Path, place: str) -> None:
     async def main() -> None:
@@ -165,6 +166,7 @@ def test_sync_failure_propagates_from_async_with(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("place", ["master", "follower"])
 def test_sync_failure_on_one_member_does_not_stop_cluster(tmp_path: Path, place: str) -> None:
     async def main() -> None:
@@ -196,6 +198,7 @@ def test_sync_failure_on_one_member_does_not_stop_cluster(tmp_path: Path, place:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_master_whose_disk_hangs_is_replaced(tmp_path: Path) -> None:
     """C-26, E9: heartbeats do not wait for the disk, but leadership depends on it."""
 
@@ -235,6 +238,7 @@ class Tired(Book):
         return super().apply(change, context)
 
 
+@pytest.mark.slow
 def test_memory_error_stops_member_and_change_is_applied_after_restart(
     tmp_path: Path,
 ) -> None:

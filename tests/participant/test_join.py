@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from clusterconsensus import (
     MembershipError,
     MembershipPendingError,
@@ -17,6 +19,7 @@ from tests.participant.helpers import FAST, cluster, error_of, run
 from tests.patience import until
 
 
+@pytest.mark.slow
 def test_members_join_through_the_master_or_a_follower(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
@@ -34,6 +37,7 @@ def test_members_join_through_the_master_or_a_follower(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_several_members_join_concurrently(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
@@ -47,6 +51,7 @@ def test_several_members_join_concurrently(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_learner_is_promoted_when_it_joins_again_as_voter(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:

@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from clusterconsensus import ReadFailedError, SettingsError
 from clusterconsensus.runtime.environment import Environment
@@ -51,6 +52,7 @@ def test_lease_read_on_master_sends_no_messages(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_partitioned_master_stops_serving_reads_when_lease_expires(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=SHORT) as held:

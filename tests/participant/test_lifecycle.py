@@ -472,6 +472,7 @@ def test_cancelling_the_close_does_not_stop_it(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_state_survives_rolling_restart(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:

@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from clusterconsensus import (
     Member,
@@ -60,6 +61,7 @@ def test_add_works_through_any_member_and_is_idempotent(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_several_members_are_added_concurrently(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:
@@ -76,6 +78,7 @@ def test_several_members_are_added_concurrently(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_member_is_added_under_constant_load(tmp_path: Path) -> None:
     """C-36."""
 
@@ -97,6 +100,7 @@ def test_a_member_is_added_under_constant_load(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_add_stays_pending_until_unreachable_member_starts(tmp_path: Path) -> None:
     """The pending request is harmless, and the member may start later."""
 
@@ -201,6 +205,7 @@ def test_adding_a_member_again_that_lost_its_disk_is_refused(tmp_path: Path) -> 
     run(main())
 
 
+@pytest.mark.slow
 def test_adding_existing_stopped_member_succeeds(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -236,6 +241,7 @@ def test_wiped_member_does_not_count_toward_majority(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_lagging_member_gets_evicted_entries_from_journal(tmp_path: Path) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(STEADY, log_cache_bytes=16 * KIB, segment_bytes=64 * KIB)
@@ -262,6 +268,7 @@ def test_lagging_member_gets_evicted_entries_from_journal(tmp_path: Path) -> Non
     run(main())
 
 
+@pytest.mark.slow
 def test_two_clusters_share_one_transport(tmp_path: Path) -> None:
     async def main() -> None:
         ports = Ports()
@@ -378,6 +385,7 @@ def test_a_member_removes_itself(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_the_master_is_removed_under_load_and_no_change_fails(tmp_path: Path) -> None:
     """M7."""
 
@@ -430,6 +438,7 @@ async def is_removed(participant: Participant[Book]) -> None:
     await until(lambda: participant.status().role is Role.REMOVED)
 
 
+@pytest.mark.slow
 def test_non_electable_member_learns_of_removal_after_restart(tmp_path: Path) -> None:
     """M8: c has the priority 0, d is a learner, and the journal of e is damaged meanwhile."""
 
@@ -460,6 +469,7 @@ def test_non_electable_member_learns_of_removal_after_restart(tmp_path: Path) ->
     run(main())
 
 
+@pytest.mark.slow
 def test_change_leaving_too_few_live_voters_is_refused(tmp_path: Path) -> None:
     """M9."""
 
@@ -521,6 +531,7 @@ def test_error_names_unknown_member_id(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_wiped_member_is_replaced_under_load(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -549,6 +560,7 @@ def test_a_wiped_member_is_replaced_under_load(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_live_member_cannot_be_replaced_by_process_with_same_id(tmp_path: Path) -> None:
     """Not by a process at another address either, whose connections say nothing about it."""
 
@@ -573,6 +585,7 @@ def test_live_member_cannot_be_replaced_by_process_with_same_id(tmp_path: Path) 
     run(main())
 
 
+@pytest.mark.slow
 def test_member_is_demoted_and_promoted_again(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -614,6 +627,7 @@ def test_learner_cannot_lead_or_count_toward_majority(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_member_moves_to_another_address(tmp_path: Path) -> None:
     """I5."""
 
@@ -641,6 +655,7 @@ def test_a_member_moves_to_another_address(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_master_emits_catch_up_progress_of_new_member(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:

@@ -29,6 +29,7 @@ async def start(
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rotated", [False, True])
 def test_cluster_recovers_when_all_addresses_change(tmp_path: Path, rotated: bool) -> None:
     """This includes members that swap addresses."""
@@ -57,6 +58,7 @@ def test_cluster_recovers_when_all_addresses_change(tmp_path: Path, rotated: boo
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("listed", [True, False])
 @pytest.mark.parametrize("mover", "ac")
 def test_member_restarted_at_new_address_rejoins(tmp_path: Path, mover: str, listed: bool) -> None:
@@ -84,6 +86,7 @@ def test_member_restarted_at_new_address_rejoins(tmp_path: Path, mover: str, lis
     run(main())
 
 
+@pytest.mark.slow
 def test_member_with_empty_log_rejoins_from_new_address(tmp_path: Path) -> None:
     """It knows its cluster id, but knows the members only from its list."""
 
@@ -107,6 +110,7 @@ def test_member_with_empty_log_rejoins_from_new_address(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_outdated_member_list_does_not_move_reachable_member(tmp_path: Path) -> None:
     """This holds whichever members are running or were restarted."""
 

@@ -134,6 +134,7 @@ def test_clean_start_and_stop_log_no_warning(tmp_path, log):
     assert len(log(logging.INFO)) < 40
 
 
+@pytest.mark.slow
 def test_status_shows_progress_of_replacement_member(tmp_path):
     async def main():
         async with cluster(tmp_path, "abc") as held:

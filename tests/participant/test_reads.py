@@ -122,6 +122,7 @@ def test_local_read_requires_prior_contact_with_master(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_read_on_lagging_member_waits_for_catch_up(tmp_path: Path) -> None:
     """L3: the read waits for the entries that the follower lacks."""
 
@@ -187,6 +188,7 @@ def test_cancelled_reads_do_not_count_toward_pending_limit(tmp_path: Path) -> No
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["a", "b"])
 def test_a_thousand_reads_cost_few_messages(tmp_path: Path, name: str) -> None:
     async def main() -> None:

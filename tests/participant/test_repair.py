@@ -78,6 +78,7 @@ async def form(members, *states, **options):
         await members["a"].add_participant(members.member(name))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("transport", [TcpTransport, HttpTransport, GrpcTransport])
 def test_followers_that_agree_with_each_other_are_repaired_from_the_master(tmp_path, transport):
     async def main():
@@ -98,6 +99,7 @@ def test_followers_that_agree_with_each_other_are_repaired_from_the_master(tmp_p
     run(main())
 
 
+@pytest.mark.slow
 def test_repair_is_reported_and_keeps_the_diverged_state(tmp_path, caplog):
     async def main():
         async with cluster(tmp_path) as members:
@@ -152,6 +154,7 @@ def test_member_that_cannot_be_repaired_counts_towards_the_majority(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_reads_wait_for_the_repair_until_they_time_out_or_the_member_closes(tmp_path):
     async def main():
         async with cluster(tmp_path) as members:
@@ -173,6 +176,7 @@ def test_reads_wait_for_the_repair_until_they_time_out_or_the_member_closes(tmp_
     run(main())
 
 
+@pytest.mark.slow
 def test_member_that_cannot_decode_a_change_is_repaired(tmp_path):
     async def main():
         async with cluster(tmp_path, "ab") as members:
@@ -211,6 +215,7 @@ def test_elect_command_passes_over_a_member_without_a_copy_and_warns(tmp_path, c
     assert "replace the acknowledged ones" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_closing_master_repairs_its_successor(tmp_path):
     async def main():
         async with cluster(tmp_path) as members:
@@ -223,6 +228,7 @@ def test_closing_master_repairs_its_successor(tmp_path):
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", [Digested, Till])
 @pytest.mark.parametrize("changed", "ac")
 def test_copy_that_was_changed_behind_the_log_is_repaired(tmp_path, kind, changed):
@@ -335,6 +341,7 @@ def test_bit_flip_in_a_store_master_is_outvoted_under_steady_writes(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_watch_that_is_opened_during_a_quarantine_fails(tmp_path):
     async def main():
         async with store_follower(tmp_path) as store:
@@ -366,6 +373,7 @@ def test_running_machine_changes_only_through_call(tmp_path):
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_start_that_gets_no_repair_frees_the_directory(tmp_path, is_cancelled):
     async def main():
@@ -415,6 +423,7 @@ def test_follower_returns_the_large_results_of_the_master(tmp_path, kind):
     run(main())
 
 
+@pytest.mark.slow
 def test_restarts_and_transfers_do_not_digest_a_large_custom_state(tmp_path, monkeypatch):
     monkeypatch.setattr(digester, "BYTES_PER_SECOND", 1)
     digests = []
@@ -446,6 +455,7 @@ def test_restarts_and_transfers_do_not_digest_a_large_custom_state(tmp_path, mon
     run(main())
 
 
+@pytest.mark.slow
 def test_states_are_not_digested_for_a_master_that_has_no_digest(tmp_path):
     class Counting(Book):
         digests = 0
@@ -486,6 +496,7 @@ def test_offline_commands_warn_about_the_directory_of_a_diverged_member(tmp_path
             assert ("has diverged" in capsys.readouterr().err) == (name == "c")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("calls", range(20, 25))
 def test_members_that_close_together_apply_every_acknowledged_change(tmp_path, calls):
     """Whichever majority starts next, one of its copies needs no replay by the next version."""

@@ -41,6 +41,7 @@ async def write(held: Cluster, by: str, count: int, size: int = 2_000) -> None:
         await held[by].submit("y" * size if size else ["x", number])
 
 
+@pytest.mark.slow
 def test_cluster_restarts_from_snapshot_and_compacted_log(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=SMALL) as held:

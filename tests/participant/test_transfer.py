@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from clusterconsensus import BecameMaster, LostMaster, MembershipError, Role, SettingsError
 from tests.participant.helpers import FAST, STEADY, Cluster, cluster, error_of, run
@@ -19,6 +20,7 @@ async def leads(held: Cluster, name: str) -> None:
     await until(lambda: held[name].is_master)
 
 
+@pytest.mark.slow
 def test_any_member_can_transfer_mastership_to_named_member(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -37,6 +39,7 @@ def test_any_member_can_transfer_mastership_to_named_member(tmp_path: Path) -> N
     run(main())
 
 
+@pytest.mark.slow
 def test_transfer_without_target_changes_master_exactly_once(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -51,6 +54,7 @@ def test_transfer_without_target_changes_master_exactly_once(tmp_path: Path) -> 
     run(main())
 
 
+@pytest.mark.slow
 def test_no_change_fails_while_the_mastership_moves_under_load(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -78,6 +82,7 @@ def test_no_change_fails_while_the_mastership_moves_under_load(tmp_path: Path) -
     run(main())
 
 
+@pytest.mark.slow
 def test_handover_does_not_wait_for_election_timeout(tmp_path: Path) -> None:
     """E is far longer than the test may take."""
 
@@ -114,6 +119,7 @@ def test_transfer_to_ineligible_member_fails_with_reason(tmp_path: Path) -> None
     run(main())
 
 
+@pytest.mark.slow
 def test_transfer_to_partitioned_member_fails_without_losing_changes(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -190,6 +196,7 @@ def test_transfer_returns_only_after_new_master_is_elected(tmp_path: Path) -> No
     run(main())
 
 
+@pytest.mark.slow
 def test_member_with_highest_priority_becomes_master_automatically(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=QUICK) as held:
@@ -208,6 +215,7 @@ def test_member_with_highest_priority_becomes_master_automatically(tmp_path: Pat
     run(main())
 
 
+@pytest.mark.slow
 def test_a_member_with_priority_0_follows_and_never_leads(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab", settings=FAST) as held:

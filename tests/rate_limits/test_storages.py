@@ -72,6 +72,7 @@ def set_clock(store, *times):
     wrapped(store).internals.wall_clock = lambda: next(remaining, times[-1])
 
 
+@pytest.mark.sample(1)
 @STRATEGIES
 def test_concurrent_hits_of_three_hosts_get_exactly_the_limit(limiter_of, strategy, tmp_path):
     with served(tmp_path) as (_, address), contextlib.ExitStack() as stack:
@@ -84,6 +85,7 @@ def test_concurrent_hits_of_three_hosts_get_exactly_the_limit(limiter_of, strate
         assert limiters[0].hit(TEN, "bob")
 
 
+@pytest.mark.sample(1)
 @STRATEGIES
 def test_limit_reports_what_remains_and_its_keys_expire(limiter_of, strategy, store):
     limiter = limiter_of(store, strategy)
@@ -98,6 +100,7 @@ def test_limit_reports_what_remains_and_its_keys_expire(limiter_of, strategy, st
     assert limiter.hit(TEN, cost=10)
 
 
+@pytest.mark.sample(1)
 @STRATEGIES
 def test_clear_affects_one_key_and_reset_all_limits(limiter_of, strategy, store, monkeypatch):
     monkeypatch.setattr(rate_limits, "RESET_STEP", 2)
@@ -110,6 +113,7 @@ def test_clear_affects_one_key_and_reset_all_limits(limiter_of, strategy, store,
     assert [kv.key for kv in store.range("counter/").kvs] == [b"counter/limits"]
 
 
+@pytest.mark.sample(1)
 @STRATEGIES
 def test_keys_of_any_text_and_length_are_distinct_and_short(limiter_of, strategy, store):
     limiter, once = limiter_of(store, strategy), parse("1 per hour")
@@ -149,6 +153,7 @@ def test_refused_hits_of_a_sliding_window_write_nothing(limiter_of, store):
     assert store.range().revision == revision
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("readings", [1, 2], ids=["during the read", "during the addition"])
 def test_hit_that_outlasts_its_window_counts_in_the_next(limiter_of, store, readings):
     storage = limiter_of(store).storage
@@ -190,6 +195,7 @@ def test_check_of_a_lazy_store_without_variables_fails(monkeypatch):
         assert not Storage(store=store).check()
 
 
+@pytest.mark.slow
 def test_thousand_concurrent_async_hits_get_exactly_the_limit():
     async def main():
         async with TemporaryStore() as store:

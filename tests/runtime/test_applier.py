@@ -373,6 +373,7 @@ def logs(draw: st.DrawFn) -> list[Entry]:
     return entries
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @settings(max_examples=how_many(20, 60), deadline=None)
 @given(logs())
@@ -472,6 +473,7 @@ def install(member: Member, taken: Capture) -> None:
     member.applier.end_install(installed)
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @settings(max_examples=how_many(20, 60), deadline=None)
 @given(logs(), st.integers(0, 8), st.integers(0, 8))

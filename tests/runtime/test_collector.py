@@ -59,6 +59,7 @@ def run_alone(scenario, before=""):
         assert process.wait(PATIENCE) == 0
 
 
+@pytest.mark.slow
 def test_many_keys_and_short_lived_garbage_cause_no_full_collection():
     run_alone("""
         collector.MIN_SPARE_BYTES = 1024 * MIB
@@ -86,6 +87,7 @@ def test_long_lived_cyclic_garbage_is_bounded():
     """)
 
 
+@pytest.mark.slow
 def test_many_live_objects_cause_one_full_collection():
     run_alone("""
         kept = [[] for _ in range(2 * len(gc.get_objects()) + collector.SPARE_OBJECTS)]
@@ -95,6 +97,7 @@ def test_many_live_objects_cause_one_full_collection():
     """)
 
 
+@pytest.mark.slow
 def test_loading_a_state_causes_no_collection_that_visits_all_of_it():
     run_alone("""
         from clusterconsensus.util.memory import is_building, long_lived_allocations
@@ -127,6 +130,7 @@ def test_tuples_of_a_loading_state_are_untracked_before_a_full_collection():
     """)
 
 
+@pytest.mark.slow
 def test_young_collection_visits_a_bounded_part_of_new_lists():
     run_alone("""
         from clusterconsensus.util.short_collections import STEP_ITEMS
@@ -144,6 +148,7 @@ def test_young_collection_visits_a_bounded_part_of_new_lists():
     """)
 
 
+@pytest.mark.slow
 def test_state_is_counted_once_after_it_is_loaded():
     run_alone("""
         from clusterconsensus.util.memory import long_lived_allocations
@@ -198,7 +203,7 @@ LEAK = """
         collector.COUNT_SECONDS = 1000"""
 
 
-@pytest.mark.slow_with(freed=[300])
+@pytest.mark.slow
 @has_proc
 @pytest.mark.parametrize(
     ("live", "freed", "gauge"),
@@ -231,6 +236,7 @@ def test_cycles_of_small_objects_do_not_add_more_with_each_collection():
     """)
 
 
+@pytest.mark.slow
 @has_proc
 def test_garbage_is_collected_when_the_store_shrinks():
     run_alone("""
@@ -243,6 +249,7 @@ def test_garbage_is_collected_when_the_store_shrinks():
     """)
 
 
+@pytest.mark.slow
 def test_full_collection_does_not_visit_lists_of_keys_but_frees_cycles_through_lists():
     run_alone("""
         blocks, visited = [[b"key"] * 1000 for _ in range(200)], []
@@ -279,6 +286,7 @@ def test_loading_a_state_interrupts_a_full_collection():
     """)
 
 
+@pytest.mark.slow
 @has_proc
 def test_measuring_the_memory_opens_no_file():
     """Each system call lets a busy thread delay the event loop."""
@@ -292,6 +300,7 @@ def test_measuring_the_memory_opens_no_file():
     """)
 
 
+@pytest.mark.slow
 def test_collections_continue_without_a_free_file_descriptor():
     run_alone("""
         import resource
@@ -302,6 +311,7 @@ def test_collections_continue_without_a_free_file_descriptor():
     """)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "start",
     [
@@ -333,6 +343,7 @@ def test_embedded_member_leaves_the_collector_alone(shared, tmp_path):
         assert settings() == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_full", [False, True])
 def test_collector_does_not_break_a_tuple_that_another_thread_is_building(is_full):
     """Python cannot resize such a tuple while the result of ``gc.get_objects`` refers to it."""
@@ -362,6 +373,7 @@ def test_collector_does_not_break_a_tuple_that_another_thread_is_building(is_ful
     """)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "proxy",
     ["weakref.proxy(set())", "type('Lazy', (), {'__class__': property(lambda _: 1 / 0)})()"],
@@ -384,6 +396,7 @@ def test_failing_proxy_does_not_prevent_collections(proxy):
     """)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc keeps the gaps")
 @has_proc
 def test_gaps_in_the_heap_are_returned_to_the_system():
@@ -403,6 +416,7 @@ def test_gaps_in_the_heap_are_returned_to_the_system():
     """)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("frozen", "interval"), [(0, 45), (3600, 3600)])
 def test_cost_of_returning_memory_sets_its_interval(frozen, interval):
     run_alone(f"""
@@ -422,6 +436,7 @@ def test_cost_of_returning_memory_sets_its_interval(frozen, interval):
     """)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("ctypes", ["None", "types.SimpleNamespace(pythonapi=object())"])
 def test_collections_continue_without_ctypes_or_glibc(ctypes):
     scenario = """

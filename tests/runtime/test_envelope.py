@@ -269,6 +269,7 @@ def test_undecodable_message_is_dropped(data: bytes) -> None:
     assert own.dropped == {"garbled": 1}
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_are_dropped_without_exception(data: bytes) -> None:
     own = gate()
@@ -276,12 +277,14 @@ def test_arbitrary_bytes_are_dropped_without_exception(data: bytes) -> None:
     assert sum(own.dropped.values()) == 1
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=60))
 def test_arbitrary_body_after_valid_header_never_raises(body: bytes) -> None:
     own = gate()
     own.admit(EnvelopeValidator(B, DISK_B, "c1").header("a", DISK_A) + body)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_a_good_message_with_one_byte_altered_never_raises(data: st.DataObject) -> None:
     entry = Entry.make(1, BALLOT, EntryKind.CHANGES, 1.0, b"payload")

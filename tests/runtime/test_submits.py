@@ -342,6 +342,7 @@ def test_idle_submit_queue_keeps_no_attempt_state() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_pending_table_shrinks_after_burst() -> None:
     async def main() -> None:
         bench = Bench(max_pending_changes=40_000).serve()
@@ -468,6 +469,7 @@ def test_completed_submits_release_all_memory() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_resend_records_are_released_when_submit_completes() -> None:
     async def main() -> None:
         bench = Bench().serve(B)
@@ -552,6 +554,7 @@ class World:
             bench.lead(rng.choice([NO_MEMBER, B]))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(5, 25)))
 def test_random_schedules_apply_changes_at_most_once_with_correct_outcomes(seed: int) -> None:

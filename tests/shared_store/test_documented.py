@@ -84,6 +84,7 @@ def test_settings(store):
     until(lambda: names["settings"]["page-size"] == 70)
 
 
+@pytest.mark.slow
 def test_expiring_key_and_rate_limit(store):
     def is_allowed():
         return run(example("A rate limit", 1), store=store, user="ada")["allowed"]

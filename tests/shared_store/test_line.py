@@ -271,6 +271,7 @@ def test_idle_session_is_replaced_and_ends(store, host, monkeypatch):
     assert len(client_sessions(host)) <= before + 1
 
 
+@pytest.mark.slow
 def test_thousand_threads_count_once_and_closing_ends_their_sessions(store, host):
     counter, barrier = store.counter("n"), threading.Barrier(1000)
 
@@ -317,6 +318,7 @@ def test_interrupted_addition_counts_at_most_once_and_frees_its_lane(store, http
     assert (completed, http) == (1, [])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["send", "recv"])
 @pytest.mark.parametrize("is_done", [False, True])
 @pytest.mark.parametrize("number", [errno.EPIPE, errno.ECONNRESET])
@@ -360,6 +362,7 @@ def test_quarantined_member_serves_nothing_on_the_line(store, host, options, mon
             store.get("k", consistency="local", timeout=0.3)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("call", ["get", "delete"])
 def test_restore_is_reported_once_and_the_line_is_used_again(options, tmp_path, http, call):
     directory, backup = str(options["directory"]), str(tmp_path / "backup")

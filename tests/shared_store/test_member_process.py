@@ -107,6 +107,7 @@ def test_process_exits_cleanly_after_the_last_worker(options, directory):
     assert member_pid(directory) is None  # a crash leaves the pid in the file
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_locks_and_watches_survive_the_end_of_the_process(options, directory, caplog, number):
     async def main():

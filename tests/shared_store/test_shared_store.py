@@ -37,6 +37,7 @@ def options(tmp_path):
         yield {"members": {"a": ports.take()}, "directory": tmp_path / "a", "shared": True}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("folder", ["a", "long" * 40])
 def test_lock_watch_and_service_survive_a_takeover(options, tmp_path, folder):
     services = []
@@ -159,6 +160,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_orphan_of_an_async_member_keeps_neither_its_port_nor_its_connections(options):
     address = options["members"]["a"]
     arguments = [sys.executable, "-c", ASYNC_FORKING, address, options["directory"]]

@@ -29,6 +29,7 @@ class Named(Tally):
         return f"{change[1]} {super().apply(change, context)}"
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_every_request_is_applied_once_wherever_it_is_repeated() -> None:
     repeated = killed = 0

@@ -23,6 +23,7 @@ def kinds(value: Any) -> Counter[str]:
     return found
 
 
+@pytest.mark.slow
 def test_random_values_keep_normalized_form_through_codec() -> None:
     rng, codec, seen = Random(1), MsgpackCodec(), Counter[str]()
     for _ in range(2_000):

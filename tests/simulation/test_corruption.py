@@ -53,6 +53,7 @@ def master(cluster: Cluster) -> str:
     return ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("offset", "length", "is_old"),
     [(40, 1, False), (700, 1, False), (0, 4096, False), (40, 1, True)],
@@ -94,6 +95,7 @@ def test_corrupt_last_remaining_voter_refuses_to_start() -> None:
     play(story)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_old", [False, True])
 def test_corrupt_restored_voter_fails_instead_of_waiting_for_old_cluster(is_old: bool) -> None:
     async def story(cluster: Cluster) -> None:

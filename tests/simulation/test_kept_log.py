@@ -67,6 +67,7 @@ def catch_up(disk_seconds=0.0002, **settings):
     return cluster.run(main())
 
 
+@pytest.mark.slow
 def test_transfer_within_the_limit_keeps_its_rate_and_its_log():
     largest, installed, lag = catch_up(catch_up_bytes_per_second=6 * KIB)
     assert largest > 200 * KIB

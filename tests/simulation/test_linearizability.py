@@ -29,6 +29,7 @@ from tests.simulation.histories import (
 HISTORIES = how_many(1_000, 5_000)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.search
 @pytest.mark.parametrize("name", sorted(KINDS))
 def test_checker_agrees_with_brute_force(name: str) -> None:
@@ -194,6 +195,7 @@ def test_checker_accepts_tricky_valid_histories(name: str) -> None:
 LARGE = MAP._replace(new_call=lambda random: map_call(random, keys=20, values=1_000))
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(5))
 def test_large_valid_history_is_checked_in_few_steps(seed: int) -> None:
     operations = executed(Random(seed), LARGE, clients=10, count=2_000, unknown=0.03)
@@ -204,6 +206,7 @@ def test_large_valid_history_is_checked_in_few_steps(seed: int) -> None:
     assert_proves_itself(verdict, operations, LARGE.model)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(5))
 def test_one_wrong_result_in_large_history_is_found(seed: int) -> None:
     operations = executed(Random(seed), LARGE, clients=10, count=2_000, unknown=0.03)
@@ -221,6 +224,7 @@ def test_one_wrong_result_in_large_history_is_found(seed: int) -> None:
     assert verdict.steps < 10_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(KINDS))
 def test_history_with_log_position_hints_is_checked_in_few_steps(name: str) -> None:
     kind = KINDS[name]
@@ -232,6 +236,7 @@ def test_history_with_log_position_hints_is_checked_in_few_steps(name: str) -> N
         assert_proves_itself(verdict, operations, kind.model)
 
 
+@pytest.mark.slow
 def test_long_counter_history_is_checked_in_few_steps() -> None:
     operations = executed(Random(1), COUNTER, clients=10, count=10_000, unknown=0.0)
     verdict = check(operations, COUNTER.model)

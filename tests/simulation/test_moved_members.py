@@ -103,6 +103,7 @@ async def replace(scenario, names):
     return names
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("names", "moved", "is_listed", "has_snapshots", "change"),
     [
@@ -129,6 +130,7 @@ def test_membership_changes_after_two_moves(names, moved, is_listed, has_snapsho
     scenario.cluster.run(main())
 
 
+@pytest.mark.slow
 def test_member_without_a_list_catches_up_through_former_addresses_of_the_master():
     scenario = Scenario(is_listed=False)
 

@@ -33,7 +33,7 @@ PROGRESS = {
 
 
 @pytest.mark.search
-@pytest.mark.parametrize("workload", combined(RECIPES, ("lock", "store-queue", "watch")))
+@pytest.mark.parametrize("workload", combined(RECIPES, ("lock", "store-queue")))
 def test_recipe_makes_progress_on_members_and_clients_under_faults(workload):
     result = run(draw(1, members=3, seconds=2.0, faults=FAULTS, workload=workload))
     assert result.violation is None

@@ -149,6 +149,7 @@ def test_closing_worker_pool_ends_every_process() -> None:
     assert all(process.returncode is not None for process in processes)
 
 
+@pytest.mark.slow
 def test_worker_exits_when_its_command_pipe_closes(states: str) -> None:
     """It exits even during a seed, so that a killed parent leaves no workers."""
     options = msgspec.structs.replace(QUICK, state=f"{states}:Hangs", changes=f"{states}:nine")
@@ -176,6 +177,7 @@ def test_custom_state_machine_is_simulated_in_workers(
     assert alone[0].operations > 5
 
 
+@pytest.mark.slow
 def test_no_seed_starts_after_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = itertools.count(100)  # the clock advances by a second on each read
     monkeypatch.setattr(runner, "time", SimpleNamespace(monotonic=lambda: next(looks)))
@@ -185,6 +187,7 @@ def test_no_seed_starts_after_time_limit(monkeypatch: pytest.MonkeyPatch) -> Non
     assert run_seeds(itertools.count(), QUICK, seconds=0).seeds == 0
 
 
+@pytest.mark.slow
 def test_summary_picks_most_severe_failure() -> None:
     summary = Summary(Options())
     result = run_seed(0, QUICK)

@@ -81,6 +81,7 @@ def test_idle_master_fast_path_does_not_change_trace(
     assert sound(draw(seed)).trace == trace
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("name", LIKELY[:: how_many(8, 1)])
 def test_each_fault_is_injected_and_survived_in_isolation(name: str) -> None:
@@ -118,6 +119,7 @@ def test_omitting_a_fault_keeps_timing_of_other_faults() -> None:
     assert one < both
 
 
+@pytest.mark.sample(2)
 @pytest.mark.search
 @pytest.mark.parametrize("workload", BUILT_IN)
 def test_every_workload_is_used_and_checked(workload: str) -> None:
@@ -134,6 +136,7 @@ def test_existing_clients_continue_against_restored_cluster() -> None:
     assert found["restored"] == 2
 
 
+@pytest.mark.slow
 def test_membership_fault_grows_cluster_fully_and_shrinks_it_to_one() -> None:
     found: Counter[str] = Counter()
     for seed in known(1, of=8):
@@ -167,6 +170,7 @@ def test_all_faults_are_described() -> None:
 # -- what is wrong is noticed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "seeds", "rules"),
     [
@@ -281,6 +285,7 @@ class Forgetful(MapState):
         self.apply(["delete", "x"], Context(0, 0, 0.0, 0))
 
 
+@pytest.mark.slow
 def test_a_snapshot_that_does_not_restore_is_caught() -> None:
     own = OwnWorkload(Forgetful, lambda rng: ["put", "x", rng.randrange(10)])
     violation = run(draw(2, members=3, seconds=5.0, faults=()), workload=own).violation

@@ -48,6 +48,7 @@ def sessions(machine: Machine) -> int:
     return machine.participant.status().sessions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds_ahead", [0.0, 86_400.0])
 def test_active_session_survives_while_idle_sessions_expire(seconds_ahead: float) -> None:
     """Nor do idle sessions stay for ever, though a clock was a day ahead for one change."""
@@ -92,6 +93,7 @@ def test_short_lived_sessions_do_not_evict_members_or_returning_clients() -> Non
     cluster.run(main(), until=1000)
 
 
+@pytest.mark.slow
 def test_cached_session_results_are_bounded() -> None:
     settings = Settings(segment_bytes=64 * KIB, max_session_bytes=64 * KIB)
     cluster = Cluster(World(1), Padded, settings)

@@ -96,6 +96,7 @@ def test_zero_time_budget_leaves_plan_unshrunk(plan: Plan) -> None:
     assert result.violation == BROKEN
 
 
+@pytest.mark.slow
 def test_shrunk_plan_reproduces_injected_bug() -> None:
     """Promises are not persisted, which any re-election exposes."""
     options = Options(

@@ -168,6 +168,7 @@ def test_segments_begin_small_and_grow() -> None:
     assert read_all(open_journal(files)) == list(entries(1, 59, 1, 100 * KIB))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("before", "after", "size"), [(100, 100, 512), (100, 5_000, 512), (5_000, 100, 1024)]
 )
@@ -229,6 +230,7 @@ def test_segment_is_prepared_in_several_steps() -> None:
     assert slices == 4
 
 
+@pytest.mark.sample(1)
 def test_segment_for_large_writes_is_reserved_in_one_step(place: tuple[Files, str]) -> None:
     """The reservation takes one step and produces an ordinary segment."""
     journal = open_journal(*place, segment_bytes=4096 * KIB)
@@ -245,6 +247,7 @@ def test_segment_for_large_writes_is_reserved_in_one_step(place: tuple[Files, st
     journal.close(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1 * KIB, 900 * KIB])
 def test_read_amplification_is_bounded(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     files = Disk()
@@ -453,6 +456,7 @@ def test_too_small_segment_size_is_rejected() -> None:
         open_journal(files, segment_bytes=100)
 
 
+@pytest.mark.slow
 def test_reads_are_consistent_while_another_thread_appends(tmp_path: Path) -> None:
     files, path = RealFiles(), str(tmp_path / "member")
     make_directory(files, path)

@@ -74,6 +74,7 @@ def salvaged() -> Expected:
     return Expected([*UNITS, Salvaged(BASE)])
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_salvage_keeps_promise_after_any_single_bit_flip() -> None:
     every = how_many(21, 3)

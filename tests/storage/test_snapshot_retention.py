@@ -206,6 +206,7 @@ def test_corruption_after_load_is_detected_while_reading_state() -> None:
         reader.read()
 
 
+@pytest.mark.slow
 def test_large_snapshot_is_streamed_in_bounded_memory(tmp_path: Path) -> None:
     store = SnapshotStore(RealFiles(), str(tmp_path))
     store.open()

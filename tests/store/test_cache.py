@@ -44,6 +44,7 @@ async def test_oversized_key_or_value_among_many_writes_nothing(setup):
         assert await cache.get(["a"]) == {}
 
 
+@pytest.mark.sample(2)
 @contract.on("embedded", "remote", "shared", *contract.BLOCKING)
 async def test_cache_works_on_every_kind_of_store(setup):
     cache, other = cache_of(setup.store), cache_of(setup.other)
@@ -228,6 +229,7 @@ async def test_full_cache_culls_its_oldest_entries(cluster, ttl, cull, left):
     assert set(await cache.get(keys)) == set(keys[-left:])
 
 
+@pytest.mark.slow
 @at_levels(6, 7)
 async def test_caches_together_leave_most_of_a_small_quota_free(cluster):
     store = cluster.process()
@@ -300,6 +302,7 @@ async def test_clear_deletes_at_most_250_entries_in_a_change(cluster):
     assert (sorted(deleted), cluster.state.size_bytes) == ([102, 250, 250], 0)
 
 
+@pytest.mark.slow
 @at_levels(7)
 async def test_concurrent_clears_do_not_each_repeat_every_step(cluster):
     caches, keys = [cache_of(cluster.process(), max_entries=10**6) for _ in range(20)], 5000
@@ -310,6 +313,7 @@ async def test_concurrent_clears_do_not_each_repeat_every_step(cluster):
     assert len(cluster.changes) < keys / 250 + 3 * len(caches)
 
 
+@pytest.mark.slow
 @at_levels(7)
 async def test_clear_ends_and_removes_all_earlier_entries_while_others_write(cluster):
     async def write():
@@ -414,6 +418,7 @@ def random_change(rng, state):
     return CacheWrite(name, action, entries, rng.choice([None, 0.0, 2.5, 90.0]), 12, 9000, 3)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(3, 100)))
 def test_limits_hold_and_no_result_depends_on_the_index(seed):

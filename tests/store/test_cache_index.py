@@ -34,6 +34,7 @@ def assert_index_matches_keys(state):
         assert usage.size_bytes == sum(map(cache_index.quota_bytes, own))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_index_matches_the_keys_after_random_changes_and_snapshots(seed, monkeypatch):
     monkeypatch.setattr(cache_order, "BLOCK", 3)

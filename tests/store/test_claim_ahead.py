@@ -117,6 +117,7 @@ async def test_entry_is_due_if_a_test_advances_the_clock_during_the_pause(cluste
         assert await take(store) == (99, 1)
 
 
+@pytest.mark.slow
 @at_levels(5)
 async def test_stopped_loop_leaves_no_claim_whenever_it_is_stopped(cluster):
     for step in range(25):

@@ -41,6 +41,7 @@ async def queued(setup, prefix, work):
     return task
 
 
+@pytest.mark.sample(2)
 @on(*contract.ALL)
 async def test_locks_admit_one_waiter_at_a_time_in_order(setup):
     async def work(prefix, number):
@@ -58,6 +59,7 @@ async def test_locks_admit_one_waiter_at_a_time_in_order(setup):
         assert order == [0, 1, 2]
 
 
+@pytest.mark.sample(2)
 @on(*contract.ALL)
 async def test_readers_share_until_a_writer_waits(setup):
     store = setup.store
@@ -70,6 +72,7 @@ async def test_readers_share_until_a_writer_waits(setup):
     await asyncio.gather(writer, reader)
 
 
+@pytest.mark.sample(2)
 @on(*contract.ALL)
 async def test_every_wait_times_out(setup):
     store = setup.store
@@ -89,6 +92,7 @@ async def test_every_wait_times_out(setup):
     await store.barrier("x").wait(timeout=0)
 
 
+@pytest.mark.sample(2)
 @on(*contract.ALL)
 async def test_holder_is_notified_of_a_forced_release(setup):
     async def work(block, prefix, revokes):
@@ -112,6 +116,7 @@ async def test_holder_is_notified_of_a_forced_release(setup):
         assert entry.tries == 3
 
 
+@pytest.mark.slow
 @on(*contract.ALL)
 async def test_queue_keeps_its_order_around_dead_letters(setup):
     queue, seen = setup.store.queue("x", ttl=TTL, max_tries=2), []
@@ -129,6 +134,7 @@ async def test_queue_keeps_its_order_around_dead_letters(setup):
     await consumer
 
 
+@pytest.mark.sample(2)
 @on(*contract.ALL)
 async def test_typed_entry_keeps_its_id_as_a_dead_letter(setup):
     queue = setup.store.queue("x", list[int], ttl=TTL, max_tries=1)
@@ -144,6 +150,7 @@ async def test_typed_entry_keeps_its_id_as_a_dead_letter(setup):
     await hold(queue.take(), 0)
 
 
+@pytest.mark.slow
 @on(*contract.ALL)
 async def test_loop_of_takes_leaves_the_next_entry_untried(setup):
     queue = setup.store.queue("x", int, ttl=TTL)
@@ -154,6 +161,7 @@ async def test_loop_of_takes_leaves_the_next_entry_untried(setup):
             assert (entry.value, entry.tries) == (number, 1)
 
 
+@pytest.mark.sample(2)
 @on(*contract.ALL)
 async def test_queue_delivers_the_largest_value_after_a_delay(setup):
     queue, value = setup.store.queue("x", ttl=TTL), b"v" * MAX_VALUE_BYTES
@@ -166,7 +174,7 @@ async def test_queue_delivers_the_largest_value_after_a_delay(setup):
         assert entry.value == value
 
 
-@pytest.mark.slow_with(kind=["shared", "blocking-shared"])
+@pytest.mark.slow
 @on(*contract.ALL)
 async def test_queue_runs_a_job_until_the_store_is_closed(setup):
     def job(entry):
@@ -182,6 +190,7 @@ async def test_queue_runs_a_job_until_the_store_is_closed(setup):
     assert (await consumer, tries) == (None, [1, 2])
 
 
+@pytest.mark.sample(2)
 @on(*contract.ALL)
 async def test_counter_returns_each_sum_once(setup):
     stores = [setup.store, setup.other] * 5
@@ -194,6 +203,7 @@ async def test_counter_returns_each_sum_once(setup):
     await setup.store.delete("counter/x")
 
 
+@pytest.mark.sample(2)
 @on("embedded", "remote", "shared", *contract.BLOCKING, *contract.IMPAIRED)
 async def test_counter_reports_its_time_left_and_is_reset(setup):
     limit, total = setup.store.counter("x", ttl=600), setup.store.counter("y")
@@ -212,6 +222,7 @@ async def test_counter_reports_its_time_left_and_is_reset(setup):
         await setup.store.counter("x" * 2**21).seconds_left()
 
 
+@pytest.mark.sample(2)
 @on(*contract.ALL)
 async def test_map_rejects_a_value_that_readers_cannot_decode(setup):
     prices = setup.store.map("x", float)
@@ -225,6 +236,7 @@ async def test_map_rejects_a_value_that_readers_cannot_decode(setup):
     await prices.delete("tea")
 
 
+@pytest.mark.slow
 @on(*contract.ALL)
 async def test_blocks_can_be_entered_again(setup):
     store = setup.store
@@ -239,6 +251,7 @@ async def test_blocks_can_be_entered_again(setup):
         await asyncio.gather(*(hold(party, 0) for party in parties))
 
 
+@pytest.mark.sample(1)
 @on(*contract.BLOCKING)
 async def test_closing_waits_for_a_thread_to_leave_its_block(setup):
     lock = setup.store.lock("x", ttl=TTL)
@@ -252,6 +265,7 @@ async def test_closing_waits_for_a_thread_to_leave_its_block(setup):
     await closing
 
 
+@pytest.mark.sample(2)
 @on(*contract.ASYNCHRONOUS)
 async def test_closing_ends_holders_before_their_locks_are_released(setup):
     store, inside, still_locked = setup.store, asyncio.Event(), []
@@ -277,6 +291,7 @@ async def test_closing_ends_holders_before_their_locks_are_released(setup):
 
 
 # An embedded store is also the other one.
+@pytest.mark.sample(2)
 @on("virtual", "fallback", "remote", "shared", *contract.BLOCKING, *contract.IMPAIRED_CLIENTS)
 async def test_closing_ends_every_wait(setup):
     store = setup.store
@@ -291,6 +306,7 @@ async def test_closing_ends_every_wait(setup):
         assert list(map(type, errors)) == 5 * [ParticipantClosedError]
 
 
+@pytest.mark.sample(1)
 @on("embedded", "remote", "shared", *contract.IMPAIRED)
 async def test_loops_that_retry_at_once_neither_block_closing_nor_acquire(setup):
     store, entered, attempts = setup.store, [], itertools.count()
@@ -317,6 +333,7 @@ async def test_closed_store_refuses_locks_while_its_participant_runs(setup):
         await setup.store.lock("x", ttl=TTL).acquire()
 
 
+@pytest.mark.sample(1)
 @on(*contract.ASYNCHRONOUS)
 async def test_uncontended_blocks_can_be_cancelled_anywhere(setup):
     for make in (
@@ -380,6 +397,7 @@ async def test_waits_can_be_cancelled_anywhere(setup):
         await at_every_point(setup, scenario)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.slow_with(kind=["remote"])
 @on(*contract.ASYNCHRONOUS)
 async def test_cancelled_take_counts_only_delivered_tries(setup):

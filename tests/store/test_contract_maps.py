@@ -17,6 +17,7 @@ class Offer(pydantic.BaseModel):
     ends: date = date(2030, 1, 1)
 
 
+@pytest.mark.sample(2)
 @on(*contract.ALL)
 async def test_mirror_follows_its_map_until_it_is_closed(setup):
     values = setup.other.map("x", int)
@@ -43,6 +44,7 @@ async def test_mirror_can_be_cancelled_anywhere(setup):
     )
 
 
+@pytest.mark.slow
 @on(*contract.ALL)
 async def test_maps_hold_pydantic_models(setup):
     offer = Offer(percentOff=10)

@@ -43,6 +43,7 @@ def started(state):
     return member
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "groups",
     [

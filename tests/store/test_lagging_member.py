@@ -38,6 +38,7 @@ def simulate(scenario, hangs_after=0.0):
     cluster.run(main(), until=30)
 
 
+@pytest.mark.slow
 def test_waiter_on_lagging_member_acquires_in_order_and_unblocks_its_successor():
     tokens = []
 
@@ -103,6 +104,7 @@ def test_watch_on_lagging_member_starts_after_the_callers_own_write():
     simulate(lambda on_master, on_lagging: on_lagging(write_and_watch))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("delay", [0, 2])
 def test_idle_consumer_on_lagging_member_gets_an_entry(delay):
     async def consume(store):
@@ -118,6 +120,7 @@ def test_idle_consumer_on_lagging_member_gets_an_entry(delay):
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hangs_after", [0, 1.5])
 def test_runner_on_lagging_member_does_not_block_a_schedule(hangs_after):
     times = []

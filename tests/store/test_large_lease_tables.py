@@ -41,6 +41,7 @@ def largest_table(cluster):
     return largest
 
 
+@pytest.mark.slow
 def test_no_dict_holds_all_leases_through_a_restart_a_restore_and_expiry(crowded):
     assert largest_table(crowded) <= 100
     for event in (lambda: crowded.restart(0, True), lambda: crowded.state.on_cluster_restored(0)):
@@ -87,6 +88,7 @@ def test_former_master_frees_its_heap_over_several_iterations(crowded, monkeypat
     asyncio.run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("digest", [legacy_digest, level_4_digest, level_5_digest, level_6_digest])
 def test_results_and_snapshots_do_not_depend_on_the_division(digest, monkeypatch):
     expected = digest(3, reloaded)
@@ -95,6 +97,7 @@ def test_results_and_snapshots_do_not_depend_on_the_division(digest, monkeypatch
     assert digest(3, reloaded) == expected
 
 
+@pytest.mark.slow
 def test_divided_table_behaves_like_a_dict(monkeypatch):
     monkeypatch.setattr(sharded, "MAX_UNSHARDED", 5)
     rng, table, model = Random(1), {}, {}

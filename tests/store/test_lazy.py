@@ -88,6 +88,7 @@ def test_creating_recipes_and_jobs_reads_no_variable_and_starts_no_thread(kind, 
     assert (reads, set(threading.enumerate()) - threads) == ([], set())
 
 
+@pytest.mark.sample(1)
 @ROLES
 @pytest.mark.slow_with(role=["shared"])
 def test_blocking_store_fails_without_variables_and_then_starts_once(role, configure, reads):
@@ -116,6 +117,7 @@ def test_blocking_store_fails_without_variables_and_then_starts_once(role, confi
         module.store.close()
 
 
+@pytest.mark.sample(1)
 @ROLES
 @pytest.mark.slow_with(role=["shared"])
 def test_async_store_fails_without_variables_and_then_starts_once(role, configure, reads):

@@ -28,6 +28,7 @@ from tests.store.lease_cluster import Cluster
 from tests.store.states import work
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("level", and_later(4))
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(
@@ -397,6 +398,7 @@ class UnreliableCluster(Cluster):
                 self.in_flight.remove(change)
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(2, 30)))
 def test_nothing_ends_early_and_everything_ends_whatever_the_members_do(small_slices, seed):

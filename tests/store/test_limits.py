@@ -86,6 +86,7 @@ def test_read_may_return_the_whole_store_but_not_many_copies():
             state.query(query)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("order", SortOrder)
 def test_page_at_a_revision_does_not_examine_the_whole_range(order):
     store, cost = filled(3_000), limits.Cost()
@@ -197,6 +198,7 @@ def test_a_large_lease_deletes_only_its_own_keys(other):
     assert [kv.key for kv in store.state.query(ALL).kvs] == [other]
 
 
+@pytest.mark.slow
 def test_waiting_consumers_exceed_the_quota_only_by_their_reserve():
     store, name = Store(), b"q" * 60_000
     store(QueuePut(b"work", b"entry"))

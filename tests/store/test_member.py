@@ -71,6 +71,7 @@ def test_call_from_another_loop_raises_and_has_no_effect(tmp_path, addresses):
     run(main())
 
 
+@pytest.mark.slow
 def test_watch_on_a_follower_starts_after_its_own_changes(tmp_path, addresses):
     """The master answers a change before the follower has applied it."""
 

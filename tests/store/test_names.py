@@ -59,6 +59,7 @@ async def fail(queue):
             raise KeyError
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("kind", LOCKS)
 @at_levels(*LEVELS)
 async def test_locks_exclude_only_their_own_name(cluster, seed, kind):
@@ -85,6 +86,7 @@ async def test_locks_exclude_only_their_own_name(cluster, seed, kind):
         assert await holder.contenders() == []
 
 
+@pytest.mark.sample(1)
 @at_levels(*LEVELS)
 async def test_long_wait_queues_do_not_count_the_waiters_of_other_names(cluster, seed):
     """A member indexes these, and again when it loads a snapshot."""
@@ -123,6 +125,7 @@ async def test_counters_are_separate(cluster, seed):
         assert (await counter.value(), await counter.seconds_left()) == (0, 0)
 
 
+@pytest.mark.sample(1)
 @at_levels(*LEVELS)
 async def test_queues_deliver_only_their_own_entries(cluster, seed):
     store = cluster.process()
@@ -151,6 +154,7 @@ async def test_queues_deliver_only_their_own_entries(cluster, seed):
         assert await take(queue) == name + b"-late"
 
 
+@pytest.mark.sample(1)
 @at_levels(FEATURE_LEVEL)
 async def test_clearing_a_queue_leaves_the_others(cluster, seed):
     store = cluster.process()
@@ -164,6 +168,7 @@ async def test_clearing_a_queue_leaves_the_others(cluster, seed):
     assert (await store.range("queue/")).kvs == ()
 
 
+@pytest.mark.sample(1)
 @at_levels(*LEVELS)
 async def test_idle_consumers_are_woken_by_their_own_queue(cluster, seed):
     async def wait(name):
@@ -214,6 +219,7 @@ async def test_caches_keep_and_evict_only_their_own_entries(cluster, seed, caplo
     assert warned == [display(name.partition(b"://")[0]) for name in every]
 
 
+@pytest.mark.sample(1)
 @at_levels(FEATURE_LEVEL)
 async def test_schedules_claim_each_tick_separately(cluster, seed):
     async def run(name):

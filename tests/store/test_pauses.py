@@ -50,6 +50,7 @@ def waiters(count, prefix=b"lock/a/", first=1):
     return [Enqueue(prefix, waiter_name(id), b"", id, 9) for id in range(first, first + count)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prepare", [reloaded, lambda state: state], ids=["restarted", "running"])
 @pytest.mark.parametrize("held", ["delayed", "taken"])
 def test_claim_does_not_visit_held_entries(held, prepare):
@@ -76,6 +77,7 @@ def visited_by_a_full_collection(state):
     return count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prepare", [reloaded, lambda state: state], ids=["restarted", "running"])
 def test_garbage_collector_visits_neither_keys_nor_leases(prepare, monkeypatch):
     def state_with(count):

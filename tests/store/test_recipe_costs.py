@@ -45,6 +45,7 @@ async def test_uncontended_cycle_costs_two_changes_and_nothing_else(cluster):
         assert (len(cluster.changes), cluster.reads, cluster.watches) == (2, 0, 0)
 
 
+@pytest.mark.sample(1)
 @competitors
 @pytest.mark.parametrize("limit", [1, 3])
 @at_levels(4)
@@ -61,6 +62,7 @@ async def test_release_wakes_a_bounded_number_of_waiters(cluster, kind, limit):
     await stop(*tasks)
 
 
+@pytest.mark.sample(1)
 @competitors
 @at_levels(4)
 async def test_entry_costs_four_changes_with_many_idle_consumers(cluster, kind):
@@ -109,6 +111,7 @@ async def test_consumer_that_waits_behind_others_rarely_watches_a_busy_queue(clu
     await stop(*tasks)
 
 
+@pytest.mark.slow
 @at_levels(4)
 async def test_thousand_leases_are_renewed_in_one_change(cluster):
     store = cluster.process()
@@ -119,6 +122,7 @@ async def test_thousand_leases_are_renewed_in_one_change(cluster):
     assert len(cluster.changes) == 5
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("ttl", [2, 7, 30])
 @at_levels(5)
 async def test_processes_of_a_host_renew_together_and_never_later(cluster, ttl):

@@ -66,6 +66,7 @@ async def fill(store, name, leases):
         await store.queue(name).put("delayed", delay=WEEK)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("prefix", [b"", b"queue/", b"queue/q", b"queue/q/", b"queue/q/d/"])
 @at_levels(3)
 async def test_no_entry_can_run_between_two_steps(cluster, prefix):
@@ -112,6 +113,7 @@ async def test_interruption_neither_repeats_a_single_try_nor_strands_an_entry(cl
     assert not keys(cluster)
 
 
+@pytest.mark.slow
 @at_levels(3)
 async def test_entries_that_are_added_meanwhile_neither_run_early_nor_leave_keys(cluster):
     async def add():
@@ -150,6 +152,7 @@ async def test_prefix_within_a_queue_deletes_no_other_key(cluster):
         assert keys(cluster) == others
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "name",
     [b"/" * 200, b"x" * (MAX_KEY_BYTES - 9), b"x" * 60_000 + b"/" * 100],
@@ -172,6 +175,7 @@ async def test_full_store_is_emptied(cluster):
     assert not keys(cluster)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "write_lock", "election"])
 @at_levels(3)
 async def test_waiter_is_admitted_only_when_no_earlier_key_is_left(cluster, kind):
@@ -195,6 +199,7 @@ async def test_waiter_is_admitted_only_when_no_earlier_key_is_left(cluster, kind
     assert not keys(cluster)
 
 
+@pytest.mark.slow
 @at_levels(3)
 async def test_ticks_are_not_repeated_and_members_of_a_group_return(cluster):
     async def run(name):

@@ -31,6 +31,7 @@ def test_daylight_saving_time(cron, start, expected):
     assert ", ".join(f"{each:%d %H:%M%z}" for each in times) == expected
 
 
+@pytest.mark.slow
 def test_latest_agrees_with_the_sequence_of_ticks():
     rng = random.Random(1)
     changes = {
@@ -132,6 +133,7 @@ def test_a_step_beyond_its_field_is_logged_and_keeps_its_stored_rule(cron, caplo
     assert "only its first value matches" in message
 
 
+@pytest.mark.slow
 def test_random_expressions_tick_or_are_rejected():
     rng, accepted = random.Random(2), 0
     parts = ["*", "*", "1", "5", "31", "0", "-", "/", ",", "L", "LW", "#", "MON", "²", "/2"]

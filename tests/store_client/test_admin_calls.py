@@ -32,6 +32,7 @@ def priority_at(rig, name):
     )
 
 
+@pytest.mark.slow
 def test_a_partitioned_member_does_not_undo_a_later_change():
     async def main(rig):
         await rig.cluster("abc")
@@ -54,6 +55,7 @@ def test_a_partitioned_member_does_not_undo_a_later_change():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_a_transfer_with_a_slow_response_is_made_once():
     async def main(rig):
         await rig.cluster("abc")
@@ -79,6 +81,7 @@ def test_only_an_idempotent_change_is_repeated_after_a_broken_connection():
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("permissions", [set(Permission), {Permission.ADMIN}])
 def test_a_frozen_member_neither_gets_a_change_nor_delays_it_for_long(permissions):
     async def main(rig):
@@ -93,6 +96,7 @@ def test_a_frozen_member_neither_gets_a_change_nor_delays_it_for_long(permission
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("addresses", ["a", "abc"])
 def test_a_change_without_a_master_is_not_applied(addresses):
     async def main(rig):

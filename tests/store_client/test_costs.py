@@ -3,10 +3,13 @@
 import asyncio
 from collections import Counter
 
+import pytest
+
 from clusterconsensus.consensus.master import Master
 from tests.store_client.rig import simulate
 
 
+@pytest.mark.slow
 def test_contended_lock_needs_no_reads_and_fewer_watch_requests_than_handovers():
     async def main(rig):
         await rig.cluster("a")
@@ -39,6 +42,7 @@ def test_closed_watch_on_a_busy_key_is_removed_before_the_next_heartbeat():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_master_ticks_at_the_heartbeat_rate_during_a_burst(monkeypatch):
     ticks, on_tick = Counter(), Master.on_tick
     monkeypatch.setattr(Master, "on_tick", lambda self: (ticks.update([self]), on_tick(self)))

@@ -24,6 +24,7 @@ async def admitted(waiters):
     return [task.done() and not task.cancelled() and task.result() for _, task in waiters]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("nested", [0, 1, 2 * WORTH_INDEXING])
 @pytest.mark.parametrize("count", [4, WORTH_INDEXING + 4])
 @pytest.mark.parametrize("remote", [False, True])
@@ -56,6 +57,7 @@ def test_waiter_that_is_deleted_with_its_blocker_joins_again(remote):
     simulate(main)
 
 
+@pytest.mark.slow
 def test_more_waiters_are_admitted_at_once_than_a_client_remembers():
     async def main(rig):
         [member] = await rig.cluster("a")

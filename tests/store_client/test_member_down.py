@@ -34,6 +34,7 @@ async def settle(rig):
     await asyncio.sleep(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_empty", [False, True])
 def test_delayed_entries_are_delivered_while_the_former_master_stays_down(is_empty):
     async def main(rig):
@@ -54,6 +55,7 @@ def test_delayed_entries_are_delivered_while_the_former_master_stays_down(is_emp
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", [3, FEATURE_LEVEL - 1])
 @pytest.mark.parametrize("is_finished", [False, True])
 def test_the_level_of_an_upgrade_survives_the_master_and_restarts(monkeypatch, old, is_finished):

@@ -16,6 +16,7 @@ async def greatest_staleness(mirror, seconds):
     return found
 
 
+@pytest.mark.slow
 def test_idle_mirror_stays_confirmed_with_few_requests():
     async def main(rig):
         [store], client = await rig.cluster("a"), await rig.client()
@@ -31,6 +32,7 @@ def test_idle_mirror_stays_confirmed_with_few_requests():
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("reason", ["limit", "untimed heartbeats", "no streams"])
 def test_mirror_that_cannot_rely_on_heartbeats_reads_every_second(reason, monkeypatch):
     if reason == "untimed heartbeats":
@@ -46,6 +48,7 @@ def test_mirror_that_cannot_rely_on_heartbeats_reads_every_second(reason, monkey
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("client_rate", [0.99, 1.0, 1.3])
 def test_delayed_heartbeats_do_not_confirm_a_mirror_that_lacks_a_change(client_rate):
     async def main(rig):

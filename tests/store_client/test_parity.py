@@ -43,6 +43,7 @@ async def requests(store, timeout):
         yield call(*arguments, timeout=timeout)
 
 
+@pytest.mark.slow
 @both_stores
 @pytest.mark.parametrize(("timeout", "seconds"), [(0, 1), (-1, 1), (2.5, 2.5)])
 def test_timeout_allows_one_attempt_and_limits_the_wait(is_remote, timeout, seconds):

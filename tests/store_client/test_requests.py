@@ -41,6 +41,7 @@ from tests.store_client.rig import simulate, take
 both_protocols = pytest.mark.parametrize("legacy", [False, True])
 
 
+@pytest.mark.sample(1)
 @both_protocols
 def test_concurrent_calls_share_requests_and_keep_their_own_results(legacy):
     async def main(rig):
@@ -180,6 +181,7 @@ def test_renewals_and_reads_overtake_stuck_writes():
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", ["frozen", "partitioned"])
 def test_calls_leave_a_bad_member_whatever_their_timeout(fault):
     async def main(rig):
@@ -204,6 +206,7 @@ def test_calls_leave_a_bad_member_whatever_their_timeout(fault):
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @both_protocols
 def test_clients_with_one_name_lose_nothing_and_stop_competing(legacy):
     async def main(rig):

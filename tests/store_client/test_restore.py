@@ -13,6 +13,7 @@ from tests.patience import PATIENCE
 from tests.transport.helpers import free_port, run
 
 
+@pytest.mark.slow
 def test_a_client_follows_a_restore_after_one_error(tmp_path):
     peer, address = (f"127.0.0.1:{free_port()}" for _ in range(2))
     old, backup, new = (str(tmp_path / name) for name in ("old", "backup", "new"))

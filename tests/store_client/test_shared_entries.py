@@ -29,6 +29,7 @@ async def measure(rig, round_trip_seconds, callers):
     return len(times) / (master.participant.status().last_sequence - 1 - before), max(times)
 
 
+@pytest.mark.slow
 def test_concurrent_callers_share_entries_on_a_fast_network():
     async def main(rig):
         changes, longest = await measure(rig, 0.0003, 8)
@@ -38,6 +39,7 @@ def test_concurrent_callers_share_entries_on_a_fast_network():
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("round_trip_seconds", "callers"), [(0.0003, 1), (0.004, 8), (0.05, 8)])
 def test_lone_callers_and_slow_networks_have_no_wait(round_trip_seconds, callers):
     async def main(rig):

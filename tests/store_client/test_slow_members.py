@@ -30,6 +30,7 @@ async def slow_client(rig, addresses, seconds, **options):
     return client
 
 
+@pytest.mark.sample(1)
 @any_addresses
 def test_a_call_succeeds_as_soon_as_its_first_response_arrives(addresses):
     async def main(rig):
@@ -99,6 +100,7 @@ def test_a_slow_member_wins_against_frozen_ones_and_a_fast_one_against_it():
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @any_addresses
 def test_a_call_outlasts_connections_that_are_silently_broken(addresses):
     async def main(rig):
@@ -125,6 +127,7 @@ def test_a_slow_refusal_is_not_an_unknown_outcome(addresses):
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("addresses", ["a", "abc"])
 def test_a_change_without_a_master_is_known_not_to_be_applied(addresses):
     async def main(rig):
@@ -190,6 +193,7 @@ def test_a_call_that_ends_early_leaves_no_attempt_open(ending):
     simulate(main)
 
 
+@pytest.mark.sample(2)
 @any_addresses
 @pytest.mark.parametrize("seconds", [1.3, 3.4])
 def test_a_lease_survives_slow_renewals(addresses, seconds):
@@ -204,6 +208,7 @@ def test_a_lease_survives_slow_renewals(addresses, seconds):
     simulate(main)
 
 
+@pytest.mark.sample(2)
 @any_addresses
 @pytest.mark.parametrize("legacy", [False, True])
 @pytest.mark.parametrize("seconds", [2.2, 7])
@@ -236,6 +241,7 @@ async def lose_response(client):
     return caught.value
 
 
+@pytest.mark.slow
 def test_retry_works_after_many_later_changes_and_closing_ends_all_sessions():
     async def main(rig):
         [store] = await rig.cluster("a")

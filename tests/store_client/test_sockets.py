@@ -279,6 +279,7 @@ loop.run_until_complete(client.aclose())
 """
 
 
+@pytest.mark.slow
 def test_forked_children_get_their_own_sessions_and_leave_the_parents_lease(tmp_path):
     async def main():
         async with served(tmp_path) as (store, admin):

@@ -79,6 +79,7 @@ def limit_for(others):
     return 1.0 if others == "unjoined" else 3 * SILENCE_SECONDS
 
 
+@pytest.mark.sample(3)
 @pytest.mark.slow_with(timeout=[500])
 @pytest.mark.parametrize("others", OTHERS)
 @pytest.mark.parametrize("timeout", [0.5, None, 500])
@@ -99,6 +100,7 @@ def test_calls_move_the_client(others, timeout, call, monkeypatch):
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("others", OTHERS)
 def test_watch_alone_moves_the_client(others, monkeypatch):
     async def main(rig):
@@ -118,6 +120,7 @@ def test_watch_alone_moves_the_client(others, monkeypatch):
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("others", OTHERS)
 def test_mirror_shows_the_restored_cluster(others, monkeypatch):
     async def main(rig):
@@ -131,6 +134,7 @@ def test_mirror_shows_the_restored_cluster(others, monkeypatch):
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("others", OTHERS)
 def test_holder_and_waiter_learn_of_the_restore_long_before_their_ttl(others, monkeypatch):
     async def hold(client):
@@ -184,6 +188,7 @@ def test_loop_outlasts_a_restored_member_that_has_no_snapshot_yet(monkeypatch):
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["pinned", "unrelated"])
 def test_client_that_must_not_move_reports_the_wrong_cluster(why, monkeypatch):
     async def main(rig):
@@ -202,6 +207,7 @@ def test_client_that_must_not_move_reports_the_wrong_cluster(why, monkeypatch):
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outage", ["no majority", "starting", "down briefly"])
 def test_client_stays_with_a_cluster_that_still_runs_beside_a_restored_copy(outage, monkeypatch):
     async def main(rig):
@@ -270,7 +276,7 @@ async def read_during_pause(client, seconds, fault="silent"):
     client.fault = lambda exchange: None
 
 
-@pytest.mark.slow_with(seconds=[8])
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["silent", "broken"])
 @pytest.mark.parametrize("seconds", [1, 8])
 def test_short_reads_during_separate_pauses_do_not_move_the_client(seconds, fault):
@@ -321,6 +327,7 @@ def test_client_stays_while_only_its_watch_stream_hears_the_cluster():
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_cancelled", [False, True])
 @pytest.mark.parametrize("others", ["down", "frozen"])
 def test_one_short_call_moves_the_client_after_a_real_restore(others, is_cancelled, monkeypatch):
@@ -349,6 +356,7 @@ def test_client_that_may_not_read_follows_a_restore(monkeypatch):
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["removed", "closed"])
 def test_former_member_that_still_responds_does_not_hold_the_client_back(state):
     async def main(rig):
@@ -369,6 +377,7 @@ def test_former_member_that_still_responds_does_not_hold_the_client_back(state):
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("permission", [Permission.READ, Permission.SUBMIT])
 def test_probes_alone_find_a_member_without_a_majority(permission):
     async def main(rig):

@@ -50,6 +50,7 @@ async def open_session(rig):
     return await store.participant.open_session("client")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("knows", [OLDEST_LEVEL, 3])
 @pytest.mark.parametrize("way", SUBMITS)
 def test_change_waits_until_the_level_is_known(no_fallback, way, knows):
@@ -80,6 +81,7 @@ def test_wait_for_the_level_ends_with_the_timeout(no_fallback, way):
     simulate(main)
 
 
+@pytest.mark.slow
 def test_many_waiting_changes_are_applied_once_and_cancelled_ones_never(no_fallback):
     async def main(rig):
         await rig.cluster("abc")
@@ -168,6 +170,7 @@ def test_client_confirms_an_old_level_only_once(monkeypatch):
     simulate(main)
 
 
+@pytest.mark.slow
 def test_client_whose_writes_were_refused_notices_the_upgrade(monkeypatch):
     async def main(rig):
         monkeypatch.setattr(REPORTED, 5)

@@ -45,6 +45,7 @@ def test_many_watches_share_one_connection(legacy, count):
     simulate(main)
 
 
+@pytest.mark.sample(2)
 @both_protocols
 @pytest.mark.parametrize("fault", ["frozen", "partitioned", "removed", "closed"])
 def test_a_watch_leaves_a_bad_member_within_three_election_timeouts(fault, legacy):
@@ -259,6 +260,7 @@ def test_heartbeats_do_not_advance_a_watch_that_the_member_has_not_received():
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("addresses", ["a", "abc"])
 def test_watches_work_behind_a_proxy_that_buffers_responses(addresses):
     async def main(rig):

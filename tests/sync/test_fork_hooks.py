@@ -3,6 +3,8 @@
 import os
 import sys
 
+import pytest
+
 from clusterconsensus.transport.forking import drop_inherited
 from tests.harness.commands import run_process
 from tests.patience import PATIENCE
@@ -35,6 +37,7 @@ with LoopThread() as calls:
 """
 
 
+@pytest.mark.slow
 def test_child_drops_the_loops_sockets_although_its_kqueue_is_closed():
     command = [sys.executable, "-W", "ignore", "-c", PROGRAM]
     done = run_process(command, capture_output=True, text=True, timeout=PATIENCE)

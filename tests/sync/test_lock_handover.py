@@ -67,6 +67,7 @@ def released_early(form, lock):
     return end
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("first", [stacked, direct, dependency])
 @pytest.mark.parametrize("second", [stacked, direct, dependency, plain])
 def test_block_that_released_early_leaves_the_next_holder_alone(store, threads, first, second):
@@ -80,6 +81,7 @@ def test_block_that_released_early_leaves_the_next_holder_alone(store, threads, 
         assert lock.contenders() == []
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("second", [stacked, dependency, plain])
 def test_pushed_exit_ends_its_acquisition_on_any_thread_but_no_later_one(store, threads, second):
     one, two, three = threads
@@ -179,6 +181,7 @@ def test_reentry_is_refused_only_in_the_context_of_the_entry(store, threads, for
         threads[0](form, lock)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("form", [stacked, direct, dependency])
 def test_view_is_released_once_on_any_thread(store, threads, form):
     lock = store.lock("l", timeout=0)

@@ -19,6 +19,7 @@ def enter(block):
         pass
 
 
+@pytest.mark.sample(1)
 def test_every_wait_times_out_and_leaves_nothing(store):
     store.barrier("gate").raise_()
     with (
@@ -64,6 +65,7 @@ def test_helper_thread_sees_the_hold_and_a_failed_contender_does_not(store):
     assert isinstance(Background(look).outcome(), LeaseLostError)
 
 
+@pytest.mark.sample(1)
 def test_helper_of_a_stale_holder_never_gets_the_next_token(store):
     lock = store.lock("x")
     lock.acquire()
@@ -140,6 +142,7 @@ def test_stream_continues_after_a_retryable_error(store):
     assert next(stream) == "item"
 
 
+@pytest.mark.sample(1)
 def test_close_fails_every_waiting_thread(store):
     store.barrier("x").raise_()
     store.lock("x").acquire()

@@ -167,6 +167,7 @@ class Lying(Disk):
         return super().create(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "check", "said"),
     [
@@ -191,6 +192,7 @@ class Buffered(TestRealFiles):
     files = Buffering
 
 
+@pytest.mark.slow
 def test_suite_detects_writes_buffered_in_process() -> None:
     (finding,) = examine(Buffered, only="test_a_killed_process_leaves_what_it_wrote")
     assert "read returned b''" in finding.seen

@@ -59,6 +59,7 @@ def exercise(app, temporary, number):
     assert app.done.pop().value == b"entry"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", [False, True])
 def test_blocking_store_in_use_is_redirected_test_after_test_and_restored(tmp_path, shared):
     with sync.Store("a", members=ALONE, directory=tmp_path, shared=shared) as real:
@@ -176,6 +177,7 @@ async def exercise_async(app, temporary, number):
         await app.queue.stop()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shared", [False, True])
 def test_async_store_in_use_is_redirected_test_after_test_and_restored(tmp_path, shared):
     async def main():
@@ -218,6 +220,7 @@ def test_clock_of_the_test_store_expires_nothing_in_the_real_async_store():
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["member", "shared", "client"])
 def test_lifespan_opens_the_test_store_instead_of_the_real_one(tmp_path, kind):
     with closing(Ports()) as ports:

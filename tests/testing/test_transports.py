@@ -27,6 +27,7 @@ class TestTcp(TransportSuite):
         return self.transport(address, settings=self.settings)
 
 
+@pytest.mark.slow
 class TestSecuredTcp(TestTcp):
     authenticates = True
     certificates: str
@@ -66,6 +67,7 @@ def found(suite: type[TransportSuite], check: str) -> str:
     return " ".join(finding.seen for finding in findings)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("transport", "check", "said"),
     [

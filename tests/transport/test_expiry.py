@@ -244,6 +244,7 @@ async def over_grpc(address, tls):
             await channel.unary_unary("/clusterconsensus.clients.v1.Clients/Status")(b"")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("kind", "call"),
     [

@@ -58,6 +58,7 @@ def fault_of(data: bytes, limit: int = 1000) -> FrameError:
     return caught.value
 
 
+@pytest.mark.slow
 @given(frames=FRAMES, sizes=st.lists(st.integers(1, 20_000), max_size=40))
 def test_parsed_frames_are_independent_of_read_boundaries(
     frames: list[Frame], sizes: list[int]

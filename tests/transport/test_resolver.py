@@ -198,6 +198,7 @@ def test_call_for_one_member_skips_a_hanging_lookup(names, monkeypatch, tmp_path
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", [TcpTransport, HttpTransport, GrpcTransport])
 def test_cluster_and_clients_use_none_of_the_applications_threads(
     names, each_loop, transport, tmp_path

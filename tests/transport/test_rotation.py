@@ -53,6 +53,7 @@ def test_ca_is_rotated_while_members_run(
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", [TcpTransport, HttpTransport, GrpcTransport])
 def test_running_member_ignores_invalid_replacement_certificate(
     transport: type[TcpTransport | HttpTransport | GrpcTransport],

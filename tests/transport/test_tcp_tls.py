@@ -84,6 +84,7 @@ def test_join_by_address_connects_only_to_member_certificate(tmp_path: Path) -> 
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.usefixtures("each_loop")
 def test_certificate_not_issued_to_claimed_member_is_refused(tmp_path: Path) -> None:
     async def main() -> None:
@@ -148,6 +149,7 @@ def test_join_by_address_rejects_admin_client_certificate(tmp_path: Path) -> Non
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("signed_by", ["ours", "theirs"])
 def test_nothing_is_sent_to_peer_with_wrong_certificate(
     signed_by: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -253,6 +255,7 @@ def test_tls_and_plain_text_mismatch_is_logged(
     assert secured == "a" or "does the peer require TLS?" in caplog.text
 
 
+@pytest.mark.slow
 def test_peer_exit_is_reported_over_tls(tmp_path: Path) -> None:
     """As without TLS: killed, or orderly."""
     program = """
@@ -298,6 +301,7 @@ asyncio.run(main())
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.usefixtures("each_loop")
 def test_unauthenticated_connections_are_limited_and_time_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -326,6 +330,7 @@ def test_unauthenticated_connections_are_limited_and_time_out(
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("limit", ["MAX_CONNECTIONS", "MAX_CONNECTIONS_PER_HOST"])
 @pytest.mark.usefixtures("each_loop")
 def test_connection_limit_applies_before_tls_handshake(
@@ -392,6 +397,7 @@ def test_tls_handshake_timeout_does_not_report_peer_lost(
     run(main())
 
 
+@pytest.mark.slow
 def test_certificates_are_replaced_without_a_restart(tmp_path: Path) -> None:
     """Every new connection uses the new files, and the old CA is no longer trusted."""
 
@@ -414,6 +420,7 @@ def test_certificates_are_replaced_without_a_restart(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_connection_renewal_loses_no_message_and_reports_no_disconnect(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -498,6 +505,7 @@ def test_non_loopback_address_requires_tls_or_plain_text_flag(tmp_path: Path) ->
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.usefixtures("each_loop")
 def test_tls_listener_requires_client_certificate(tmp_path: Path) -> None:
     async def main() -> None:

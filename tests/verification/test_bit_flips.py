@@ -15,6 +15,7 @@ EVERY = how_many(15, 1)
 """Of so many bytes one is flipped; a step that is odd comes by all eight bits."""
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_no_flipped_byte_yields_wrong_data() -> None:
     progress: list[int] = []
@@ -65,6 +66,7 @@ def headers_are_believed(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mutant",
     [nothing_is_evidence, one_is_not_paranoid, identities_are_believed, headers_are_believed],

@@ -47,6 +47,7 @@ def some_cuts(content: Content) -> list[bytes]:
     return every_cut(content)[::8]
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_every_crash_state_keeps_acknowledged_data(monkeypatch: pytest.MonkeyPatch) -> None:
     if not IS_FULL:
@@ -150,6 +151,7 @@ def begin_where_the_log_was_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CompactionPoints, "truncate", lambda points, seq: None)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "mutant",
     [

@@ -49,6 +49,7 @@ def bounds(**changes: Any) -> Bounds:
 # -- spaces
 
 
+@pytest.mark.slow
 def test_explorer_exhausts_small_space_and_reports_progress(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -88,6 +89,7 @@ def test_default_bounds_reach_fault_states() -> None:
         assert found.sometimes[mark] > 0, mark
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize(
     "small",
@@ -122,6 +124,7 @@ def test_explorer_covers_snapshots_combined_with_corruption() -> None:
         assert found.sometimes[mark] > 0, mark
 
 
+@pytest.mark.slow
 def test_message_reordering_reaches_more_states() -> None:
     in_order = explore(bounds(ballots=1, changes=1))
     out_of_order = explore(bounds(ballots=1, changes=1, reorder=True, states=in_order.states + 1))
@@ -129,6 +132,7 @@ def test_message_reordering_reaches_more_states() -> None:
     assert out_of_order.states == in_order.states + 1
 
 
+@pytest.mark.slow
 def test_move_cost_changes_only_search_order() -> None:
     by_moves = explore(msgspec.structs.replace(TINY, price=0))
     by_price = explore(TINY)
@@ -168,6 +172,7 @@ def walk(space: Space, rng: random.Random, length: int) -> tuple[list[Move], Sta
     return moves, state
 
 
+@pytest.mark.sample(2)
 @pytest.mark.slow_with(seed=range(2, 6))
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("changes", [{}, {"reorder": True}, {"probes": True}, {"members": 5}])
@@ -246,6 +251,7 @@ def _can_change(value: object) -> bool:
     return isinstance(value, msgspec.Struct) and not type(value).__struct_config__.frozen
 
 
+@pytest.mark.slow
 def test_replica_clone_is_equal_and_shares_no_mutable_state() -> None:
     made = cores()
     assert any(core.local.leads for core in made)
@@ -261,6 +267,7 @@ def test_replica_clone_is_equal_and_shares_no_mutable_state() -> None:
         assert not shared
 
 
+@pytest.mark.slow
 def test_replica_clone_behaves_identically_without_changing_original() -> None:
     used = cores()[-1]
     for core in cores():
@@ -472,6 +479,7 @@ PLANTED: list[tuple[Plant, Bounds, str]] = [
 ]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("plant", "within", "rule"), PLANTED, ids=[plant.__name__ for plant, _, _ in PLANTED]
 )

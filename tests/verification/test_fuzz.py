@@ -31,6 +31,7 @@ def run(seed: int) -> Schedule:
     return schedule
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("first", range(0, SEEDS, PER_TEST))
 def test_random_schedules_violate_no_invariant(first: int) -> None:
@@ -43,6 +44,7 @@ def test_regression_seeds_pass() -> None:
         run(seed)
 
 
+@pytest.mark.slow
 def test_same_seed_gives_same_schedule() -> None:
     reported: list[list[str]] = []
     for _ in range(2):
@@ -68,6 +70,7 @@ RARE = {
 """What some schedule must tell, under a name for it."""
 
 
+@pytest.mark.slow
 def test_random_schedules_reach_rare_events() -> None:
     """The schedules reach what they are there for: fail-over, cut logs, new voters, reads,
     snapshots, damage, handing over."""

@@ -81,6 +81,7 @@ def test_quick_seed_set_covers_every_fault_and_workload() -> None:
     assert {plan.workload for plan in plans} >= set(BUILT_IN)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bounds", SPACES, ids=["all", "ballots", "crashes", "reorder"])
 def test_explored_event_orders_violate_no_invariant(bounds: Bounds) -> None:
     if not IS_FULL:
