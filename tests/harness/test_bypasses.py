@@ -8,7 +8,6 @@ import pytest
 from tests.harness.processes import ROOT
 
 EXCEPTIONS = {
-    ("budgets/size", "subprocess.check_output"): "a report that waits only for `git ls-files`",
     ("deployments/shop", "subprocess.run"): "a user's job that runs a program",
     ("portability/macos/sitecustomize", "subprocess.Popen"): "adapts the library's own calls",
     ("postgres_site/process_tasks", "subprocess.run"): "a user's task that detaches a program",
