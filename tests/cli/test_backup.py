@@ -87,6 +87,7 @@ async def goes_on(base: Path, arguments: list[str], *expected: int) -> None:
         ports.close()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("snapshot", [True, False])
 def test_cluster_runs_from_restored_backup(tmp_path: Path, snapshot: bool) -> None:
     file, made = str(tmp_path / "shop.backup"), str(tmp_path / "made")
@@ -99,6 +100,7 @@ def test_cluster_runs_from_restored_backup(tmp_path: Path, snapshot: bool) -> No
     run(goes_on(tmp_path, arguments, WHOLE, ALL_BUT_THE_LAST))
 
 
+@pytest.mark.slow
 def test_cluster_runs_from_recovered_member_directory(directory: Path, tmp_path: Path) -> None:
     arguments = ["recover", str(directory), str(tmp_path / "made"), "--accept-loss"]
     run(goes_on(tmp_path, arguments, WHOLE))
@@ -148,7 +150,7 @@ def set_variables(monkeypatch, variables):
         monkeypatch.setenv(f"CLUSTERCONSENSUS_{name}", value)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("variables", "options", "expected"),
     [

@@ -58,6 +58,7 @@ async def administered(
         yield held, others
 
 
+@pytest.mark.slow
 def test_status_lists_all_members(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:
@@ -122,6 +123,7 @@ def test_status_explains_tls_and_protocol_failures(tmp_path: Path, command: Comm
     run(run_all())
 
 
+@pytest.mark.slow
 def test_expired_client_certificate_is_named_in_the_error(tmp_path: Path, command: Command) -> None:
     """Both the commands and the client must report it, because the listener only disconnects."""
 

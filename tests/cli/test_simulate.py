@@ -186,6 +186,7 @@ def test_long_run_fails_if_rare_paths_are_not_covered(
 # -- one seed
 
 
+@pytest.mark.slow
 def test_single_seed_run_prints_details(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     page = tmp_path / "page.html"
     assert run("--seed", "2", *QUICK, "--verbose", "--report", str(page)) == 0

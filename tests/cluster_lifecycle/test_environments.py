@@ -126,7 +126,7 @@ asyncio.run(main())
     assert "because a notebook cell ran twice" in said
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.skipif(not has_namespaces(), reason="needs Linux and root")
 @pytest.mark.parametrize("handles", [False, True])
 def test_pid_1_without_sigterm_handler_logs_warning(tmp_path: Path, handles: bool) -> None:

@@ -37,7 +37,7 @@ def kept(count):
     return len(caches["default"].get_many(range(count)))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("key", ["MAX_ENTRIES", "MAX_BYTES"])
 @pytest.mark.parametrize("value", [None, math.inf, "500000", 5e5, 10**30])
 def test_large_limit_passes_the_check_and_keeps_the_entries(store, key, value):
@@ -53,7 +53,7 @@ def test_small_limit_passes_the_check_and_applies(store, entry):
         assert (messages, kept(400)) == ([], entry.get("max_entries", 150))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("key", "value"),
     [

@@ -154,7 +154,7 @@ def test_store_that_starts_under_frozen_time_keeps_its_own_time():
             pass
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("zone", [None, datetime.UTC])
 @pytest.mark.parametrize("is_defined_frozen", [False, True])
 def test_typed_value_can_hold_the_frozen_time(zone, is_defined_frozen):

@@ -71,6 +71,7 @@ def visit(key):
     return response.text, {name: each.value for name, each in response.cookies.items()}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("prefix", ["", "a"])
 def test_both_engines_read_the_sessions_of_the_other(prefix):
     session = sessions.SessionStore(old := saved())

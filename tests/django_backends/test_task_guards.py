@@ -128,6 +128,7 @@ def test_step_is_not_repeated_after_a_lasting_error(app, monkeypatch, step, erro
         deliver(app, failing_step(app, monkeypatch, step, iter([error])), token=1)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("step", STEPS)
 def test_step_is_repeated_only_while_the_entry_is_held(app, monkeypatch, step):
     def errors():
@@ -198,6 +199,7 @@ def test_abandoned_task_runs_when_its_entry_is_delivered_again(app):
     assert (refreshed(result).status, app.calls) == ("SUCCESSFUL", [[]])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("attempts", [1, 2])
 def test_failure_after_a_crash_is_final_although_its_entry_stays(app, monkeypatch, attempts):
     from clusterconsensus.django.tasks.execution import Execution
@@ -302,6 +304,7 @@ def test_error_within_the_time_limit_fails_the_task(app):
     assert [each.exception_class for each in refreshed(result).errors] == [ZeroDivisionError]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("time_limit", [None, 3600])
 def test_async_task_is_cancelled_when_its_entry_is_lost(app, time_limit):
     def run():

@@ -26,6 +26,7 @@ def fail(context):
     raise ValueError("no luck")
 
 
+@pytest.mark.slow
 def test_slow_task_stops_in_each_attempt_before_the_next_begins(app, signalled, monkeypatch):
     # Only the task advances the clock, or a busy machine could reach the limit before it begins.
     now = [time_limit.steady_seconds()]

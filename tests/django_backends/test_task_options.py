@@ -118,7 +118,7 @@ def test_task_that_no_worker_imports_gets_max_tries_whatever_its_attempts_are(
     assert f"in {max_tries} tries: ImportError" in error.traceback
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_applied", [True, False])
 def test_task_is_abandoned_once_despite_a_timeout_and_can_be_rerun(app, monkeypatch, is_applied):
     async def time_out(*arguments, **options):
@@ -201,6 +201,7 @@ def test_async_task_is_cancelled_at_the_limit_of_each_attempt(app, caplog):
     assert caplog.text.count(line) == 2
 
 
+@pytest.mark.slow
 def test_task_that_returns_just_after_its_limit_has_failed_that_attempt(app):
     def hook(context):
         until(lambda: refreshed(context.task_result).errors or context.attempt > 1)
@@ -283,7 +284,7 @@ def test_tick_whose_runner_failed_is_enqueued_once_by_the_next_sweep_or_tick(
     assert app.store.queue(QUEUE).size() == count
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("options", "text"),
     [
@@ -316,6 +317,7 @@ def test_check_names_a_bad_option_without_a_store(app, monkeypatch, options, tex
     assert text in error.msg
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("key", ["ENQUEUE_ON_COMMIT", "TIME_LIMIT", "SCHEDULES"])
 def test_key_beside_the_options_is_a_warning(app, key):
     with override_settings(TASKS={"default": {"BACKEND": f"{TASKS}.TaskBackend", key: True}}):

@@ -107,6 +107,7 @@ def test_outcome_does_not_replace_the_failure_of_a_task_that_was_abandoned(app, 
     assert app.calls == [refreshed(result).status] == ["FAILED"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_applied", [True, False])
 def test_unknown_outcome_neither_repeats_nor_loses_a_task(app, monkeypatch, signalled, is_applied):
     internals, timed_out = wrapped(app.store).internals, []

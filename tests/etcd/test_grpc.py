@@ -197,6 +197,7 @@ def test_read_certificate_allows_range_but_not_put(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_calls_continue_while_old_tls_connections_are_replaced(tmp_path, monkeypatch):
     monkeypatch.setattr(listener, "CONNECTION_SECONDS", 0.5)
 

@@ -234,7 +234,7 @@ ANSWERS = {
 }
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ANSWERS)
 def test_running_member_survives_fuzzed_responses(kind: str, tmp_path: Path) -> None:
     """Fake servers listen at the addresses of members that are being added."""

@@ -74,6 +74,7 @@ async def test_stop_at_any_moment_runs_each_entry_once_with_its_first_try(cluste
     assert sorted(seen) == [(number, 1) for number in range(100)]
 
 
+@pytest.mark.slow
 @at_levels(4, 5)
 async def test_stop_at_any_moment_runs_a_claimed_tick(cluster):
     async def job(tick):

@@ -59,6 +59,7 @@ class Request:
         pass
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_async", [False, True])
 def test_local_does_not_outlive_a_job_even_if_it_looks_like_a_connection(is_async):
     def job(_):

@@ -65,6 +65,7 @@ def request(address, method, path):
         return json.load(response) if response.status == 200 else response.status
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("framework", ["flask", "fastapi"])
 def test_first_example_enqueues_a_task_and_serves_its_result(site, framework):
     def status(id):

@@ -22,7 +22,7 @@ from tests.store.virtual import at_levels, hold, only_at_levels, started, stop
 from tests.sync.helpers import until
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("form", ["run", "take", "jobs"])
 @pytest.mark.parametrize(("processes", "max_tries"), [(1, 2), (3, 2), (2, 5), (1, 12)])
 @at_levels(6)

@@ -65,7 +65,7 @@ def test_task_receives_what_a_direct_call_does(jobs, args, kwargs):
     assert Jobs(jobs.store).get_result(result.id).value == {"day": "2030-01-02"}
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("args", "kwargs", "message"),
     [
@@ -116,6 +116,7 @@ def test_result_that_cannot_be_stored_fails_without_another_try(jobs, value):
     assert runs == [1]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("result_ttl", [0, 60])
 def test_task_that_returns_a_coroutine_fails_although_no_result_is_kept(jobs, result_ttl):
     async def hidden(): ...

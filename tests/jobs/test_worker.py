@@ -102,6 +102,7 @@ while not os.path.exists("began"):
     assert (site.lines("done"), next_try(site)) == (["0 1"], (1, 1))
 
 
+@pytest.mark.slow
 def test_worker_outlives_the_termination_of_a_child_and_exits_despite_a_hanging_thread(site):
     install(site)
     site.store.queue("child").put("")

@@ -122,6 +122,7 @@ def chunks(request, monkeypatch):
         monkeypatch.setattr(outline, "PIECE_BYTES", 32)
 
 
+@pytest.mark.sample(18)
 @pytest.mark.parametrize(("annotation", "value"), STATES, ids=[str(each[0]) for each in STATES])
 def test_restart_restores_type_order_maxlen_and_factory(chunks, annotation, value):
     machine = holding(annotation, value)
@@ -342,6 +343,7 @@ def test_data_that_the_class_does_not_declare_is_reported_at_construction(caplog
     assert "Game.recent does not start with the value that the class declares" in caplog.text
 
 
+@pytest.mark.slow
 def test_members_that_start_with_different_data_are_reported(tmp_path, caplog):
     def started_at(moment):
         class Clock(Machine):

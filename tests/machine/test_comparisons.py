@@ -88,7 +88,7 @@ def test_undeclared_change_that_is_rolled_back_unnoticed_is_digested(monkeypatch
     Deployment(1).run(scenario)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("bytes_per_second", "is_digested"), [(10**7, True), (1, False)])
 def test_transfer_to_other_packages_digests_a_state_if_that_is_quick_enough(
     monkeypatch, digests, bytes_per_second, is_digested

@@ -94,7 +94,7 @@ def test_version_stays_free_as_the_name_of_an_attribute():
     assert Document().apply(["versions", [], {}], Context(1, 0, 0.0, 1)) == [7, 2]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("chosen", "expected"), [(None, 3), (2, 2)])
 def test_simulation_runs_the_chosen_version(chosen, expected):
     tills = []

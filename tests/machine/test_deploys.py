@@ -50,7 +50,7 @@ def written(tmp_path_factory):
     return base
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("form", "edits", "cause"),
     [

@@ -221,7 +221,7 @@ def test_divergence_of_other_programs_explains_deploys(tmp_path, caplog):
 # -- tracebacks
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("caller", ["a", "b"])
 def test_each_caller_gets_the_traceback_of_its_own_call(tmp_path, caller):
     async def main():

@@ -243,6 +243,7 @@ def test_every_permutation_has_its_own_digest():
         assert len({of(make(order))["value"] for order in permutations(range(6))}) == 720
 
 
+@pytest.mark.slow
 def test_random_change_of_a_large_state_is_detected():
     rng = Random(1)
     orders = {number: Order(f"item {number}", number) for number in range(2_500)}
@@ -308,6 +309,7 @@ def test_typed_dict_key_of_one_version_affects_no_shared_key():
     assert shared_differences(of([{"x": 1}], list[Old]), of([{"x": 2}], list[Old]))
 
 
+@pytest.mark.slow
 def test_recursive_values_have_few_keys():
     def tree(depth):
         return Node(depth, tree(depth - 1), tree(depth - 1)) if depth else None
@@ -344,7 +346,7 @@ def test_shared_objects_are_not_a_cycle():
     assert of(nodes) == of([deepcopy(node) for node in nodes])
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "make",
     [

@@ -130,7 +130,7 @@ def assert_compatible(first, second, **fields):
         assert install(writer, reader, sent) == expected
 
 
-@pytest.mark.sample(19)
+@pytest.mark.sample(6)
 @every_record
 def test_unused_new_fields_are_compatible(header, place):
     old, new = version(header, place, ITEM), version(header, place, ITEM, NOTE, RATE)
@@ -150,7 +150,7 @@ def test_used_new_field_is_never_lost(header, place):
                 transfer(new, old, order(new, rate=1.5))
 
 
-@pytest.mark.sample(19)
+@pytest.mark.sample(6)
 @every_record
 def test_retired_field_is_dropped(header, place):
     old = version(header, place, ITEM, NOTE, RATE)

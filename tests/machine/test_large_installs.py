@@ -148,8 +148,7 @@ def test_value_that_cannot_be_divided_is_restored(decoded_sizes, annotation, val
     assert installed(snapshot, annotation).value == value
 
 
-@pytest.mark.sample(1)
-@pytest.mark.slow_with(piece_bytes=[1])
+@pytest.mark.slow
 @pytest.mark.parametrize("piece_bytes", [1, 9, 60])
 def test_random_states_are_restored_exactly_from_pieces(monkeypatch, piece_bytes):
     monkeypatch.setattr(outline, "PIECE_BYTES", piece_bytes)

@@ -65,7 +65,7 @@ def test_declared_deploys_differ_in_no_copy_and_corruption_never_wins(monkeypatc
     assert ranks.checks
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("seed", SEEDS)
 def test_documented_deploys_end_in_a_cluster_that_serves(monkeypatch, seed):
@@ -103,6 +103,7 @@ def test_operator_can_elect_a_diverged_member_if_the_master_is_lost():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_diverged_member_cannot_be_elected_while_there_is_a_master():
     async def scenario(cluster):
         await cluster.lead("c")
@@ -150,6 +151,7 @@ def test_stopping_all_members_after_a_call_keeps_the_state_of_the_master(seed, v
     Deployment(seed).run(scenario)
 
 
+@pytest.mark.slow
 def test_takeover_before_the_difference_is_known_is_not_silent():
     async def scenario(cluster):
         await cluster.lead("c")
@@ -166,6 +168,7 @@ def test_takeover_before_the_difference_is_known_is_not_silent():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_member_that_missed_two_deploys_starts_with_the_newest_version():
     renamed = deployed(Renamed)
 
@@ -182,6 +185,7 @@ def test_member_that_missed_two_deploys_starts_with_the_newest_version():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_version_that_cannot_load_the_state_of_the_master_is_refused():
     async def scenario(cluster):
         await cluster.book("a")
@@ -346,6 +350,7 @@ def test_right_copy_on_a_voter_with_priority_0_repairs_the_next_master(is_known)
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_quarantine_does_not_admit_a_version_that_can_load_nothing():
     async def scenario(cluster):
         await crash_the_only_old_member(cluster)
@@ -357,7 +362,7 @@ def test_quarantine_does_not_admit_a_version_that_can_load_nothing():
     Deployment(1).run(scenario)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [FIRST, versions.COMPATIBLE])
 def test_new_master_does_not_wait_for_the_verdict_of_its_stopped_predecessor(version):
     """At first only b responds to the new master, and b stops before it has checked a call."""
@@ -386,6 +391,7 @@ async def book_none(cluster, name):
     return await cluster.processes[name].run(lambda member: member.submit(["book", [None], {}]))
 
 
+@pytest.mark.slow
 def test_rejection_does_not_wait_for_a_stopped_voter():
     async def scenario(cluster):
         await cluster.deploy("a", versions.COMPATIBLE)

@@ -306,6 +306,7 @@ def test_wiped_first_member_does_not_bootstrap_second_cluster(
     run(main())
 
 
+@pytest.mark.slow
 def test_losing_most_disks_suggests_recover_command(
     tmp_path: Path, members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -112,6 +112,7 @@ def test_concurrent_submits_are_each_applied_once(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_last_change_reaches_all_members_of_idle_cluster(tmp_path: Path) -> None:
 
     async def main() -> None:

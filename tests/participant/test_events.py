@@ -289,6 +289,7 @@ def test_handler_error_during_bootstrap_closes_participant(tmp_path: Path) -> No
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("news", ["lose", "commit"])
 def test_handler_error_on_commit_or_lost_mastership_closes_participant(
     tmp_path: Path, news: str

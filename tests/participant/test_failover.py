@@ -34,6 +34,7 @@ def test_another_master_takes_over_when_one_leaves(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_partitioned_master_is_replaced_and_rejoins_as_follower(tmp_path: Path) -> None:
     """E9: it steps down by itself, and what it could not commit is not lost on the way."""
 

@@ -417,6 +417,7 @@ def test_the_master_is_removed_under_load_and_no_change_fails(tmp_path: Path) ->
     run(main())
 
 
+@pytest.mark.slow
 def test_partitioned_member_learns_of_removal_after_reconnecting(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:

@@ -83,6 +83,7 @@ def test_pending_join_logs_unreachable_address(tmp_path, log):
     run(main())
 
 
+@pytest.mark.slow
 def test_quorum_loss_reports_unreachable_members(tmp_path, log):
     async def main():
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -122,6 +123,7 @@ def test_member_absence_and_return_are_logged(tmp_path, log):
     run(main())
 
 
+@pytest.mark.slow
 def test_clean_start_and_stop_log_no_warning(tmp_path, log):
     async def main():
         async with cluster(tmp_path, "abc") as held:
@@ -196,6 +198,7 @@ def test_unknown_peers_are_not_tracked(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_second_cluster_with_same_name_is_reported(tmp_path, log):
     """As after ``recover``, when old members are started again on their old directories."""
 
@@ -240,6 +243,7 @@ def test_expired_certificate_is_logged_as_error(tmp_path, log):
     run(main())
 
 
+@pytest.mark.slow
 def test_wiped_member_without_member_list_suggests_replace(tmp_path, log):
     async def main():
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -306,6 +310,7 @@ def test_listed_members_in_separate_clusters_report_conflict(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_repeatedly_lost_master_is_logged_once(tmp_path, log):
     """This happens to a member that others reject: the master reaches it, but not the reverse."""
 

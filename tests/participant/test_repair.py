@@ -121,6 +121,7 @@ def test_repair_is_reported_and_keeps_the_diverged_state(tmp_path, caplog):
     assert inspect(str(tmp_path / "c"), RealFiles()).verdict == WHOLE
 
 
+@pytest.mark.slow
 def test_member_that_cannot_be_repaired_counts_towards_the_majority(tmp_path):
     async def main():
         async with cluster(tmp_path) as members:

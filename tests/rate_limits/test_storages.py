@@ -134,6 +134,7 @@ def test_keys_of_any_text_and_length_are_distinct_and_short(limiter_of, strategy
     assert max(len(kv.key) for kv in store.range("counter/").kvs) < 300
 
 
+@pytest.mark.sample(1)
 def test_sliding_window_weighs_the_previous_window(limiter_of, store):
     limiter = limiter_of(store, SLIDING)
     set_clock(store, START + 1)

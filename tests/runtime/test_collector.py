@@ -116,6 +116,7 @@ def test_loading_a_state_causes_no_collection_that_visits_all_of_it():
     """)
 
 
+@pytest.mark.slow
 def test_tuples_of_a_loading_state_are_untracked_before_a_full_collection():
     run_alone("""
         from clusterconsensus.util.memory import long_lived_allocations
@@ -332,6 +333,7 @@ def test_own_process_schedules_its_collections(start, tmp_path):
     assert process_output(command, cwd=tmp_path, timeout=PATIENCE) == b"False\n"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shared", [False, True])
 def test_embedded_member_leaves_the_collector_alone(shared, tmp_path):
     def settings():

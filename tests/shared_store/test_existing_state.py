@@ -103,7 +103,7 @@ def test_member_starts_among_leftovers_and_keeps_its_files_private(
     assert "failed" not in caplog.text
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @both_modes
 def test_worker_that_attached_restarts_the_member_despite_old_connections(
     options, directory, shared, monkeypatch

@@ -305,6 +305,7 @@ class NumberedError(OSError):
 
 
 # They look like the errors of sockets and codecs.
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", [TimeoutError, NumberedError, OverflowError])
 def test_interrupted_addition_counts_at_most_once_and_frees_its_lane(store, http, kind):
     counter, total, completed = store.counter("n"), 0, 0
@@ -318,7 +319,7 @@ def test_interrupted_addition_counts_at_most_once_and_frees_its_lane(store, http
     assert (completed, http) == (1, [])
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["send", "recv"])
 @pytest.mark.parametrize("is_done", [False, True])
 @pytest.mark.parametrize("number", [errno.EPIPE, errno.ECONNRESET])
@@ -399,6 +400,7 @@ def test_worker_that_only_watches_follows_a_restore(options, tmp_path):
             assert next(store.watch("k", revision=revision))[0] == revision
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_short", [True, False])
 def test_only_a_long_wait_opens_a_watch_stream(store, host, http, monkeypatch, is_short):
     monkeypatch.setattr(line_client, "WAIT_SECONDS", 10.0 if is_short else 0.01)

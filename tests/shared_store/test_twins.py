@@ -135,7 +135,7 @@ async def check_calls(store):
         await store.put(key, bytes(QUOTA_BYTES))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @both_routes
 @pytest.mark.parametrize("worker", ["starting", "async", "blocking"])
 def test_calls_have_the_same_results(host, worker, take_route):
@@ -183,7 +183,7 @@ def options(tmp_path):
     return alone | {"directory": tmp_path, "shared": True, "settings": PATIENT}
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @both_routes
 def test_every_change_has_the_result_of_the_state_machine(options, route, take_route):
     kinds = [kind for kind in typing.get_args(op.Change) if kind not in OF_MEMBERS]

@@ -29,7 +29,7 @@ from tests.simulation.histories import (
 HISTORIES = how_many(1_000, 5_000)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("name", sorted(KINDS))
 def test_checker_agrees_with_brute_force(name: str) -> None:
@@ -206,7 +206,7 @@ def test_large_valid_history_is_checked_in_few_steps(seed: int) -> None:
     assert_proves_itself(verdict, operations, LARGE.model)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(5))
 def test_one_wrong_result_in_large_history_is_found(seed: int) -> None:
     operations = executed(Random(seed), LARGE, clients=10, count=2_000, unknown=0.03)

@@ -103,7 +103,7 @@ async def replace(scenario, names):
     return names
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("names", "moved", "is_listed", "has_snapshots", "change"),
     [

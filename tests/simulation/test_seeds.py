@@ -119,7 +119,7 @@ def test_omitting_a_fault_keeps_timing_of_other_faults() -> None:
     assert one < both
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.search
 @pytest.mark.parametrize("workload", BUILT_IN)
 def test_every_workload_is_used_and_checked(workload: str) -> None:
@@ -216,6 +216,7 @@ def test_election_during_active_lease_is_caught(
     assert "I-18" in rules_broken(known(5, of=6), "lease-clock", "isolate-master")
 
 
+@pytest.mark.slow
 def test_voting_before_recovery_completes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def at_once(self: Recovery) -> None:
         if self._local.recovering and not self._ticket:

@@ -100,7 +100,7 @@ async def test_one_stepped_clock_is_ignored_and_reported(clocks, wrong, is_degra
         ]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("up", "seconds"), [("abc", 0), ("abc", YEAR), ("abc", -YEAR), ("ab", 0), ("ab", YEAR)]
 )
@@ -122,6 +122,7 @@ async def test_lost_month_returns_with_a_majority_of_right_clocks(clocks):
     assert abs(await clocks.error()) < 0.1
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("wrong", "abc")
 def test_cluster_that_forms_with_one_clock_ahead_has_the_right_time(wrong):
     clocks = Clocks()

@@ -182,6 +182,7 @@ def test_environment_variable_disables_disk_thread(monkeypatch: pytest.MonkeyPat
     assert disk_thread.library() is None
 
 
+@pytest.mark.slow
 @compiled
 def test_forked_child_does_not_touch_parents_disk_thread(tmp_path: Path) -> None:
     """In the child the thread is missing, and may have held the lock."""

@@ -114,6 +114,7 @@ def test_salvage_keeps_promise_after_any_single_bit_flip() -> None:
     assert tails >= set(range(1, 8)), "what is whole behind the damage is known"
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_salvage_after_multiple_corruptions_keeps_promise_or_refuses() -> None:
     tries = how_many(200, 600)

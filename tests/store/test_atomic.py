@@ -159,7 +159,7 @@ def available_by_scan(state):
     ]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_available_entries_are_those_without_a_claim(seed, monkeypatch):
     monkeypatch.setattr(keyspace, "BULK_DELETE_KEYS", 2)

@@ -87,6 +87,7 @@ async def test_invalid_keys_are_refused(cluster, arguments, message):
     assert not cluster.changes
 
 
+@pytest.mark.slow
 @at_levels(5, 6)
 async def test_concurrent_puts_each_record_their_own_id(cluster):
     store = cluster.process()

@@ -44,7 +44,7 @@ async def test_oversized_key_or_value_among_many_writes_nothing(setup):
         assert await cache.get(["a"]) == {}
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @contract.on("embedded", "remote", "shared", *contract.BLOCKING)
 async def test_cache_works_on_every_kind_of_store(setup):
     cache, other = cache_of(setup.store), cache_of(setup.other)
@@ -104,6 +104,7 @@ async def test_entry_is_removed_although_the_replicated_clock_was_wrong(cluster)
     assert cluster.state.size_bytes == 0
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("limit", [{"max_entries": 60}, {"max_bytes": 40_000}])
 @only_at_levels(6, reason="later levels evict the oldest write")
 async def test_flood_of_short_entries_evicts_no_long_one_below_level_7(cluster, limit):
@@ -118,6 +119,7 @@ async def test_flood_of_short_entries_evicts_no_long_one_below_level_7(cluster, 
     assert len(cluster.state.space.keys) <= 64
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("ttl", [None, 10**8])
 @pytest.mark.parametrize("limit", ["max_entries", "max_bytes", "quota"])
 @at_levels(7)
@@ -262,6 +264,7 @@ async def test_cache_leaves_half_of_the_history_to_other_data(cluster, monkeypat
     await cache_of(store).set({"k": "v"})
 
 
+@pytest.mark.slow
 @at_levels(6, 7)
 async def test_many_keys_take_few_requests_and_a_lowered_limit_applies_in_steps(cluster):
     store, keys = cluster.process(), names(b"k", 2500)
@@ -371,6 +374,7 @@ async def test_older_cluster_refuses_writes_with_the_remedy(cluster):
     assert not cluster.changes
 
 
+@pytest.mark.slow
 def test_each_call_ends_at_its_timeout():
     async def main(rig):
         await rig.cluster("abc")

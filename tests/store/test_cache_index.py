@@ -51,6 +51,7 @@ def test_index_matches_the_keys_after_random_changes_and_snapshots(seed, monkeyp
         assert_index_matches_keys(store.state)
 
 
+@pytest.mark.slow
 def test_no_change_builds_the_index_after_a_snapshot_a_new_level_or_a_large_revision(monkeypatch):
     store = Store()
     store(write(range(500)))

@@ -50,6 +50,7 @@ async def test_backlog_costs_one_change_for_each_entry(cluster):
     await stop(task)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loops", [1, 100])
 @at_levels(5)
 async def test_waiting_consumer_makes_two_changes_for_each_entry(cluster, loops):

@@ -72,7 +72,7 @@ async def test_readers_share_until_a_writer_waits(setup):
     await asyncio.gather(writer, reader)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @on(*contract.ALL)
 async def test_every_wait_times_out(setup):
     store = setup.store
@@ -161,7 +161,7 @@ async def test_loop_of_takes_leaves_the_next_entry_untried(setup):
             assert (entry.value, entry.tries) == (number, 1)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @on(*contract.ALL)
 async def test_queue_delivers_the_largest_value_after_a_delay(setup):
     queue, value = setup.store.queue("x", ttl=TTL), b"v" * MAX_VALUE_BYTES
@@ -190,7 +190,7 @@ async def test_queue_runs_a_job_until_the_store_is_closed(setup):
     assert (await consumer, tries) == (None, [1, 2])
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @on(*contract.ALL)
 async def test_counter_returns_each_sum_once(setup):
     stores = [setup.store, setup.other] * 5
@@ -203,7 +203,7 @@ async def test_counter_returns_each_sum_once(setup):
     await setup.store.delete("counter/x")
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @on("embedded", "remote", "shared", *contract.BLOCKING, *contract.IMPAIRED)
 async def test_counter_reports_its_time_left_and_is_reset(setup):
     limit, total = setup.store.counter("x", ttl=600), setup.store.counter("y")
@@ -397,8 +397,7 @@ async def test_waits_can_be_cancelled_anywhere(setup):
         await at_every_point(setup, scenario)
 
 
-@pytest.mark.sample(2)
-@pytest.mark.slow_with(kind=["remote"])
+@pytest.mark.slow
 @on(*contract.ASYNCHRONOUS)
 async def test_cancelled_take_counts_only_delivered_tries(setup):
     queue = setup.store.queue("x", ttl=TTL)

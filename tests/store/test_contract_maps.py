@@ -35,7 +35,7 @@ async def test_mirror_follows_its_map_until_it_is_closed(setup):
         mirror.get("a")
 
 
-@pytest.mark.slow_with(kind=["shared"])
+@pytest.mark.slow
 @on(*contract.ASYNCHRONOUS)
 async def test_mirror_can_be_cancelled_anywhere(setup):
     values = setup.store.map("x", int)

@@ -62,6 +62,7 @@ async def test_entry_that_an_old_consumer_cannot_decode_waits_for_a_new_one(clus
     assert f"try 3 of entry {id} of queue 'x' failed: failed to decode" in caplog.text
 
 
+@pytest.mark.slow
 @at_levels(5)
 async def test_take_times_out_among_undecodable_entries(cluster):
     store = cluster.process()
@@ -223,6 +224,7 @@ async def test_full_store_keeps_only_the_start_of_an_error(cluster):
     assert [len(letter.error) for letter in await queue.dead_letters()] == [1000, 100]
 
 
+@pytest.mark.slow
 @at_levels(5)
 async def test_ages_take_no_queue_out_of_the_metrics(cluster):
     for number in range(40 * 70):

@@ -126,6 +126,7 @@ def test_new_operation_stays_out_of_the_log_while_a_member_is_older(stores, monk
     run(main())
 
 
+@pytest.mark.slow
 def test_rise_of_the_feature_level_is_logged_once_per_member(stores, monkeypatch, caplog):
     caplog.set_level("INFO", "clusterconsensus")
 

@@ -46,7 +46,7 @@ def fail_once(store, method, error, is_wanted=lambda request: True):
     return pending
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", BLOCKS)
 @at_levels(FEATURE_LEVEL)
 async def test_error_in_a_block_reaches_its_caller_and_ends_the_lease(cluster, kind):

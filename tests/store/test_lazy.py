@@ -175,6 +175,7 @@ def test_async_store_closed_before_use_does_not_start(reads):
     assert reads == []
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("role", ["own"])
 @pytest.mark.parametrize("kind", [Store, sync.Store])
 def test_lifespan_starts_the_store_each_time(kind, configure, tmp_path):

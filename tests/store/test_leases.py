@@ -188,6 +188,7 @@ async def test_addition_by_transactions_times_out_behind_a_slow_one(cluster):
     assert await slow == 1
 
 
+@pytest.mark.slow
 @at_levels(4)
 async def test_early_renewals_keep_a_grace_period_free_during_an_outage(cluster):
     store, reserve = cluster.process(), 2.75  # the defaults of the lock command

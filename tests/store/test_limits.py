@@ -189,6 +189,7 @@ def test_a_plain_delete_has_no_work_limit(monkeypatch):
     assert store(Delete(b"k", b"l")).deleted == 3
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("other", [b"k", b"k5x", b"k999\0"])
 def test_a_large_lease_deletes_only_its_own_keys(other):
     store = Store()

@@ -28,6 +28,7 @@ def addresses():
     ports.close()
 
 
+@pytest.mark.slow
 def test_the_first_calls_wait_until_the_cluster_has_formed(tmp_path, addresses):
     async def main():
         settings = {"submit_timeout_seconds": 2.0, "read_timeout_seconds": 2.0}

@@ -101,6 +101,7 @@ async def test_long_wait_queues_do_not_count_the_waiters_of_other_names(cluster,
         assert await store.read_lock(name, ttl=1000).acquire(timeout=0)
 
 
+@pytest.mark.sample(1)
 @at_levels(*LEVELS)
 async def test_elections_report_only_their_own_leader(cluster, seed):
     store, every = cluster.process(), byte_names(seed)
@@ -277,6 +278,7 @@ def pairs(seed):
     return [(name, keys[(3 * i + j) % len(keys)]) for i, name in enumerate(every) for j in range(3)]
 
 
+@pytest.mark.sample(1)
 @at_levels(FEATURE_LEVEL)
 async def test_maps_contain_exactly_the_keys_below_their_name(cluster, seed):
     store, contents = cluster.process(), {}
@@ -298,6 +300,7 @@ async def test_maps_contain_exactly_the_keys_below_their_name(cluster, seed):
     assert (await store.range("map/")).kvs == ()
 
 
+@pytest.mark.sample(1)
 @at_levels(FEATURE_LEVEL)
 async def test_groups_contain_exactly_the_members_below_their_name(cluster, seed):
     store = cluster.process()

@@ -21,6 +21,7 @@ def stores(cluster, kind, count):
     return [cluster.process() for _ in range(count)]
 
 
+@pytest.mark.sample(1)
 @competitors
 @at_levels(4)
 async def test_addition_costs_one_change(cluster, kind):
@@ -45,7 +46,7 @@ async def test_uncontended_cycle_costs_two_changes_and_nothing_else(cluster):
         assert (len(cluster.changes), cluster.reads, cluster.watches) == (2, 0, 0)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @competitors
 @pytest.mark.parametrize("limit", [1, 3])
 @at_levels(4)

@@ -120,6 +120,7 @@ async def test_the_tick_of_a_dead_runner_is_not_repeated(cluster):
     await stop(*runners.tasks)
 
 
+@pytest.mark.slow
 @at_levels(3, 4)
 async def test_the_loop_survives_an_outage_during_its_job(cluster):
     runners = Runners(cluster, 1, seconds=20)
@@ -195,7 +196,7 @@ async def test_a_starting_runner_does_not_drop_the_due_tick_of_another_rule(clus
     assert (old.runs, new.runs, third.runs) == ([(100, 100)], [(120, 130)], [])
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("start", "lateness", "skipped"),
     [

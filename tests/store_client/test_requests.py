@@ -41,7 +41,7 @@ from tests.store_client.rig import simulate, take
 both_protocols = pytest.mark.parametrize("legacy", [False, True])
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @both_protocols
 def test_concurrent_calls_share_requests_and_keep_their_own_results(legacy):
     async def main(rig):
@@ -95,6 +95,7 @@ def test_large_results_of_concurrent_changes_all_arrive():
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", ["silent", "unanswered", "broken"])
 def test_each_change_of_a_lost_batch_times_out_alone_and_is_retried_once(fault):
     async def main(rig):

@@ -30,7 +30,7 @@ async def slow_client(rig, addresses, seconds, **options):
     return client
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @any_addresses
 def test_a_call_succeeds_as_soon_as_its_first_response_arrives(addresses):
     async def main(rig):
@@ -56,6 +56,7 @@ def test_a_call_succeeds_as_soon_as_its_first_response_arrives(addresses):
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @any_addresses
 def test_a_new_client_opens_a_session_that_its_other_attempts_do_not_end(addresses):
     async def main(rig):
@@ -112,6 +113,7 @@ def test_a_call_outlasts_connections_that_are_silently_broken(addresses):
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @any_addresses
 def test_a_slow_refusal_is_not_an_unknown_outcome(addresses):
     async def main(rig):
@@ -145,6 +147,7 @@ def test_a_change_without_a_master_is_known_not_to_be_applied(addresses):
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @any_addresses
 def test_errors_report_how_long_the_call_waited(addresses):
     async def main(rig):
@@ -158,6 +161,7 @@ def test_errors_report_how_long_the_call_waited(addresses):
     simulate(main)
 
 
+@pytest.mark.slow
 def test_a_response_that_is_still_arriving_is_not_requested_again():
     async def main(rig):
         [store] = await rig.cluster("a")
@@ -172,6 +176,7 @@ def test_a_response_that_is_still_arriving_is_not_requested_again():
     simulate(main)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("ending", ["cancelled", "closed"])
 def test_a_call_that_ends_early_leaves_no_attempt_open(ending):
     async def main(rig):
@@ -193,7 +198,7 @@ def test_a_call_that_ends_early_leaves_no_attempt_open(ending):
     simulate(main)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @any_addresses
 @pytest.mark.parametrize("seconds", [1.3, 3.4])
 def test_a_lease_survives_slow_renewals(addresses, seconds):
@@ -265,6 +270,7 @@ def test_retry_works_after_many_later_changes_and_closing_ends_all_sessions():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_every_retry_of_a_busy_client_is_resolved_after_an_outage():
     async def main(rig):
         [store], client = await rig.cluster("a"), await rig.client()

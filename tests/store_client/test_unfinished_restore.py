@@ -79,7 +79,7 @@ def limit_for(others):
     return 1.0 if others == "unjoined" else 3 * SILENCE_SECONDS
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(1)
 @pytest.mark.slow_with(timeout=[500])
 @pytest.mark.parametrize("others", OTHERS)
 @pytest.mark.parametrize("timeout", [0.5, None, 500])
@@ -120,7 +120,7 @@ def test_watch_alone_moves_the_client(others, monkeypatch):
     simulate(main)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("others", OTHERS)
 def test_mirror_shows_the_restored_cluster(others, monkeypatch):
     async def main(rig):
@@ -291,6 +291,7 @@ def test_short_reads_during_separate_pauses_do_not_move_the_client(seconds, faul
     simulate(main)
 
 
+@pytest.mark.slow
 def test_pause_of_the_client_itself_does_not_count_as_silence():
     async def main(rig):
         client = await beside_stray_copy(rig)

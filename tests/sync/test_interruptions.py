@@ -94,6 +94,7 @@ def test_interrupted_watch_is_closed(monkeypatch):
             wait_until_idle(store)
 
 
+@pytest.mark.slow
 def test_client_works_after_an_interrupted_first_call(tmp_path):
     with served(tmp_path) as (_, address):
         client = sync.StoreClient([address])

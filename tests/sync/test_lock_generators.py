@@ -89,7 +89,7 @@ each_form = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(1)
 @each_form
 @pytest.mark.parametrize("kind", ["lock", "write_lock"])
 @pytest.mark.parametrize("is_shared", [False, True])
@@ -106,7 +106,7 @@ def test_second_request_on_the_thread_waits_and_another_thread_releases(
     assert lock.contenders() == []
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @each_form
 def test_each_request_releases_its_own_slot_of_a_shared_semaphore(store, threads, form):
     one, two = threads
@@ -131,7 +131,7 @@ def test_endpoint_on_any_thread_sees_the_token_of_its_dependency(store, threads,
     assert not any(each(lambda: held.held) for each in threads)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @each_form
 def test_thread_sees_its_generators_token_until_the_object_is_contended(store, threads, form):
     one, lock = threads[0], store.lock("l", timeout=0)
@@ -377,7 +377,7 @@ each_early_exit = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.sample(8)
+@pytest.mark.sample(2)
 @each_form
 @each_early_exit
 def test_leaving_a_pipeline_of_generators_releases_the_lock(store, form, leave):
@@ -493,7 +493,7 @@ def test_finished_request_is_freed_without_a_collection(store, form):
         gc.enable()
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @each_form
 @pytest.mark.parametrize("path", ["/dependency", "/stream"])
 def test_overlapping_fastapi_requests_hold_the_lock_in_turn(store, form, path):

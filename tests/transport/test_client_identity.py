@@ -52,6 +52,7 @@ async def over_grpc(address: str, tls: Tls | None) -> str:
         return str(json.loads(answer.answer))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("secure", [True, False])
 def test_client_identity_is_same_over_http_and_grpc(secure: bool, tmp_path: Path) -> None:
     async def main() -> None:

@@ -190,6 +190,7 @@ def test_handshake_timeout_does_not_report_peer_lost(monkeypatch: pytest.MonkeyP
     run(main())
 
 
+@pytest.mark.slow
 def test_a_peer_that_does_not_read_only_fills_its_own_queue() -> None:
     async def main() -> None:
         a, b = member("a"), member("b")

@@ -97,7 +97,7 @@ def test_client_closes_after_cancellation_at_each_step_of_connecting(tls, is_uni
     run(main())
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("steps", range(1, 7))
 def test_cancellation_during_a_fast_handshake_reports_the_lost_connection(steps, tmp_path):
     tls, calls, errors = write(tmp_path, names_of("a")), [], []

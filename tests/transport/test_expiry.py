@@ -183,6 +183,7 @@ def test_listener_with_its_own_certificate_warns(tmp_path, issue, warnings):
     run(main())
 
 
+@pytest.mark.slow
 def test_idle_clients_share_one_warning_a_day(tmp_path, issue, clock, warnings):
     async def main():
         tls = issue("app")
@@ -244,7 +245,7 @@ async def over_grpc(address, tls):
             await channel.unary_unary("/clusterconsensus.clients.v1.Clients/Status")(b"")
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "call"),
     [

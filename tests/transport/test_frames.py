@@ -154,6 +154,7 @@ def test_control_messages_round_trip(message: Control) -> None:
     assert [(channel, decode_control(body)) for channel, body in frames] == [(0, message)]
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_garbled_control_messages_raise_only_a_frame_error(content: bytes) -> None:
     with suppress(FrameError):

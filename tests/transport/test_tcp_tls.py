@@ -232,6 +232,7 @@ def test_certificate_is_checked_per_member_on_shared_connection(tmp_path: Path) 
     run(main())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("secured", ["a", "b"])
 def test_tls_and_plain_text_mismatch_is_logged(
     secured: str, tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -320,7 +320,7 @@ def test_self_check_explains_why_peers_would_reject_certificate(tmp_path: Path) 
     assert "unable to get local issuer certificate" in why(stranger)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "save",
     [
@@ -377,7 +377,7 @@ each_corruption = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @each_corruption
 @pytest.mark.parametrize("position", [1, 2])
 def test_corrupt_ca_of_a_bundle_is_skipped_with_a_warning(tmp_path, caplog, corrupt, position):
@@ -410,7 +410,7 @@ def test_bundle_that_began_with_a_corrupt_ca_is_still_reloaded(tmp_path):
         assert tls.pem().authority.decode() == usable
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "save",
     [

@@ -79,7 +79,7 @@ def named(name):
     return Member(name, f"localhost:{free_port()}")
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @each_transport
 @pytest.mark.parametrize("wrong", ["member", "cluster", "member of the same certificate"])
 def test_messages_arrive_once_the_name_is_corrected(names, tmp_path, kind, wrong):

@@ -151,7 +151,7 @@ def begin_where_the_log_was_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CompactionPoints, "truncate", lambda points, seq: None)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mutant",
     [

@@ -479,7 +479,7 @@ PLANTED: list[tuple[Plant, Bounds, str]] = [
 ]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("plant", "within", "rule"), PLANTED, ids=[plant.__name__ for plant, _, _ in PLANTED]
 )

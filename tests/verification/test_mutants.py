@@ -101,7 +101,7 @@ def passes(mutant: Mutant) -> None:
     assert not found.is_dead, f"{found.how}: {found.text}"
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.search
 @pytest.mark.parametrize(
     "name", [name for name in CHOSEN if named(name).core_seeds is not None and named(name).story]
@@ -111,6 +111,7 @@ def test_random_schedules_catch_mutant(name: str) -> None:
     assert found.is_dead, found.how
 
 
+@pytest.mark.slow
 def test_every_mutant_cites_existing_protocol_rule() -> None:
     for mutant in MUTANTS.values():
         assert mutant.violates, mutant.name
