@@ -297,7 +297,7 @@ def test_thread_takes_a_suspect_without_waiting_for_its_own_tick(outer, monkeypa
     assert seen == [3]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("kind", ["queue", "schedule"])
 @pytest.mark.parametrize("seconds", [5, 1000])
 @pytest.mark.parametrize("timeout", [None, 0])
