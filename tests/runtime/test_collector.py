@@ -149,19 +149,34 @@ def test_young_collection_visits_a_bounded_part_of_new_lists():
     """)
 
 
+def test_young_objects_are_collected_while_as_many_old_ones_are_freed():
+    """As in a full cache. The interpreter's own count of young objects stays near 0."""
+    run_alone("""
+        collector.MIN_SPARE_BYTES = 1024 * MIB
+        entries = [{number} for number in range(20_000)]
+        await tick()
+        for start in range(0, len(entries), 1000):
+            for number in range(start, start + 1000):
+                entries[number] = {number}
+            await tick()
+            assert len(gc.get_objects(0)) < 1000
+        assert set(generations) == {0}
+    """)
+
+
 @pytest.mark.slow
 def test_state_is_counted_once_after_it_is_loaded():
     run_alone("""
         from clusterconsensus.util.memory import long_lived_allocations
         counts = []
-        collector._count_tracked = lambda: counts.append(1) or 0
+        collector._count_tracked = lambda generation=None: counts.append(generation) or 0
         with long_lived_allocations():
             await tick()
             loop = asyncio.get_running_loop()
             collector.COUNT_SECONDS, later = 10, loop.time() + 60
             loop.time = lambda: later
         await tick()
-        assert len(counts) == 1
+        assert counts.count(None) == 1
     """)
 
 

@@ -19,12 +19,11 @@ class Member:
         self.garbage_blocks, self.steps, self.delay, self.done = 0, 0, 0, Counter()
         replacements = {
             "footprint": SimpleNamespace(current_bytes=self._size, at_most_bytes=self._size),
-            "gc": SimpleNamespace(get_count=lambda: [self.young]),
             "sys": SimpleNamespace(getallocatedblocks=self._count_blocks),
             "time": SimpleNamespace(thread_time=lambda: 0.045 * self.done["trim"]),
             "collect_in_steps": self._collect,
             "collect_young": self._collect_young,
-            "_count_tracked": lambda: self.done.update(["count"]) or self.tracked,
+            "_count_tracked": self._count_tracked,
             "_trim_heap": lambda: self.done.update(["trim"]),
         }
         for name, value in replacements.items():
@@ -49,6 +48,12 @@ class Member:
 
     def _size(self):
         return int(self.bytes)
+
+    def _count_tracked(self, generation=None):
+        if generation == 0:
+            return self.young
+        self.done["count"] += 1
+        return self.tracked
 
     def _count_blocks(self):
         self.done["blocks"] += 1

@@ -24,7 +24,6 @@ import sysconfig
 import time
 from collections.abc import Generator
 from contextlib import suppress
-from operator import call
 
 from clusterconsensus.util import footprint
 from clusterconsensus.util.memory import is_building
@@ -85,7 +84,7 @@ class Collector:
             self._measure()
             if is_building():  # a state's new containers are large, and none of them is garbage
                 self._has_built, self._steps = True, None
-                if gc.get_count()[0] >= YOUNG_OBJECTS:
+                if _count_tracked(0) >= YOUNG_OBJECTS:
                     collect_young()  # untracks its tuples, which a full collection would visit
             elif self._steps is None:
                 self._check()
@@ -104,7 +103,7 @@ class Collector:
     def _check(self) -> None:
         """Collect the young objects, and begin a full collection if it is due."""
         now = self._loop.time()
-        if gc.get_count()[0] >= YOUNG_OBJECTS:
+        if _count_tracked(0) >= YOUNG_OBJECTS:
             collect_young()
         if self._has_built:
             self._has_built, self._survivors, self._counted_at = False, _count_tracked(), now
@@ -154,6 +153,10 @@ def _trim_heap() -> None:
         ctypes.pythonapi.malloc_trim(ctypes.c_size_t(0))
 
 
-def _count_tracked() -> int:
-    """Let no other thread run while the list exists: a listed tuple could not be completed."""
-    return sum(map(len, map(call, [gc.get_objects])))
+def _count_tracked(generation: int | None = None) -> int:
+    """Count the objects of one generation, or of all.
+
+    ``gc.get_count`` subtracts freed old objects, so it stays low while a full cache replaces them.
+    No other thread may run while the list exists: a listed tuple could not be completed.
+    """
+    return sum(map(len, map(gc.get_objects, [generation])))
