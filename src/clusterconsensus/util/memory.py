@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 STEP_OBJECTS = 200
 """The number of objects that one step of ``release`` handles."""
-SLICE_OBJECTS = 20_000
+SLICE_OBJECTS = 4_000
 """The same for one iteration of the event loop."""
 
 SORTED_AT_ONCE = 4096
