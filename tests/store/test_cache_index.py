@@ -110,3 +110,11 @@ def test_order_splits_full_blocks_and_drops_empty_ones(monkeypatch):
     for number in (3, 4, 5):
         order.remove(number)
     assert all(order._blocks)
+
+
+def test_new_entries_are_indexed_without_a_search_in_their_block(monkeypatch):
+    store, numbers = Store(), Random(0).sample(range(400), 400)
+    monkeypatch.delattr(cache_order, "insort")
+    store(write(numbers[:200], ttl=60.0))
+    store(write(numbers[200:], ttl=90.0))
+    assert_index_matches_keys(store.state)

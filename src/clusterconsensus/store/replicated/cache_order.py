@@ -35,9 +35,12 @@ class Order:
 
     def add(self, kv: KeyValue) -> None:
         """Add an entry."""
-        position = bisect_right(self._bounds, self._rank(kv))
+        position = bisect_right(self._bounds, rank := self._rank(kv))
         block = self._blocks[position]
-        insort(block, kv, key=self._rank)
+        if block and rank < self._rank(block[-1]):
+            insort(block, kv, key=self._rank)
+        else:  # the usual case: the newest entry is the last
+            block.append(kv)
         if len(block) >= 2 * BLOCK:
             self._blocks[position : position + 1] = acyclic(block[:BLOCK]), acyclic(block[BLOCK:])
             self._bounds.insert(position, self._rank(block[BLOCK]))
