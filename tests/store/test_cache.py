@@ -270,10 +270,20 @@ async def test_many_keys_take_few_requests_and_a_lowered_limit_applies_in_steps(
     store, keys = cluster.process(), names(b"k", 2500)
     await cache_of(store).set(dict.fromkeys(keys, "v"))
     assert len(await cache_of(store).get(keys * 2)) == 2500
-    assert (len(cluster.changes), cluster.reads) == (4, 20)
+    assert (len(cluster.changes), cluster.reads) == (32, 20)
     for expected in (1500, 500, 10):
         await cache_of(store, max_entries=10).set({"k0": "v"})
         assert len(cluster.state.space.keys) == expected
+
+
+@pytest.mark.parametrize("cull", [0, 1, 3])
+@at_levels(6, 7)
+async def test_set_writes_at_most_80_entries_in_a_change_and_culls_none_of_them(cluster, cull):
+    cache, keys = cache_of(cluster.process(), max_entries=300, cull=cull), names(b"new", 300)
+    await cache.set(dict.fromkeys(names(b"old", 300), "v"), ttl=600)
+    await cache.set(dict.fromkeys(keys, "v"), ttl=600)
+    assert [len(change.entries) for change in cluster.changes] == [80, 80, 80, 60] * 2
+    assert set(await cache.get([*keys, *names(b"old", 300)])) == set(keys)
 
 
 @at_levels(6, 7)
@@ -296,13 +306,13 @@ async def test_clear_spares_caches_with_similar_names(cluster):
 
 
 @at_levels(6, 7)
-async def test_clear_deletes_at_most_250_entries_in_a_change(cluster):
+async def test_clear_deletes_at_most_125_entries_in_a_change(cluster):
     cache = cache_of(cluster.process())
     await cache.set(dict.fromkeys([b"", b"\xff" * 9, *names(b"k", 600)], "v"), ttl=600)
     before = len(cluster.state.space.history)
     await asyncio.gather(cache.clear(), cache.clear())
     deleted = [len(events) for _, events in list(cluster.state.space.history)[before:]]
-    assert (sorted(deleted), cluster.state.size_bytes) == ([102, 250, 250], 0)
+    assert (sorted(deleted), cluster.state.size_bytes) == ([102, 125, 125, 125, 125], 0)
 
 
 @pytest.mark.slow
@@ -342,7 +352,7 @@ async def test_cancelled_clear_stops_and_can_be_repeated(cluster):
     await anext(cluster.state.watches.open(b"", None, cluster.state.space.revision + 1))
     await stop(clearing)
     await asyncio.sleep(1)
-    assert len(cluster.state.space.keys) == 500
+    assert len(cluster.state.space.keys) == 625
     await cache.clear()
     assert cluster.state.size_bytes == 0
 

@@ -55,6 +55,27 @@ def test_concurrent_calls_share_requests_and_keep_their_own_results(legacy):
     simulate(main)
 
 
+@pytest.mark.parametrize(("entries", "requests"), [(1, 1), (32, 3), (64, 6), (65, 12)])
+def test_concurrent_cache_writes_share_a_request_only_up_to_128_entries(entries, requests):
+    """A member applies a request without a pause."""
+
+    async def main(rig):
+        await rig.cluster("a")
+        client = await rig.client()
+        cache = client.cache("c", max_entries=1000, max_bytes=2**20)
+
+        def write(number):
+            return cache.set({f"{number}/{each}": "" for each in range(entries)})
+
+        await write(0)
+        before = client.sent["submit"]
+        await asyncio.gather(*map(write, range(1, 13)))
+        assert client.sent["submit"] - before == requests
+        assert (await client.range(limit=1)).count == 13 * entries
+
+    simulate(main)
+
+
 def test_a_bad_call_does_not_fail_its_batch():
     async def main(rig):
         await rig.cluster("a")

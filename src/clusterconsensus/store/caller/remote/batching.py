@@ -14,9 +14,9 @@ from typing import Any
 
 from clusterconsensus.errors import OverloadedError
 
-MAX_CALLS = 128
+MAX_WEIGHT = 128
 MAX_BYTES = 256 * 1024
-"""The limits of one batch. A larger call travels alone."""
+"""The limits of one batch, which a member applies without a pause. A larger call travels alone."""
 GRACE_SECONDS = 0.05
 """A call may outlast its deadline by this much to get its batch's more precise error."""
 
@@ -25,14 +25,18 @@ PENDING = object()
 
 
 class BatchedCall:
-    """One call. Its ``outcome`` is a result, an exception or ``PENDING``."""
+    """One call. Its ``outcome`` is a result, an exception or ``PENDING``.
 
-    __slots__ = ("alone", "batch", "deadline", "outcome", "payload", "timer", "waiter")
+    Its ``weight`` is the number of cache entries that it writes, and at least 1.
+    """
+
+    __slots__ = ("alone", "batch", "deadline", "outcome", "payload", "timer", "waiter", "weight")
     waiter: asyncio.Future[None]
 
-    def __init__(self, payload: bytes, alone: bool) -> None:
+    def __init__(self, payload: bytes, alone: bool, weight: int = 1) -> None:
         self.payload = payload
         self.alone = alone
+        self.weight = weight
         self.deadline = 0.0
         self.outcome: Any = PENDING
         self.batch: _Batch | None = None
@@ -143,15 +147,17 @@ class Batcher:
 
     def _take(self) -> list[BatchedCall]:
         taken: list[BatchedCall] = []
-        size = 0
-        while self._queue and len(taken) < MAX_CALLS:
+        size = weight = 0
+        while self._queue:
             call = next(iter(self._queue))
             size += len(call.payload)
-            if taken and (call.alone or taken[0].alone or size > MAX_BYTES):
+            is_full = size > MAX_BYTES or weight + call.weight > MAX_WEIGHT
+            if taken and (call.alone or taken[0].alone or is_full):
                 break
             del self._queue[call]
             if not call.waiter.done():
                 taken.append(call)
+                weight += call.weight
         for call in self._untimed:
             if call in self._queue:
                 call.start_timer()
