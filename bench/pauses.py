@@ -45,8 +45,9 @@ SESSIONS_AT_ONCE = 500
 ENTRIES_AT_ONCE = 40
 TTL_SECONDS = 86_400
 PATIENCE_SECONDS = 900.0
-SETTINGS = ("--set=election_timeout_seconds=10", "--set=disk_timeout_seconds=10")
-"""A busy machine, or the baseline's pauses, must not add elections to a phase."""
+SETTINGS = ("--set=election_timeout_seconds=10", "--set=disk_timeout_seconds=10", "--quota=4GiB")
+"""A busy machine, or the baseline's pauses, must not add elections to a phase. Caches may take only
+a quarter of the quota, so the default one would evict sessions before the millionth key."""
 
 
 def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
@@ -146,7 +147,7 @@ class Scenario:
         self._cluster = cluster
         self._sessions = sessions
         self._store = StoreClient(list(cluster.clients.values()), timeout=PATIENCE_SECONDS)
-        self._cache = self._store.cache("sessions", max_entries=2 * sessions, max_bytes=2**40)
+        self._cache = self._store.cache("sessions", max_entries=7 * sessions // 4, max_bytes=2**40)
         self._queue = self._store.queue("tasks")
         self._writes = 0
 
@@ -218,10 +219,18 @@ class Scenario:
         self._add("memory", max(resident_bytes(each.pid) for each in members) / 2**20, "MiB")
 
     async def snapshots(self) -> None:
-        """Grow to a million keys. Then overwrite sessions all over the store during snapshots."""
+        """Grow to a million keys. Then, during snapshots, write sessions all over the full cache.
+
+        Half of them replace themselves, and the others evict the oldest.
+        """
         batches = self._sessions // SESSIONS_AT_ONCE
-        await _repeat(lambda number: self._put_sessions(batches + number), 3 * batches // 4, 2)
-        await self._during_snapshots(_repeat(self._put_sessions, batches // 4, 2))
+        full = 7 * batches // 4
+        await _repeat(lambda number: self._put_sessions(batches + number), full - batches, 2)
+        if (keys := (await self._store.range("", limit=1)).count) < 2.5 * self._sessions:
+            raise BenchError(f"the store has grown to only {keys} keys")
+        first = full - batches // 8
+        writes = _repeat(lambda number: self._put_sessions(first + number), batches // 4, 2)
+        await self._during_snapshots(writes)
 
     async def clear(self) -> None:
         """Clear the sessions during snapshots, and write until that history has been compacted."""
