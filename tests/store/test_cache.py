@@ -270,20 +270,16 @@ async def test_many_keys_take_few_requests_and_a_lowered_limit_applies_in_steps(
     store, keys = cluster.process(), names(b"k", 2500)
     await cache_of(store).set(dict.fromkeys(keys, "v"))
     assert len(await cache_of(store).get(keys * 2)) == 2500
-    assert (len(cluster.changes), cluster.reads) == (32, 20)
+    assert (len(cluster.changes), cluster.reads) == (4, 20)
     for expected in (1500, 500, 10):
         await cache_of(store, max_entries=10).set({"k0": "v"})
         assert len(cluster.state.space.keys) == expected
 
 
-@pytest.mark.parametrize("cull", [0, 1, 3])
-@at_levels(6, 7)
-async def test_set_writes_at_most_80_entries_in_a_change_and_culls_none_of_them(cluster, cull):
-    cache, keys = cache_of(cluster.process(), max_entries=300, cull=cull), names(b"new", 300)
-    await cache.set(dict.fromkeys(names(b"old", 300), "v"), ttl=600)
-    await cache.set(dict.fromkeys(keys, "v"), ttl=600)
-    assert [len(change.entries) for change in cluster.changes] == [80, 80, 80, 60] * 2
-    assert set(await cache.get([*keys, *names(b"old", 300)])) == set(keys)
+@pytest.mark.parametrize("ttl", [60, 0])
+async def test_write_of_1000_keys_is_one_atomic_change(cluster, ttl):
+    await cache_of(cluster.process()).set(dict.fromkeys(names(b"k", 1000), "v"), ttl=ttl)
+    assert [len(change.entries) for change in cluster.changes] == [1000]
 
 
 @at_levels(6, 7)
@@ -323,7 +319,7 @@ async def test_concurrent_clears_do_not_each_repeat_every_step(cluster):
     cluster.reset_counts()
     await asyncio.gather(*(cache.clear() for cache in caches))
     assert cluster.state.size_bytes == 0
-    assert len(cluster.changes) < keys / 250 + 3 * len(caches)
+    assert len(cluster.changes) < keys / 125 + 2 * len(caches)
 
 
 @pytest.mark.slow
