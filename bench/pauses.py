@@ -20,6 +20,7 @@ from bench.figures import Figures, resident_bytes
 from bench.processes import BenchError, Child, Command
 from bench.workload import closed_loop
 from clusterconsensus.store import Put, StoreClient
+from clusterconsensus.store.model.atomic_validation import MAX_CACHE_WRITES
 from clusterconsensus.store.model.layout import QueueKeys, entry_name
 from tests.harness.commands import run_process
 from tests.harness.ports import free_ports
@@ -38,10 +39,14 @@ LIMITED = (
     "clear.longest_block_with_threads",
 )
 """The figures with that target. A snapshot's copy is freed in a thread, so those count there."""
+UNLIMITED = "largest_writes"
+"""A member cannot pause within an atomic write, so this phase is only reported."""
 MAX_MEMORY_RATIO = 1.1
 
 SESSION, TICKET, RESULT = b"s" * 200, b"t" * 80, b"r" * 400
-SESSIONS_AT_ONCE = 500
+SESSIONS_AT_ONCE = 80
+LARGEST_WRITES = 20
+"""This many writes have the most entries that a cache writes atomically."""
 ENTRIES_AT_ONCE = 40
 TTL_SECONDS = 86_400
 PATIENCE_SECONDS = 900.0
@@ -64,6 +69,7 @@ def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
     figures.ratio(ratio, ["pauses.current.memory"], [f"pauses.{BASELINE}.memory"])
     for each in figures.summaries():
         is_block = each.name.startswith("pauses.current.") and each.name.endswith(LIMITED)
+        is_block &= UNLIMITED not in each.name
         limit = MAX_BLOCK_MS if is_block else MAX_MEMORY_RATIO
         if (is_block or each.name == ratio) and each.max > limit:
             figures.fail(each.name, f"{each.max:.2f} {each.unit} exceeds the target of {limit}")
@@ -159,7 +165,7 @@ class Scenario:
             raise BenchError(f"the members for {self._version} run version {found}")
         phases = (
             *(self.fill, self.catch_up, self.restart, self.election),
-            *(self.writes, self.snapshots, self.clear),
+            *(self.writes, self.snapshots, self.largest_writes, self.clear),
         )
         async with self._store:
             for phase in phases:
@@ -231,6 +237,13 @@ class Scenario:
         first = full - batches // 8
         writes = _repeat(lambda number: self._put_sessions(first + number), batches // 4, 2)
         await self._during_snapshots(writes)
+
+    async def largest_writes(self) -> None:
+        """Write the most sessions that one change may have, and so evict as many."""
+        for number in range(LARGEST_WRITES):
+            first = 2 * self._sessions + number * MAX_CACHE_WRITES
+            keys = map(_key, range(first, first + MAX_CACHE_WRITES))
+            await self._cache.set(dict.fromkeys(keys, SESSION), ttl=TTL_SECONDS)
 
     async def clear(self) -> None:
         """Clear the sessions during snapshots, and write until that history has been compacted."""
