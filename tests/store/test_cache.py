@@ -277,6 +277,7 @@ async def test_many_keys_take_few_requests_and_a_lowered_limit_applies_in_steps(
 
 
 @pytest.mark.parametrize("ttl", [60, 0])
+@at_levels(6, 7)
 async def test_write_of_1000_keys_is_one_atomic_change(cluster, ttl):
     await cache_of(cluster.process()).set(dict.fromkeys(names(b"k", 1000), "v"), ttl=ttl)
     assert [len(change.entries) for change in cluster.changes] == [1000]
@@ -326,7 +327,7 @@ async def test_concurrent_clears_do_not_each_repeat_every_step(cluster):
 @at_levels(7)
 async def test_clear_ends_and_removes_all_earlier_entries_while_others_write(cluster):
     async def write():
-        for batch in range(20):
+        for batch in range(100):
             await cache_of(writer, max_entries=10**6).set(
                 dict.fromkeys(names(b"k1-%02d-" % batch, 500), "v")
             )
