@@ -12,6 +12,7 @@ from django.db.models.sql.compiler import cursor_iter
 from clusterconsensus.jobs import time_limit
 from tests.django_backends import task_app
 from tests.django_backends.task_app import MODULE, backend, configured, refreshed, work
+from tests.jobs.blocking_call import BlockingCall
 from tests.patience import PATIENCE
 from tests.sync.helpers import until
 
@@ -108,13 +109,13 @@ def test_slow_receivers_are_neither_stopped_nor_counted(app):
 
 def test_task_whose_thread_stays_has_its_error_but_no_retry_until_it_ends(app, monkeypatch):
     monkeypatch.setattr("clusterconsensus.jobs.time_limit.STAY_SECONDS", 0.05)
-    app.hook, woken = lambda context: woken.wait(PATIENCE), threading.Event()
+    app.hook, call = lambda context: call.block_once(), BlockingCall(monkeypatch)
     limits = {HOOK: {**STOP, "MAX_ATTEMPTS": 1000, "BACKOFF": 0}}
     with configured(PER_TASK=limits), backend(app).jobs(["default"]):
         stuck, later = app.call_hook.enqueue(), app.echo.enqueue()
         until(lambda: refreshed(later).is_finished and refreshed(stuck).errors)
         assert stuck.attempts == 1
-        woken.set()
+        call.wake()
         until(lambda: refreshed(stuck).status == "SUCCESSFUL")
 
 

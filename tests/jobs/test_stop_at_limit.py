@@ -17,6 +17,7 @@ from clusterconsensus.jobs import Jobs, runner, thread_stop, time_limit
 from clusterconsensus.jobs.attempts import current_attempt
 from clusterconsensus.jobs.thread_stop import JobStopped
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
+from tests.jobs.blocking_call import BlockingCall
 from tests.patience import PATIENCE
 from tests.sync.helpers import until
 
@@ -34,9 +35,22 @@ def soon_hanging(monkeypatch):
     monkeypatch.setattr(time_limit, "STAY_SECONDS", 0.1)
 
 
-def endless(ended):
+@pytest.fixture
+def pass_time(monkeypatch):
+    """Only calls of this advance the limit's clock, so no job is stopped before it has begun."""
+    now = [time_limit.steady_seconds()]
+    monkeypatch.setattr(time_limit, "steady_seconds", lambda: now[0])
+
+    def advance():
+        now[0] += 0.002
+
+    return advance
+
+
+def endless(ended, pass_time=lambda: None):
     try:
         while True:
+            pass_time()
             try:  # noqa: SIM105
                 time.sleep(0.002)
             except Exception:
@@ -51,13 +65,13 @@ def dead_errors(job, count=1):
     return [each.error for each in job.queue.dead_letters()]
 
 
-def test_each_try_is_ended_by_an_exception_that_is_no_exception(store, caplog):
+def test_each_try_is_ended_by_an_exception_that_is_no_exception(store, caplog, pass_time):
     jobs, ended = Jobs(store, concurrency=3), []
 
     @jobs.queue("x", max_tries=3, backoff=0, **STOP)
     def job(value, entry):
         assert len(ended) == entry.tries - 1, "a retry has started beside its predecessor"
-        endless(ended)
+        endless(ended, pass_time)
 
     with jobs:
         job.put("a")
@@ -76,14 +90,15 @@ def test_tick_is_ended_and_the_next_one_runs(store, caplog):
 
 
 @pytest.mark.parametrize("is_blocking", [False, True])
-def test_async_job_of_a_blocking_store_is_ended(store, monkeypatch, is_blocking):
+def test_async_job_of_a_blocking_store_is_ended(store, monkeypatch, request, is_blocking):
+    pass_time = request.getfixturevalue("pass_time") if is_blocking else None
     monkeypatch.setattr(time_limit, "STAY_SECONDS", 0.1 if is_blocking else PATIENCE)
     jobs, ended = Jobs(store), []
 
     @jobs.queue("x", max_tries=1, **STOP)
     async def job(value):
         if is_blocking:
-            endless(ended)
+            endless(ended, pass_time)
         try:
             await asyncio.Event().wait()
         except BaseException as error:
@@ -271,14 +286,16 @@ def test_job_that_loses_its_tick_finishes_because_nothing_retries_it(store, monk
         assert finished.wait(PATIENCE)
 
 
-def test_thread_that_stays_keeps_its_entry_while_the_queue_goes_on(store, soon_hanging, caplog):
-    jobs, woken, tries = Jobs(store), threading.Event(), []
+def test_thread_that_stays_keeps_its_entry_while_the_queue_goes_on(
+    store, soon_hanging, caplog, monkeypatch
+):
+    jobs, call, tries = Jobs(store), BlockingCall(monkeypatch), []
 
     @jobs.queue("x", backoff=0, **STOP)
     def job(value, entry):
         tries.append(value)
         if value == b"stuck" and entry.tries == 1:
-            woken.wait(PATIENCE)
+            call.block_once()
             tries.append(b"went on")
 
     with jobs:
@@ -286,8 +303,8 @@ def test_thread_that_stays_keeps_its_entry_while_the_queue_goes_on(store, soon_h
         until(lambda: job.queue.status(later) is None)
         assert (job.queue.status(stuck), tries.count(b"stuck")) == ("taken", 1)
         assert "hangs after its time limit; it is not retried" in caplog.text
-        assert "woken.wait(PATIENCE)" in caplog.text
-        woken.set()
+        assert "call.block_once()" in caplog.text
+        call.wake()
         until(lambda: not job.queue.size())
         until(lambda: len(jobs.internals.runner.group.loops) == 1)
     assert (tries.count(b"stuck") > 1, b"went on" in tries) == (True, False)
@@ -308,7 +325,8 @@ def test_hang_after_the_store_has_closed_is_only_logged(caplog):
 def test_only_a_limited_number_of_loops_is_replaced(store, soon_hanging, monkeypatch, caplog):
     monkeypatch.setattr(runner, "MAX_HANGING", 2)
     jobs, woken = Jobs(store), threading.Event()
-    job = jobs.queue("x", max_tries=1, **STOP)(lambda value: woken.wait(PATIENCE))
+    # A try that is stopped before it blocks is repeated.
+    job = jobs.queue("x", max_tries=1000, backoff=0, **STOP)(lambda value: woken.wait(PATIENCE))
     with jobs:
         ids = [job.put("a") for _ in range(4)]
         until(lambda: caplog.text.count("hangs after") == 3)
