@@ -182,7 +182,10 @@ def test_member_with_both_snapshots_corrupt_is_repaired_from_others(tmp_path: Pa
 def test_journal_corruption_found_at_runtime_is_removed_by_snapshot(tmp_path: Path) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(
-            SMALL, snapshot_entries=1_000_000, scrub_bytes_per_second=1 << 30
+            SMALL,
+            snapshot_entries=1_000_000,
+            snapshot_replay_seconds=1e6,  # on a busy machine, that snapshot would remove the file
+            scrub_bytes_per_second=1 << 30,
         )
         async with cluster(tmp_path, "abc", settings=settings) as held:
             await write(held, "a", 100)
