@@ -1,4 +1,4 @@
-"""Commands that meet a member which is still starting, or has no admin listener."""
+"""Commands that meet a member which is still starting, or has no majority or admin listener."""
 
 import asyncio
 from contextlib import closing
@@ -6,7 +6,9 @@ from contextlib import closing
 import pytest
 
 from clusterconsensus.admin import Admin
+from clusterconsensus.cli.exit_status import explain
 from clusterconsensus.cli.main import main
+from clusterconsensus.errors import OverloadedError, RemovedError
 from clusterconsensus.store import Store
 from tests.harness.ports import Ports
 from tests.participant.helpers import cluster, run
@@ -33,6 +35,33 @@ def test_command_to_a_starting_member_asks_to_try_again(tmp_path, capsys, comman
     assert "--cluster" not in error
     assert options or "still starting" in error
     assert options or "options" not in error
+
+
+@pytest.mark.parametrize("command", ["snapshot save FILE", "store locks"])
+def test_command_without_a_majority_blames_neither_listener_nor_options(tmp_path, capsys, command):
+    async def scenario(ports):
+        members = {name: ports.take() for name in "abc"}
+        words = command.replace("FILE", str(tmp_path / "backup")).split()
+        async with (
+            Store("a", members=members, directory=tmp_path / "a") as store,
+            Admin(store, address=ports.take()) as admin,
+        ):
+            given = [*words, f"--address={admin.address}", "--cluster=store", "--timeout=3s"]
+            return await asyncio.to_thread(main, given)
+
+    with closing(Ports()) as ports:
+        status = asyncio.run(scenario(ports))
+    error = capsys.readouterr().err
+    assert status == 3, error
+    assert "run 'status'" in error
+    assert "listener" not in error
+    assert "options" not in error
+
+
+@pytest.mark.parametrize("kind", [OverloadedError, RemovedError])
+def test_refusal_of_a_running_member_does_not_blame_the_options(capsys, kind):
+    explain(kind("the reason"))
+    assert capsys.readouterr().err == "clusterconsensus: the reason\n"
 
 
 def test_status_of_members_without_a_listener_is_well(tmp_path, capsys, monkeypatch):

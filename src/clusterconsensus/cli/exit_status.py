@@ -26,6 +26,8 @@ INTERRUPTED = 130
 BROKEN_PIPE = 141
 
 RUN_STATUS = "run 'status' to see which members are unreachable"
+CHECK_OPTIONS = "check that the member is running, and the address, TLS and timeout options"
+"""The remedy for a plain ``NotAppliedError``. Its subclasses come from a member that responded."""
 
 HINTS: tuple[tuple[type[ConsensusError], str], ...] = (
     (DeniedError, "use a certificate with that permission: clusterconsensus certs client"),
@@ -34,7 +36,6 @@ HINTS: tuple[tuple[type[ConsensusError], str], ...] = (
     (NoMasterError, RUN_STATUS),
     (ParticipantClosedError, "try again later; if that fails too, read the member's log"),
     (ReadFailedError, RUN_STATUS),
-    (NotAppliedError, "check that the member is running, and the address, TLS and timeout options"),
 )
 """The remedy to print for each type of error."""
 
@@ -43,8 +44,8 @@ def explain(error: ConsensusError) -> int:
     """Print an error and its remedy; return the exit status."""
     sys.stdout.flush()
     sys.stderr.write(f"clusterconsensus: {printable(error, LONGEST_ERROR)}\n")
-    hint = next((text for kind, text in HINTS if isinstance(error, kind)), "")
-    if hint:
+    default = CHECK_OPTIONS if type(error) is NotAppliedError else ""
+    if hint := next((text for kind, text in HINTS if isinstance(error, kind)), default):
         sys.stderr.write(f"  {hint}\n")
     if isinstance(error, SettingsError):
         return INVALID_OPTIONS
