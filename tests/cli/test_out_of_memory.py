@@ -1,5 +1,6 @@
 """A process that runs nothing but a member exits when it has run out of memory."""
 
+import signal
 import sys
 from contextlib import closing
 
@@ -43,6 +44,47 @@ serve.notify_service_manager = lambda text: "READY" in text and globals()[sys.ar
 sys.exit(main(sys.argv[2:]))
 """
 
+GUARDED = """
+import asyncio, ctypes, itertools, resource, signal, sys, time
+from contextlib import closing
+from clusterconsensus.runtime import memory_guard
+
+def set_limit(kind, size=2**40):
+    resource.setrlimit(kind, (size, resource.getrlimit(kind)[1]))
+
+def until_checked():
+    signal.setitimer(signal.ITIMER_PROF, 0)
+    while not signal.getitimer(signal.ITIMER_PROF)[0]:
+        time.sleep(0.01)
+
+def work():
+    end = time.process_time() + 2 * memory_guard.STUCK_CPU_SECONDS
+    while time.process_time() < end:
+        pass
+
+def stuck(kind):
+    set_limit(getattr(resource, kind))
+    until_checked()
+    any(itertools.repeat(False))  # like CPython's retries, this never releases the GIL
+
+def healthy():
+    set_limit(resource.RLIMIT_DATA)
+    until_checked()
+    ctypes.PyDLL(None).usleep(int(2e6 * memory_guard.STUCK_CPU_SECONDS))  # frozen, with the GIL
+    set_limit(resource.RLIMIT_DATA, resource.RLIM_INFINITY)
+    until_checked()
+    work()
+
+def unlimited():
+    signal.setitimer(signal.ITIMER_PROF, 1000)  # a profiler's
+    work()
+
+memory_guard.CHECK_SECONDS, memory_guard.STUCK_CPU_SECONDS = 0.01, float(sys.argv[1])
+with closing(asyncio.new_event_loop()) as loop, memory_guard.memory_guard(loop):
+    globals()[sys.argv[2]](*sys.argv[3:])
+print(signal.getitimer(signal.ITIMER_PROF)[0])
+"""
+
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs the data limit of Linux")
 
 
@@ -75,3 +117,30 @@ def test_other_errors_are_logged_and_a_stop_needs_no_new_thread(tmp_path):
     assert "IndexError" in log
     assert "out of memory" not in log
     assert "timed out" not in log
+
+
+def guarded(tmp_path, cpu_seconds, *arguments):
+    command = [sys.executable, "-c", GUARDED, str(cpu_seconds), *arguments]
+    with Process(command, tmp_path / "log") as process:
+        return process.wait(PATIENCE), process.logged(100_000)
+
+
+@on_linux
+@pytest.mark.parametrize("limit", ["RLIMIT_DATA", "RLIMIT_AS"])
+def test_kernel_ends_a_limited_process_whose_interpreter_is_stuck(tmp_path, limit):
+    status, log = guarded(tmp_path, 0.2, "stuck", limit)
+    assert status == -signal.SIGPROF, log
+
+
+@on_linux
+@pytest.mark.slow
+def test_frozen_or_busy_process_lives_and_keeps_no_timer(tmp_path):
+    status, log = guarded(tmp_path, 1.0, "healthy")
+    assert (status, log.strip()) == (0, "0.0")
+
+
+@on_linux
+def test_guard_leaves_the_timer_alone_without_a_limit(tmp_path):
+    status, log = guarded(tmp_path, 0.1, "unlimited")
+    assert status == 0, log
+    assert float(log) > 900

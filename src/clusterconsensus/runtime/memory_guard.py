@@ -4,6 +4,10 @@ Under ``ulimit -d`` or ``-v``, or without overcommit, the kernel refuses memory 
 the process. Any allocation can then fail, also those of a clean stop. The event loop drops a
 callback that fails, and ``Thread.start`` waits for ever for a thread that fails early. So the
 process exits without cleanup, which the journal treats like any crash.
+
+CPython needs memory to enter some exception handlers, and retries for ever without releasing the
+GIL. No thread can end the process then, so under such a limit the guard keeps postponing a timer
+of the kernel. The timer counts CPU time, which a frozen process or a slow disk does not use.
 """
 
 from __future__ import annotations
@@ -11,12 +15,16 @@ from __future__ import annotations
 import asyncio
 import mmap
 import os
+import resource
+import signal
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-CHECK_SECONDS = 1.0
+CHECK_SECONDS = 0.25
+STUCK_CPU_SECONDS = 5.0
+"""SIGPROF ends a process with a memory limit that uses this much CPU time between two checks."""
 SPARE_BYTES = 2 * 1024 * 1024
 """A process that cannot get this much is out of memory: Python takes it in pieces of 1 MiB."""
 REASON = (
@@ -40,20 +48,32 @@ def memory_guard(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 
     loop.set_exception_handler(on_loop_error)
     threading.excepthook = on_thread_error
-    threading.Thread(target=_watch, args=[ended], name="memory guard", daemon=True).start()
+    guard = threading.Thread(target=_watch, args=[ended], name="memory guard", daemon=True)
+    guard.start()
     try:
         yield
     finally:
         threading.excepthook = earlier_hook
         ended.set()
+        guard.join()
 
 
 def _watch(ended: threading.Event) -> None:
+    has_timer = False
     try:
         while not ended.wait(CHECK_SECONDS):
             mmap.mmap(-1, SPARE_BYTES, mmap.MAP_PRIVATE).close()  # no page is touched
+            if has_timer := has_timer or _has_limit():
+                signal.setitimer(signal.ITIMER_PROF, STUCK_CPU_SECONDS)
     except (MemoryError, OSError, RuntimeError):  # the last for a lock that cannot be allocated
         _exit()
+    if has_timer:
+        signal.setitimer(signal.ITIMER_PROF, 0)
+
+
+def _has_limit() -> bool:
+    kinds = resource.RLIMIT_DATA, resource.RLIMIT_AS
+    return any(resource.getrlimit(kind)[0] != resource.RLIM_INFINITY for kind in kinds)
 
 
 def _exit_for(error: object) -> None:
