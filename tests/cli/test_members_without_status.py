@@ -12,7 +12,7 @@ from clusterconsensus.errors import OverloadedError, RemovedError
 from clusterconsensus.store import Store
 from tests.harness.ports import Ports
 from tests.participant.helpers import cluster, run
-from tests.patience import PATIENCE, until
+from tests.patience import BUSY, PATIENCE, until
 
 
 @pytest.mark.parametrize("options", [[], ["--cluster=store"]])
@@ -37,8 +37,7 @@ def test_command_to_a_starting_member_asks_to_try_again(tmp_path, capsys, comman
     assert options or "options" not in error
 
 
-@pytest.mark.parametrize("command", ["snapshot save FILE", "store locks"])
-def test_command_without_a_majority_blames_neither_listener_nor_options(tmp_path, capsys, command):
+def error_without_a_majority(tmp_path, capsys, command):
     async def scenario(ports):
         members = {name: ports.take() for name in "abc"}
         words = command.replace("FILE", str(tmp_path / "backup")).split()
@@ -46,16 +45,27 @@ def test_command_without_a_majority_blames_neither_listener_nor_options(tmp_path
             Store("a", members=members, directory=tmp_path / "a") as store,
             Admin(store, address=ports.take()) as admin,
         ):
-            given = [*words, f"--address={admin.address}", "--cluster=store", "--timeout=3s"]
+            given = [*words, f"--address={admin.address}", f"--timeout={3 * BUSY}s"]
             return await asyncio.to_thread(main, given)
 
     with closing(Ports()) as ports:
-        status = asyncio.run(scenario(ports))
-    error = capsys.readouterr().err
-    assert status == 3, error
+        assert asyncio.run(scenario(ports)) == 3
+    return capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["snapshot save FILE", "store locks"])
+def test_command_without_a_majority_blames_neither_listener_nor_options(tmp_path, capsys, command):
+    error = error_without_a_majority(tmp_path, capsys, f"{command} --cluster=store")
     assert "run 'status'" in error
     assert "listener" not in error
     assert "options" not in error
+
+
+@pytest.mark.slow
+def test_backup_of_a_misspelled_cluster_blames_the_options(tmp_path, capsys):
+    error = error_without_a_majority(tmp_path, capsys, "snapshot save FILE --cluster=typo")
+    assert "run 'status'" not in error
+    assert "options" in error
 
 
 @pytest.mark.parametrize("kind", [OverloadedError, RemovedError])
