@@ -1,5 +1,6 @@
 """A process that runs nothing but a member exits when it has run out of memory."""
 
+import resource
 import signal
 import sys
 from contextlib import closing
@@ -50,17 +51,18 @@ from contextlib import closing
 from clusterconsensus.runtime import memory_guard
 
 def set_limit(kind, size=2**40):
-    resource.setrlimit(kind, (size, resource.getrlimit(kind)[1]))
+    hard = resource.getrlimit(kind)[1]
+    resource.setrlimit(kind, (size if hard == resource.RLIM_INFINITY else hard, hard))
 
 def until_checked():
     signal.setitimer(signal.ITIMER_PROF, 0)
     while not signal.getitimer(signal.ITIMER_PROF)[0]:
         time.sleep(0.01)
 
-def work():
+def work(step=lambda: None):
     end = time.process_time() + 2 * memory_guard.STUCK_CPU_SECONDS
     while time.process_time() < end:
-        pass
+        step()
 
 def stuck(kind):
     set_limit(getattr(resource, kind))
@@ -74,6 +76,12 @@ def healthy():
     set_limit(resource.RLIMIT_DATA, resource.RLIM_INFINITY)
     until_checked()
     work()
+
+def starved():
+    set_limit(resource.RLIMIT_DATA)
+    until_checked()
+    memory_guard.CHECK_SECONDS = 1000
+    work(lambda: loop.run_until_complete(asyncio.sleep(0)))
 
 def unlimited():
     signal.setitimer(signal.ITIMER_PROF, 1000)  # a profiler's
@@ -134,13 +142,17 @@ def test_kernel_ends_a_limited_process_whose_interpreter_is_stuck(tmp_path, limi
 
 @on_linux
 @pytest.mark.slow
-def test_frozen_or_busy_process_lives_and_keeps_no_timer(tmp_path):
-    status, log = guarded(tmp_path, 1.0, "healthy")
+@pytest.mark.parametrize("program", ["healthy", "starved"])
+def test_frozen_or_busy_process_lives_and_keeps_no_timer(tmp_path, program):
+    status, log = guarded(tmp_path, 1.0, program)
     assert (status, log.strip()) == (0, "0.0")
 
 
 @on_linux
 def test_guard_leaves_the_timer_alone_without_a_limit(tmp_path):
+    kinds = resource.RLIMIT_DATA, resource.RLIMIT_AS
+    if any(resource.getrlimit(kind)[0] != resource.RLIM_INFINITY for kind in kinds):
+        pytest.skip("the tests run under a memory limit")
     status, log = guarded(tmp_path, 0.1, "unlimited")
     assert status == 0, log
     assert float(log) > 900

@@ -36,7 +36,13 @@ REASON = (
 @contextmanager
 def memory_guard(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     """Exit with status 1 at an unhandled ``MemoryError``, or when no memory is left."""
-    ended, earlier_hook = threading.Event(), threading.excepthook
+    ended, has_timer, earlier_hook = threading.Event(), threading.Event(), threading.excepthook
+
+    def postpone_timer() -> None:
+        """A busy loop releases the GIL so briefly that it can starve the guard's thread."""
+        if has_timer.is_set():
+            signal.setitimer(signal.ITIMER_PROF, STUCK_CPU_SECONDS)
+        loop.call_later(STUCK_CPU_SECONDS / 5, postpone_timer)
 
     def on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         _exit_for(context.get("exception"))
@@ -48,7 +54,10 @@ def memory_guard(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 
     loop.set_exception_handler(on_loop_error)
     threading.excepthook = on_thread_error
-    guard = threading.Thread(target=_watch, args=[ended], name="memory guard", daemon=True)
+    loop.call_soon(postpone_timer)
+    guard = threading.Thread(
+        target=_watch, args=[ended, has_timer], name="memory guard", daemon=True
+    )
     guard.start()
     try:
         yield
@@ -56,19 +65,20 @@ def memory_guard(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
         threading.excepthook = earlier_hook
         ended.set()
         guard.join()
+        if has_timer.is_set():
+            has_timer.clear()
+            signal.setitimer(signal.ITIMER_PROF, 0)
 
 
-def _watch(ended: threading.Event) -> None:
-    has_timer = False
+def _watch(ended: threading.Event, has_timer: threading.Event) -> None:
     try:
         while not ended.wait(CHECK_SECONDS):
             mmap.mmap(-1, SPARE_BYTES, mmap.MAP_PRIVATE).close()  # no page is touched
-            if has_timer := has_timer or _has_limit():
+            if has_timer.is_set() or _has_limit():
+                has_timer.set()
                 signal.setitimer(signal.ITIMER_PROF, STUCK_CPU_SECONDS)
     except (MemoryError, OSError, RuntimeError):  # the last for a lock that cannot be allocated
         _exit()
-    if has_timer:
-        signal.setitimer(signal.ITIMER_PROF, 0)
 
 
 def _has_limit() -> bool:
