@@ -1,12 +1,13 @@
 """Commands that meet a member which is still starting, or has no majority or admin listener."""
 
 import asyncio
+import socket
 from contextlib import closing
 
 import pytest
 
 from clusterconsensus.admin import Admin
-from clusterconsensus.cli.exit_status import explain
+from clusterconsensus.cli.exit_status import CHECK_OPTIONS, RUN_STATUS, explain
 from clusterconsensus.cli.main import main
 from clusterconsensus.errors import OverloadedError, RemovedError
 from clusterconsensus.store import Store
@@ -66,6 +67,28 @@ def test_backup_of_a_misspelled_cluster_blames_the_options(tmp_path, capsys):
     error = error_without_a_majority(tmp_path, capsys, "snapshot save FILE --cluster=typo")
     assert "run 'status'" not in error
     assert "options" in error
+
+
+@pytest.mark.parametrize("options", [[], ["--cluster=store"]])
+@pytest.mark.parametrize("command", ["store locks", "store locks --local", "snapshot save FILE"])
+def test_command_to_an_unused_address_blames_the_options(tmp_path, capsys, command, options):
+    words = command.replace("FILE", str(tmp_path / "backup")).split()
+    with closing(Ports()) as ports:
+        assert main([*words, f"--address={ports.take()}", *options]) == 3
+    first, remedy = capsys.readouterr().err.splitlines()
+    assert first.startswith("clusterconsensus: no admin listener responded")
+    assert "majority" not in first
+    assert remedy.strip() == CHECK_OPTIONS
+
+
+@pytest.mark.parametrize(("options", "advice"), [([], RUN_STATUS), (["--local"], CHECK_OPTIONS)])
+def test_listing_blames_a_silent_listener_only_if_it_needs_no_master(capsys, options, advice):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"--address=127.0.0.1:{silent.getsockname()[1]}"
+        assert main(["store", "locks", address, "--cluster=c", "--timeout=0.1s", *options]) == 3
+    first, remedy = capsys.readouterr().err.splitlines()
+    assert options or "check --address" in first
+    assert remedy.strip() == advice
 
 
 @pytest.mark.parametrize("kind", [OverloadedError, RemovedError])
