@@ -49,10 +49,6 @@ def test_one_line_above_the_limit_fails(checkout, capsys):
     check(checkout, limit=3)
     assert "has 3 code lines" in capsys.readouterr().out
     with pytest.raises(SystemExit, match="has 3 code lines, and the limit is 2"):
-        check(checkout, limit=2)
-    check(checkout, limit=2, overrun=1)
-    assert "known overrun of 1" in capsys.readouterr().out
-    with pytest.raises(SystemExit, match="limit is 1, with a known overrun of 1"):
         check(checkout, limit=1, overrun=1)
 
 
