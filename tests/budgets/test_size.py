@@ -49,7 +49,7 @@ def test_one_line_above_the_limit_fails(checkout, capsys):
     check(checkout, limit=3)
     assert "has 3 code lines" in capsys.readouterr().out
     with pytest.raises(SystemExit, match="has 3 code lines, and the limit is 2"):
-        check(checkout, limit=1, overrun=1)
+        check(checkout, limit=2)
 
 
 def test_checkout_without_source_fails(checkout):
