@@ -26,7 +26,7 @@ from tests.harness.commands import run_process
 from tests.harness.ports import free_ports
 from tests.harness.processes import ROOT
 
-BASELINE, BASELINE_COMMIT = "0.8.0", "a0852116"
+BASELINE, BASELINE_COMMIT = "0.9.0", "7be35e00"
 
 SESSIONS = 400_000
 QUICK_SESSIONS = 40_000

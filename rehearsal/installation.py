@@ -10,8 +10,8 @@ from pathlib import Path
 from rehearsal.commands import StepError, run
 from tests.harness.processes import ROOT
 
-FIRST_RELEASE = "a0852116"  # 0.8.0
-FIRST_LEVEL = 8
+FIRST_RELEASE = "7be35e00"  # 0.9.0
+FIRST_LEVEL = 9
 
 
 class Installation:

@@ -18,7 +18,7 @@ from tests.cluster_lifecycle.children import ROOT, SOURCE, Child, Group
 from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 from tests.programs import unavailable
-from tests.searches import how_many
+from tests.searches import IS_FULL
 
 RELEASES = {
     2: "c17f518",
@@ -28,17 +28,19 @@ RELEASES = {
     6: "1d1296a3",
     7: "762a2140",
     8: "a0852116",
+    9: "7be35e00",
 }
 """The released commits by feature level, oldest first. The store and ``Machine`` begin at 3."""
 
 
 def levels_from(oldest: int) -> list[int]:
-    """Return the level of the newest release; in ``make search``, all levels from ``oldest``.
+    """Return the released levels from ``oldest`` in ``make search``, and otherwise the latest.
 
+    Those are the previous level, from which a cluster rises, and the current one if it is released.
     A test that uses them needs the marker ``search`` or ``slow``.
     """
-    levels = [level for level in RELEASES if level >= oldest]
-    return levels[-how_many(1, len(levels)) :]
+    first = oldest if IS_FULL else max(oldest, FEATURE_LEVEL - 1)
+    return [level for level in RELEASES if level >= first]
 
 
 def unpacked(commit: str, places: pytest.TempPathFactory) -> Path:

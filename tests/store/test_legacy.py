@@ -17,6 +17,7 @@ from tests.store.random_changes import (
     level_6_digest,
     level_7_digest,
     level_8_digest,
+    level_9_digest,
 )
 from tests.store.states import reloaded
 
@@ -76,6 +77,11 @@ def test_random_changes_of_level_7_have_the_results_and_snapshots_of_the_release
 def test_random_changes_of_level_8_have_the_results_and_snapshots_of_the_release():
     printed_by_a0852116 = "42dc72ceceabb839f83d309282cbf7099c41b1928b3e92b48f99eb921e02192e"
     assert level_8_digest(20, reloaded) == printed_by_a0852116
+
+
+def test_random_changes_of_level_9_have_the_results_and_snapshots_of_the_release():
+    printed_by_7be35e00 = "2b4f9875c69a6b0976d1fa6d642f8d8ade08a48c3bcf01a48b8213f3150a283e"
+    assert level_9_digest(20, reloaded) == printed_by_7be35e00
 
 
 def test_entry_with_a_gigabyte_result_replays_without_building_it():
