@@ -1,0 +1,1 @@
+"""A broker, a result backend and beat schedulers for Celery, which need the extra ``celery``."""

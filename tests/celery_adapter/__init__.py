@@ -1,0 +1,1 @@
+"""Tests of the broker, the result backend and the schedulers for Celery."""
