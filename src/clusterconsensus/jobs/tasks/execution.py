@@ -66,8 +66,8 @@ class Limits(msgspec.Struct):
 
 
 @dataclass
-class Run:
-    """One attempt. ``task`` is what ``Execution.resolve`` has returned."""
+class TaskTry:
+    """One try of a task. ``task`` is what ``Execution.resolve`` has returned."""
 
     record: Record
     revision: int
@@ -113,15 +113,15 @@ class Execution(ABC):
         """Return the task of a record, or raise an exception if this process cannot run it."""
 
     @abstractmethod
-    async def postpone(self, run: Run, error: Exception) -> str:
+    async def postpone(self, run: TaskTry, error: Exception) -> str:
         """Leave a task to a newer worker, or else return the reason for abandoning it."""
 
     @abstractmethod
-    def begin(self, run: Run) -> tuple[Callable[[], Any], bool]:
+    def begin(self, run: TaskTry) -> tuple[Callable[[], Any], bool]:
         """Announce an attempt. Return its call, and whether the function is async."""
 
     @abstractmethod
-    def succeeded(self, run: Run, value: object) -> Record:
+    def succeeded(self, run: TaskTry, value: object) -> Record:
         """Return the record after a return, or raise an exception if the value is invalid."""
 
     @abstractmethod
@@ -129,7 +129,7 @@ class Execution(ABC):
         """Return a record that has ended with an error."""
 
     @abstractmethod
-    def on_retry(self, run: Run, error: BaseException) -> None:
+    def on_retry(self, run: TaskTry, error: BaseException) -> None:
         """Announce that a failed attempt will be repeated."""
 
     @abstractmethod
@@ -147,7 +147,7 @@ class Execution(ABC):
         """Return a record that names the worker of a new attempt."""
         return replace(record, worker_ids=[*record.worker_ids, worker])
 
-    def outcomes(self, run: Run, record: Record) -> list[Record]:
+    def outcomes(self, run: TaskTry, record: Record) -> list[Record]:
         """Return the outcome of an attempt, followed by smaller ones if the store refuses it."""
         return [record]
 
@@ -176,7 +176,7 @@ class Execution(ABC):
         else:
             await self._finish(run, outcome)
 
-    def _limit(self, run: Run) -> tuple[float | None, str, bool]:
+    def _remaining_limit(self, run: TaskTry) -> tuple[float | None, str, bool]:
         """Return the seconds that an attempt has from now, its error, and whether it is stopped."""
         limits = self.limits_of(run.record)
         if (seconds := limits.time_limit) is None:
@@ -187,8 +187,8 @@ class Execution(ABC):
             seconds -= min(max(0.0, lateness), seconds / 2)
         return seconds, reason, limits.stops
 
-    def _call(self, run: Run, call: Callable[[], Any], is_async: bool) -> object:
-        seconds, reason, stops = self._limit(run)
+    def _call(self, run: TaskTry, call: Callable[[], Any], is_async: bool) -> object:
+        seconds, reason, stops = self._remaining_limit(run)
         if seconds is None:
             return call()
         run.limit = TimeLimit(
@@ -196,13 +196,13 @@ class Execution(ABC):
         )
         return run.limit.call(call)
 
-    async def _await(self, run: Run, call: Callable[[], Any]) -> object:
+    async def _await(self, run: TaskTry, call: Callable[[], Any]) -> object:
         """Like ``_call``, for an async function in the event loop of the store."""
 
         async def job(_: object) -> None:
             values.append(await call())
 
-        (seconds, reason, stops), values = self._limit(run), list[object]()
+        (seconds, reason, stops), values = self._remaining_limit(run), list[object]()
         attempt, limit = current_attempt.get() if stops else None, asyncio.timeout(seconds)
         if attempt is not None and seconds is not None:
             attempt.limit(steady_seconds() + seconds, reason)
@@ -224,7 +224,7 @@ class Execution(ABC):
             raise TimeoutError(reason)
         return values[0]
 
-    def expire(self, run: Run, error: Exception) -> None:
+    def expire(self, run: TaskTry, error: Exception) -> None:
         """Save the failure of an attempt that has reached its limit. Runs in a helper thread."""
         self.logger.warning("task %s (%r): %s", run.record.id, run.record.path, error)
         try:
@@ -233,7 +233,7 @@ class Execution(ABC):
         except ConsensusError as failure:
             self.logger.warning("the timeout of task %s was not saved: %s", run.record.id, failure)
 
-    async def _start(self, entry: Entry[Ticket]) -> Run | None:
+    async def _start(self, entry: Entry[Ticket]) -> TaskTry | None:
         records, id = self.records, entry.value.id
         while True:
             record, revision = await records.load(id)
@@ -258,13 +258,14 @@ class Execution(ABC):
             try:
                 task = self.resolve(record)
             except Exception as error:
-                if not (reason := await self.postpone(Run(record, revision, None, entry), error)):
+                missed = TaskTry(record, revision, None, entry)
+                if not (reason := await self.postpone(missed, error)):
                     return None
                 await self._abandon(fenced, revision, reason, entry)
                 continue
             _check_held(entry)
             if record.token == entry.token:  # a request that timed out has started it
-                return Run(record, revision, task, entry)
+                return TaskTry(record, revision, task, entry)
             is_exact = most == 1 or isinstance(Attempt.observer, SoleJob)
             if record.status != "READY" and tries > (most if is_exact else max(most, LEAST_DEATHS)):
                 reason = f"its worker was lost in try {tries - 1}"
@@ -280,9 +281,9 @@ class Execution(ABC):
             )
             if saved := await records.start(attempt, revision, entry.id):
                 _check_held(entry)  # or it may have been cancelled during a slow response
-                return Run(attempt, saved, task, entry)
+                return TaskTry(attempt, saved, task, entry)
 
-    async def _retry(self, run: Run, error: BaseException) -> bool:
+    async def _retry(self, run: TaskTry, error: BaseException) -> bool:
         """Save a failed attempt and return True, unless it was the last one."""
 
         async def save() -> bool:
@@ -299,7 +300,7 @@ class Execution(ABC):
     async def _save_retry(self, ready: Record, revision: int, entry_id: str) -> int | None:
         return await self.records.start(ready, revision, entry_id, resets_tries=self.resets_tries)
 
-    async def _reload(self, run: Run) -> bool:
+    async def _reload(self, run: TaskTry) -> bool:
         """Return whether an attempt's record has changed only by a request to cancel it."""
         stored, revision = await self.records.load(run.record.id)
         is_same = stored and (stored.status, stored.token) == ("RUNNING", run.record.token)
@@ -308,7 +309,7 @@ class Execution(ABC):
         run.record, run.revision = stored, revision
         return True
 
-    async def _finish(self, run: Run, outcome: Record) -> None:
+    async def _finish(self, run: TaskTry, outcome: Record) -> None:
         async def save() -> bool:
             while True:
                 try:

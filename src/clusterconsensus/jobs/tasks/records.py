@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from clusterconsensus.jobs.delegated_ticks import report_outcome
 from clusterconsensus.jobs.tasks import queue_writes
-from clusterconsensus.jobs.tasks.steps import Steps
+from clusterconsensus.jobs.tasks.steps import StoreCalls
 from clusterconsensus.store.model.atomic_operations import AppendMany, NewEntry
 from clusterconsensus.store.model.errors import QuotaExceededError, UnsupportedOperationError
 from clusterconsensus.store.model.layout import written_in
@@ -148,7 +148,7 @@ class Record(Ticket, omit_defaults=True):
         return msgspec.json.encode(Ticket(self.id, self.path))
 
 
-class Records(Steps):
+class Records(StoreCalls):
     """The records below one name. A finished one expires after ``ttl`` seconds, unless None."""
 
     def __init__(

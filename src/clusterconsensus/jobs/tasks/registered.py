@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from clusterconsensus.jobs import functions
 from clusterconsensus.jobs.attempts import logger
 from clusterconsensus.jobs.runner import OwnLimits, Plan, Registration
-from clusterconsensus.jobs.tasks.execution import Execution, Limits, Run
+from clusterconsensus.jobs.tasks.execution import Execution, Limits, TaskTry
 from clusterconsensus.jobs.tasks.records import Record, Records, Ticket
 from clusterconsensus.jobs.tasks.running import (
     PermanentError,
@@ -211,7 +211,7 @@ class TaskExecution(Execution):
             raise LookupError(f"this worker has no task {record.path!r:.200}")
         return _Call(known, known.signature.load(record.args, record.kwargs), RunningTask())
 
-    async def postpone(self, run: Run, error: Exception) -> str:
+    async def postpone(self, run: TaskTry, error: Exception) -> str:
         record, entry = run.record.reopened(), run.entry
         if record.misses >= MAX_MISSES and not run.record.finished_at:
             return f"no worker could run it in {record.misses + 1} deliveries: {describe(error)}"
@@ -227,7 +227,7 @@ class TaskExecution(Execution):
     def started(self, record: Record, worker: str) -> Record:
         return replace(record, worker_ids=[worker], misses=0)
 
-    def begin(self, run: Run) -> tuple[Callable[[], Any], bool]:
+    def begin(self, run: TaskTry) -> tuple[Callable[[], Any], bool]:
         call, values = run.task, [None]  # a context can suppress the function's exception
         known, limits, retries = call.definition, call.definition.limits, run.record.retries
         if retries + 1 < limits.max_attempts:
@@ -258,7 +258,7 @@ class TaskExecution(Execution):
 
         return in_loop if is_in_event_loop() else in_thread, known.is_async
 
-    def succeeded(self, run: Run, value: object) -> Record:
+    def succeeded(self, run: TaskTry, value: object) -> Record:
         known: Definition = run.task.definition
         if inspect.iscoroutine(value):  # from a decorator that hides an async function
             value.close()
@@ -281,7 +281,7 @@ class TaskExecution(Execution):
         ready = super().for_retry(record, error, is_last)
         return ready and _shortened(ready)
 
-    def on_retry(self, run: Run, error: BaseException) -> None:
+    def on_retry(self, run: TaskTry, error: BaseException) -> None:
         if isinstance(error, RetryLater):
             return postpone(run.entry, error.seconds)
         record, delay = run.record, run.task.delay
@@ -289,11 +289,11 @@ class TaskExecution(Execution):
         logger.error(text, record.retries + 1, record.id, record.path, delay, exc_info=error)
         return postpone(run.entry, delay)
 
-    def outcomes(self, run: Run, record: Record) -> list[Record]:
-        companion = run.task.running.internals
-        if companion.has_seen_request or (run.record.is_cancelled and record.status == "FAILED"):
+    def outcomes(self, run: TaskTry, record: Record) -> list[Record]:
+        writer = run.task.running.internals
+        if writer.has_seen_request or (run.record.is_cancelled and record.status == "FAILED"):
             record = self.cancelled(record)
-        forms = [replace(record, progress=companion.progress), _shortened(record)]
+        forms = [replace(record, progress=writer.progress), _shortened(record)]
         if record.return_value is not None:
             error = ValueError("the result exceeds max_change_bytes, or the store is full")
             forms.append(self.failed(run.record, error))

@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.jobs.tasks.execution import Run
+from clusterconsensus.jobs.tasks.execution import TaskTry
 from clusterconsensus.jobs.tasks.records import Records, decode
 from clusterconsensus.jobs.tasks.signature import Conversion
 from clusterconsensus.store.caller.arguments import Duration, time_until
@@ -42,14 +42,14 @@ class PermanentError(Exception):
 
 
 class RunningTask:
-    """The current try of a task, as ``current_task`` returns it. Its members never block."""
+    """The current try of a task, as ``current_task`` returns it. Using it never blocks."""
 
-    def __init__(self, run: Run | None = None, records: Records | None = None) -> None:
+    def __init__(self, run: TaskTry | None = None, records: Records | None = None) -> None:
         self.id = run.record.id if run else ""
         """The id of the task's result; empty in a direct call."""
         self.tries = run.record.retries + 1 if run else 1
         """The number of this try: one more than the tries that have failed."""
-        self.internals = Companion(run, records)
+        self.internals = ProgressWriter(run, records)
 
     @property
     def is_cancelled(self) -> bool:
@@ -66,10 +66,10 @@ class RunningTask:
         self.internals.report(_PROGRESS.dump(progress, MAX_PROGRESS_BYTES))
 
 
-class Companion:
+class ProgressWriter:
     """Watches the record of a try and writes its progress, in the event loop of the store."""
 
-    def __init__(self, run: Run | None, records: Records | None) -> None:
+    def __init__(self, run: TaskTry | None, records: Records | None) -> None:
         self.progress: Any = None
         self.has_request = self.has_seen_request = False
         self._entry, self._is_writing = run and run.entry, False

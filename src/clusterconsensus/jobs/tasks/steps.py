@@ -1,7 +1,7 @@
 """Lets one coroutine serve blocking and async stores, in an event loop or in a job's thread.
 
-The coroutine passes each call of its store through ``Steps.done``. In an event loop, that awaits
-the call. In a thread it blocks instead, so the coroutine never suspends, and ``drive`` runs it.
+The coroutine passes each call of its store through ``StoreCalls.done``. In an event loop, that
+awaits the call. In a thread it blocks, so the coroutine never suspends, and ``drive`` runs it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def drive(work: Work[ValueT]) -> ValueT:
     raise RuntimeError("a task's step was suspended outside an event loop")
 
 
-class Steps:
+class StoreCalls:
     """The calls of one store. A thread can use an async store only if ``loop`` is its loop."""
 
     def __init__(self, store: Any, loop: asyncio.AbstractEventLoop | None = None) -> None:
