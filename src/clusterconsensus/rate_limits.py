@@ -9,23 +9,28 @@ Importing this module registers them. It needs the extra ``limits``.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
+import logging
+import math
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 import limits.aio.storage
 import limits.storage
 
 from clusterconsensus import sync
-from clusterconsensus.errors import ConsensusError, SettingsError
+from clusterconsensus.errors import ConsensusError, NoMasterError, SettingsError
 from clusterconsensus.store.api import BaseStore
 from clusterconsensus.store.caller.arguments import request_timeout
 from clusterconsensus.store.caller.calling_thread import enter_loop
+from clusterconsensus.store.lazy import LazyStore
 from clusterconsensus.store.model.layout import end_of_directory
 from clusterconsensus.store.model.operations import Delete, DeleteResult, Range
 from clusterconsensus.store.recipes.counter import Counter
 from clusterconsensus.sync.base_store import call_blocking
+from clusterconsensus.sync.call_queue import Call
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 
 __all__ = ["ASYNC_STORAGE_URI", "STORAGE_URI", "AsyncStorage", "Storage"]
@@ -48,7 +53,33 @@ CHECK_SECONDS = 1.0
 RESET_STEP = 250
 """The counters that one change of ``reset`` deletes."""
 
+LOG_SECONDS = 60.0
+
 _PREFIX = b"counter/limits/"
+
+_log = logging.getLogger("clusterconsensus.store")
+
+
+class _FailureLog:
+    """The log of one storage's failures. A limiter that falls back to memory drops their cause."""
+
+    def __init__(self) -> None:
+        self._logged = -math.inf
+
+    def report(self, error: BaseException | None) -> None:
+        """Log an error, unless one was logged within the last minute."""
+        if error is None or isinstance(error, _StillStartingError):
+            return
+        if (now := time.monotonic()) - self._logged >= LOG_SECONDS:
+            self._logged = now
+            _log.warning("the rate limiter failed to use the store: %s", error)
+
+
+class _StillStartingError(NoMasterError):
+    """A call timed out during a lazy store's start. The start continues, and logs its failure."""
+
+    def __init__(self, timeout: float | None) -> None:
+        super().__init__(f"the store did not start within the limiter's timeout of {timeout} s")
 
 
 class _Counters:
@@ -57,9 +88,34 @@ class _Counters:
     They may start in a calling thread; see ``calling_thread``.
     """
 
-    def __init__(self, store: BaseStore, timeout: float | None) -> None:
+    def __init__(self, store: BaseStore, timeout: float | None, failures: _FailureLog) -> None:
         self._store = store
         self._timeout = timeout
+        self._failures = failures
+
+    async def _request(
+        self, method: Callable[..., Awaitable[ResultT]], *values: Any, timeout: float | None = None
+    ) -> ResultT:
+        store, timeout = self._store, timeout or self._timeout
+        try:
+            if isinstance(store, LazyStore) and store.started is None:
+                await self._wait_for_start(store)
+            return await method(*values, timeout=timeout)
+        except ConsensusError as error:
+            self._failures.report(error)
+            raise
+
+    async def _wait_for_start(self, store: LazyStore) -> None:
+        def report(start: asyncio.Task[BaseStore]) -> None:
+            self._failures.report(None if start.cancelled() else start.exception())
+
+        await enter_loop()
+        start = asyncio.create_task(store.ready())
+        start.add_done_callback(report)
+        await asyncio.wait([start], timeout=self._timeout)
+        if not start.done():
+            raise _StillStartingError(self._timeout)
+        start.result()
 
     def _counter(self, key: str, ttl: int | None = None) -> Counter:
         return self._store.counter(_key_of(key).removeprefix(b"counter/"), ttl=ttl)
@@ -67,7 +123,7 @@ class _Counters:
     async def check(self) -> bool:
         """Return whether the cluster responds to a read within a second."""
         try:
-            await self._store.get(_PREFIX, timeout=CHECK_SECONDS)
+            await self._request(self._store.get, _PREFIX, timeout=CHECK_SECONDS)
         except ConsensusError:
             return False
         return True
@@ -75,9 +131,9 @@ class _Counters:
     async def reset(self) -> int:
         """Delete the counters of all limits, in several changes, and return their number."""
         keys, deleted = Range(_PREFIX, end_of_directory(_PREFIX), RESET_STEP, keys_only=True), 0
-        while page := (await self._store.ask(keys, timeout=self._timeout)).kvs:
+        while page := (await self._request(self._store.ask, keys)).kvs:
             end = page[-1].key + b"\0"
-            result = await self._store.change(Delete(keys.key, end), timeout=self._timeout)
+            result = await self._request(self._store.change, Delete(keys.key, end))
             assert isinstance(result, DeleteResult)
             deleted += result.deleted
             keys = Range(end, keys.range_end, RESET_STEP, keys_only=True)
@@ -87,20 +143,20 @@ class _Counters:
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add to a count that ends ``expiry`` seconds after its first hit, and return the sum."""
-        return await self._counter(key, expiry).add(amount, timeout=self._timeout)
+        return await self._request(self._counter(key, expiry).add, amount)
 
     async def get(self, key: str) -> int:
         """Return the count of a fixed window."""
-        return await self._counter(key).value(timeout=self._timeout)
+        return await self._request(self._counter(key).value)
 
     async def get_expiry(self, key: str) -> float:
         """Return the Unix time at which a fixed window ends."""
         await enter_loop()
-        return await self._counter(key).seconds_left(timeout=self._timeout) + time.time()
+        return await self._request(self._counter(key).seconds_left) + time.time()
 
     async def clear(self, key: str) -> None:
         """Delete the count of a fixed window."""
-        await self._counter(key).reset(timeout=self._timeout)
+        await self._request(self._counter(key).reset)
 
     # -- sliding windows
 
@@ -110,7 +166,7 @@ class _Counters:
 
     async def _counts(self, key: str, window: int) -> list[int]:
         ranges = [Range(_key_of(f"{key}/{number}")) for number in (window - 1, window)]
-        results = await self._store.ask_all(ranges, timeout=self._timeout)
+        results = await self._request(self._store.ask_all, ranges)
         return [int(result.kvs[0].value) if result.kvs else 0 for result in results]
 
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
@@ -170,7 +226,7 @@ class AsyncStorage(
         timeout: float | None = None,
     ) -> None:
         _check(uri, store, BaseStore, "clusterconsensus.store")
-        _Counters.__init__(self, store, request_timeout(timeout))
+        _Counters.__init__(self, store, request_timeout(timeout), _FailureLog())
         limits.aio.storage.Storage.__init__(self, uri, wrap_exceptions)
 
 
@@ -187,7 +243,8 @@ class Storage(limits.storage.Storage, limits.storage.SlidingWindowCounterSupport
         uri: ``STORAGE_URI``.
         wrap_exceptions: Raise ``limits.errors.StorageError`` instead of a ``ConsensusError``.
         store: A blocking store.
-        timeout: Seconds to wait for each response; by default as long as the store does.
+        timeout: Seconds to wait for each response, and for the start of a lazy store; by default as
+            long as the store does.
     """
 
     STORAGE_SCHEME = [STORAGE_URI.removesuffix("://")]  # noqa: RUF012 - as in the base class
@@ -205,13 +262,31 @@ class Storage(limits.storage.Storage, limits.storage.SlidingWindowCounterSupport
         super().__init__(uri, wrap_exceptions)
         self._store = store
         self._timeout = request_timeout(timeout)
+        self._failures = _FailureLog()
+        self.storage = store
+        """The store, which ``flask limiter config`` shows."""
 
     def _call(self, method: Callable[..., Coroutine[Any, Any, ResultT]], *values: Any) -> ResultT:
-        store = self._store
-        counters = _Counters(wrapped(store), self._timeout)
-        return call_blocking(
-            store, lambda: bridge_of(store).request(lambda: method(counters, *values))
-        )
+        def call() -> ResultT:
+            if isinstance(inner, LazyStore) and inner.started is None:
+                self._wait_for_start(inner)
+            return bridge_of(self._store).request(lambda: method(counters, *values))
+
+        inner = wrapped(self._store)
+        counters = _Counters(inner, self._timeout, self._failures)
+        try:
+            return call_blocking(self._store, call)
+        except ConsensusError as error:
+            self._failures.report(error)
+            raise
+
+    def _wait_for_start(self, store: LazyStore) -> None:
+        # The bridge starts the store before it runs a call, and has no timeout for that.
+        start: Call[BaseStore] = Call(store.ready, lambda: self._failures.report(start.error))
+        bridge_of(self._store).begin(start)
+        if not start.done.wait(self._timeout):
+            raise _StillStartingError(self._timeout)
+        start.wait()
 
     def check(self) -> bool:
         try:

@@ -56,7 +56,7 @@ class LazyStore(BaseStore):
         """Start now instead of at the first use, also after a close. Idempotent."""
         self._is_closed = False
         self.internals.reopen()
-        await self._ready()
+        await self.ready()
 
     async def aclose(self) -> None:
         """Close the real store, or cancel its start. Later calls fail until the next ``start``."""
@@ -91,7 +91,8 @@ class LazyStore(BaseStore):
         store.internals, self.internals.store = self.internals, store
         self.started = store
 
-    async def _ready(self) -> BaseStore:
+    async def ready(self) -> BaseStore:
+        """Return the real store, after its start. Unlike ``start``, this does not reopen it."""
         while self.started is None:
             starting = self._begin_start()
             await asyncio.wait([starting])  # a cancelled caller leaves the start to the others
@@ -103,10 +104,10 @@ class LazyStore(BaseStore):
         return boot_seconds()
 
     async def change(self, change: Change, *, timeout: float | None = None) -> Result:
-        return await (await self._ready()).change(change, timeout=timeout)
+        return await (await self.ready()).change(change, timeout=timeout)
 
     async def retry(self, error: OutcomeUnknownError, *, timeout: float | None = None) -> Result:
-        return await (await self._ready()).retry(error, timeout=timeout)
+        return await (await self.ready()).retry(error, timeout=timeout)
 
     async def ask_all(
         self,
@@ -115,14 +116,14 @@ class LazyStore(BaseStore):
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
     ) -> list[RangeResult]:
-        store = await self._ready()
+        store = await self.ready()
         return await store.ask_all(questions, consistency=consistency, timeout=timeout)
 
     async def _feature_level(self, timeout: float | None = None, needed: int = TRY_LEVEL) -> int:
-        return await (await self._ready())._feature_level(timeout, needed)
+        return await (await self.ready())._feature_level(timeout, needed)
 
     async def _time_left(self, query: TimeLeft, timeout: float | None) -> float | None:
-        return await (await self._ready())._time_left(query, timeout)
+        return await (await self.ready())._time_left(query, timeout)
 
     def watch(
         self,
@@ -154,7 +155,7 @@ class _EarlyWatch(AsyncClosing):
 
     async def _opened(self) -> WatchStream:
         if self._watch is None and not self._is_closed:
-            await self._store._ready()
+            await self._store.ready()
         if self._watch is None:
             if self._is_closed:
                 raise ParticipantClosedError("the watch is closed")
