@@ -112,6 +112,8 @@ class Record(Ticket, omit_defaults=True):
     """Whether a caller has asked to cancel it while it was running."""
     misses: int = 0
     """The consecutive deliveries to workers that could not run it."""
+    positional: int | None = None
+    """How many arguments the caller passed by position. Version 0.9.0 does not store it."""
 
     @property
     def needs_report(self) -> bool:

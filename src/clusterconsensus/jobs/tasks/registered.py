@@ -29,7 +29,7 @@ from clusterconsensus.jobs.tasks.running import (
     RunningTask,
     running_task,
 )
-from clusterconsensus.jobs.tasks.signature import Signature
+from clusterconsensus.jobs.tasks.signature import Arguments, Signature
 from clusterconsensus.jobs.tasks.steps import Work, drive
 from clusterconsensus.store.recipes.dead_letters import describe
 from clusterconsensus.store.recipes.queue import Entry, postpone, set_backoff
@@ -79,7 +79,7 @@ class _Call:
     """A stored call that this process can run."""
 
     definition: Definition
-    arguments: inspect.BoundArguments
+    arguments: Arguments
     running: RunningTask
     delay: float = 0.0
     """The backoff if this try fails."""
@@ -209,7 +209,7 @@ class TaskExecution(Execution):
     def resolve(self, record: Record) -> _Call:
         if (known := self.tasks.by_name.get(record.path)) is None:
             raise LookupError(f"this worker has no task {record.path!r:.200}")
-        return _Call(known, known.signature.load(record.args, record.kwargs), RunningTask())
+        return _Call(known, known.signature.call_of(record), RunningTask())
 
     async def postpone(self, run: TaskTry, error: Exception) -> str:
         record, entry = run.record.reopened(), run.entry
@@ -238,7 +238,8 @@ class TaskExecution(Execution):
         running_task.set(call.running)
 
         def invoke(_: object) -> Any:
-            values[0] = value = known.function(*call.arguments.args, **call.arguments.kwargs)
+            args, kwargs = call.arguments
+            values[0] = value = known.function(*args, **kwargs)
             return value
 
         async def invoke_async(_: object) -> None:
@@ -265,7 +266,7 @@ class TaskExecution(Execution):
             raise TypeError(f"task {known.name!r} returned a coroutine instead of awaiting it")
         stored = known.signature.result.dump(value) if run.record.result_ttl else None
         done = replace(run.record, status="SUCCESSFUL", return_value=stored, finished_at=self.now())
-        return replace(done, args=[], kwargs={}, errors=[])
+        return replace(done, args=[], kwargs={}, positional=None, errors=[])
 
     def failed(self, record: Record, error: BaseException) -> Record:
         cause = describe(error)

@@ -9,9 +9,9 @@ from contextvars import ContextVar
 from typing import Any
 
 from clusterconsensus.errors import ConsensusError
+from clusterconsensus.jobs.tasks.conversion import Conversion
 from clusterconsensus.jobs.tasks.execution import TaskTry
 from clusterconsensus.jobs.tasks.records import Records, decode
-from clusterconsensus.jobs.tasks.signature import Conversion
 from clusterconsensus.store.caller.arguments import Duration, time_until
 from clusterconsensus.store.caller.waiting import next_change, read_at_least
 from clusterconsensus.store.model.operations import Put, Range

@@ -1,7 +1,8 @@
 """Converts the arguments and the result of a task to JSON and back, by their annotations.
 
 Arguments are stored by name where possible, and defaults are not stored. A worker of another
-version can thus run a call whenever its own signature accepts it.
+version can thus run a call whenever its own signature accepts it. A decorator can distinguish names
+from positions, so the record also counts the arguments that the caller passed by position.
 """
 
 from __future__ import annotations
@@ -10,54 +11,14 @@ import inspect
 import json
 from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter
-from typing import Any
+from typing import Any, Optional
 
 from clusterconsensus.jobs.functions import Function, annotation_of, name_of
-from clusterconsensus.jobs.tasks.records import MAX_JSON_BYTES, checked_json
-from clusterconsensus.store.recipes.json_values import JsonValues
+from clusterconsensus.jobs.tasks.conversion import ArgumentConversion, Conversion
+from clusterconsensus.jobs.tasks.records import MAX_JSON_BYTES, Record, checked_json
 from clusterconsensus.store.running.job_checks import signature_of
 
 Arguments = tuple[list[Any], dict[str, Any]]
-
-
-def _refuse(value: object) -> None:
-    raise TypeError(f"it has a {type(value).__name__}, so annotate the parameter with its type")
-
-
-_check_plain = json.JSONEncoder(default=_refuse).encode
-
-
-class Conversion:
-    """The conversion of one value. ``what`` names it in errors.
-
-    With ``is_plain``, it refuses a value that only an annotation could restore, such as a date.
-    """
-
-    def __init__(self, what: str, kind: Any, *, is_plain: bool = False) -> None:
-        self.what, self._is_plain = what, is_plain
-        try:
-            self._values = JsonValues(kind, "a reader")
-        except TypeError as error:
-            raise TypeError(f"the annotation of {what} is not supported: {error}") from None
-
-    def dump(self, value: object, limit: int = MAX_JSON_BYTES) -> Any:
-        """Like ``convert``, but also check the size."""
-        checked_json(self.what, data := self.convert(value), limit)
-        return data
-
-    def convert(self, value: object) -> Any:
-        """Return a value in the types of JSON, after checking that it is read back unchanged."""
-        try:
-            if self._is_plain:
-                _check_plain(value)
-            return json.loads(self._values.encode(value).decode())
-        except (TypeError, ValueError, OverflowError, RecursionError) as error:
-            kind = TypeError if isinstance(error, TypeError) else ValueError
-            raise kind(f"failed to store {self.what}: {error}") from None
-
-    def load(self, data: object) -> Any:
-        """Return the value of what ``dump`` has returned."""
-        return self._values.decode(json.dumps(data))
 
 
 class Signature:
@@ -65,6 +26,7 @@ class Signature:
 
     def __init__(self, function: Function, name: str) -> None:
         self._name, self._signature = name, signature_of(function)
+        self._function = function
         self._conversions = {}
         for each in self._signature.parameters.values():
             kind, what = _type_of(function, each), f"argument {each.name!r} of task {name!r}"
@@ -72,7 +34,9 @@ class Signature:
                 kind = tuple[kind, ...]  # type: ignore[valid-type]
             elif each.kind is Parameter.VAR_KEYWORD:
                 kind = dict[str, kind]  # type: ignore[valid-type]
-            self._conversions[each.name] = Conversion(
+            elif each.default is None:  # as in ``name: str = None``
+                kind = Optional[kind]  # noqa: UP045 - not every annotation supports ``|``
+            self._conversions[each.name] = ArgumentConversion(
                 what, kind, is_plain=each.annotation is each.empty
             )
         annotation = self._signature.return_annotation
@@ -88,6 +52,9 @@ class Signature:
             count = list(kinds.values()).count(Parameter.POSITIONAL_ONLY)
             named.update(zip(list(kinds)[count:], stored[count:], strict=False))
             del stored[count:]
+        # The names of the positional arguments come first, and then the keywords as written.
+        order = [key for key in named if key not in kwargs] + list(kwargs)
+        named = {key: named[key] for key in order}
         if len(json.dumps([stored, named])) > MAX_JSON_BYTES:
             for name, data in bound.arguments.items():
                 checked_json(self._conversions[name].what, data)
@@ -97,6 +64,24 @@ class Signature:
     def load(self, args: list[Any], kwargs: dict[str, Any]) -> inspect.BoundArguments:
         """Return the arguments of a stored call, or raise an error if they do not fit."""
         return self._converted(args, kwargs, Conversion.load)
+
+    def call_of(self, record: Record) -> Arguments:
+        """Like ``load``, but pass each argument by position or by name, as the caller did."""
+        bound = self.load(record.args, record.kwargs)
+        args, kwargs = list(bound.args), bound.kwargs
+        if record.positional is None:
+            return args, kwargs
+        # If this version has other parameters, only those in their former positions remain there.
+        names, count = list(bound.arguments)[: len(args)], len(record.args)
+        for name, stored in zip(names[count : record.positional], record.kwargs, strict=False):
+            if name != stored:
+                break
+            count += 1
+        named = dict(zip(names[count:], args[count:], strict=False)) | kwargs
+        written = args[:count], {key: named[key] for key in record.kwargs if key in named}
+        if _wrappers_accept(self._function, written):
+            return written
+        return (args, kwargs) if _wrappers_accept(self._function, (args, kwargs)) else written
 
     def _converted(
         self,
@@ -112,6 +97,17 @@ class Signature:
         for name, value in bound.arguments.items():
             bound.arguments[name] = convert(self._conversions[name], value)
         return bound
+
+
+def _wrappers_accept(function: Function, call: Arguments) -> bool:
+    """Return False if a decorator cannot take a call, such as one with only ``*args``."""
+    while inspect.isfunction(function) and hasattr(function, "__wrapped__"):
+        try:
+            signature_of(function, follow_wrapped=False).bind(*call[0], **call[1])
+        except TypeError:
+            return False
+        function = function.__wrapped__
+    return True
 
 
 def _type_of(function: Function, parameter: Parameter) -> Any:

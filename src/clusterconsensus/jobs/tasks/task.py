@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 
 from clusterconsensus.errors import ConsensusError, Outcome
-from clusterconsensus.jobs.functions import Function
+from clusterconsensus.jobs.functions import Function, Registered
 from clusterconsensus.jobs.tasks.records import Record
 from clusterconsensus.jobs.tasks.registered import Definition, TaskExecution, Tasks
 from clusterconsensus.jobs.tasks.result import StoreT, TaskResult, ValueT
@@ -34,13 +34,11 @@ Calls = Iterable[tuple[Any, ...] | Mapping[str, Any]]
 """The arguments of several calls: for each, a tuple, or a dict of keyword arguments."""
 
 
-class Task(Generic[StoreT, Params, ValueT, ReturnT]):
+class Task(Registered, Generic[StoreT, Params, ValueT, ReturnT]):
     """A function whose calls a worker runs. ``enqueue`` adds one; a call runs the function now.
 
     With an async store, await ``enqueue`` and ``enqueue_many``.
     """
-
-    __wrapped__: Function
 
     def __init__(self, tasks: Tasks, definition: Definition) -> None:
         functools.update_wrapper(self, definition.function, updated=())
@@ -163,7 +161,9 @@ class Task(Generic[StoreT, Params, ValueT, ReturnT]):
         known = self._definition
         start = secrets.token_hex(16), known.name, known.queue, 100 - self._priority, None
         call = *known.signature.dump(args, kwargs), datetime.now(UTC)
-        return Record(*start, *call, unique=self._unique, result_ttl=known.result_ttl)
+        return Record(
+            *start, *call, unique=self._unique, result_ttl=known.result_ttl, positional=len(args)
+        )
 
 
 class TaskDecorator(Protocol[StoreT]):

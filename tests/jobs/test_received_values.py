@@ -1,0 +1,238 @@
+"""A task or a scheduled function receives what was sent, or the sender is warned."""
+
+import asyncio
+import dataclasses
+import enum
+import functools
+from collections import Counter
+from collections.abc import Iterable
+from datetime import date, datetime
+from decimal import Decimal
+from typing import Annotated, Any, Protocol, TypedDict
+from uuid import UUID
+
+import pydantic
+import pytest
+from msgspec.structs import replace
+
+from clusterconsensus.jobs import Jobs, current_task, functions
+from clusterconsensus.store import Tick
+from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
+from tests.patience import PATIENCE
+
+DAY = date(2030, 1, 2)
+
+
+class Order(pydantic.BaseModel):
+    day: date
+
+
+class RushOrder(Order):
+    fee: int = 1
+
+
+@dataclasses.dataclass
+class Node:
+    data: dict
+    next: "Node | None" = None
+
+
+class Line(TypedDict):
+    price: Decimal
+    more: Any
+
+
+class Size(enum.IntEnum):
+    SMALL = 1
+
+
+class Timed(Protocol):
+    time: datetime
+
+
+class Mailer(Protocol):
+    def send(self): ...
+
+
+@pytest.fixture
+def jobs():
+    with BlockingTemporaryStore() as store:
+        yield Jobs(store)
+
+
+def run(jobs, task, /, *args, **kwargs):
+    result = task.enqueue(*args, **kwargs)
+    jobs.store.run_until_empty(task)
+    return result.wait(0)
+
+
+def reporting(function):
+    return functools.wraps(function)(lambda *args, **kwargs: repr((args, kwargs)))
+
+
+def bill(invoice, /, day: date = DAY, tenant="public", *more, flag=False, **others): ...
+
+
+@pytest.mark.parametrize(
+    ("args", "kwargs"),
+    [
+        ((1,), {}),
+        ((1, DAY), {"tenant": "acme"}),
+        ((1, DAY, "acme"), {}),
+        ((1,), {"other": 2, "tenant": "acme", "flag": True, "day": DAY}),
+        ((1, DAY, "acme", 2, 3), {"flag": True}),
+        ((1, DAY), {"invoice": 2, "more": 3, "others": 4}),
+    ],
+)
+def test_decorator_sees_the_call_as_it_was_written(jobs, args, kwargs):
+    assert run(jobs, jobs.task(reporting(bill)), *args, **kwargs) == repr((args, kwargs))
+
+
+def test_decorator_gets_by_name_what_another_version_has_moved(jobs):
+    result = jobs.task(name="t")(lambda a, b, c: None).enqueue(1, 2, 3)
+    jobs.store.run_until_empty(Jobs(jobs.store).task(name="t")(reporting(lambda a, c, b: None)))
+    assert result.wait(0) == repr(((1,), {"b": 2, "c": 3}))
+
+
+def test_call_stored_without_its_form_is_passed_by_position(jobs, monkeypatch):
+    task = jobs.task(reporting(bill))
+    record = replace(task._record((1, DAY), {"flag": True}), positional=None)
+    monkeypatch.setattr(task, "_record", lambda *_: record)
+    assert run(jobs, task) == repr(((1, DAY), {"flag": True}))
+
+
+@pytest.mark.parametrize("wrapper", [lambda *args: args[0], lambda first, **kwargs: first])
+def test_decorator_that_cannot_take_a_keyword_gets_it_by_position(jobs, wrapper):
+    inner = functools.wraps(lambda user: None)(wrapper)
+    outer = functools.wraps(inner)(lambda *args, **kwargs: inner(*args, **kwargs))
+    assert run(jobs, jobs.task(outer), user=7) == 7
+
+
+@pytest.mark.parametrize(
+    ("annotation", "sent", "arrived", "lost"),
+    [
+        (dict, {"price": Decimal(20)}, {"price": "20"}, "Decimal"),
+        (dict[str, Any], {"a": [{"b": DAY}]}, {"a": [{"b": "2030-01-02"}]}, "date"),
+        (dict, {DAY: 1}, {"2030-01-02": 1}, "date"),
+        (list, [Order(day=DAY)], [{"day": "2030-01-02"}], "Order"),
+        (list[dict[str, str]], [Order(day=DAY)], [{"day": "2030-01-02"}], "Order"),
+        (Any, {1}, [1], "set"),
+        (object, (1,), [1], "tuple"),
+        (Any, Size.SMALL, 1, "Size"),
+        (Any, Counter("a"), {"a": 1}, "Counter"),
+        (str, UUID(int=0), str(UUID(int=0)), "UUID"),
+        (Node, Node({"a": (1,)}), Node({"a": [1]}), "tuple"),
+        (
+            Line,
+            Line(price=Decimal(1), more=Decimal(2)),
+            Line(price=Decimal(1), more="2"),
+            "Decimal",
+        ),
+        (Iterable[Order], [RushOrder(day=DAY)], [Order(day=DAY)], "RushOrder"),
+        (Iterable, [DAY], ["2030-01-02"], "date"),
+        (Iterable[int], [DAY], ["2030-01-02"], "date"),
+        (Iterable[str], "text", "text", None),
+        (Iterable[bytes], ["text"], ["text"], None),
+        (Iterable[Order], (Order(day=DAY),), [Order(day=DAY)], None),
+        (dict[str, Iterable[Iterable[date]]] | None, {"a": [[DAY]]}, {"a": [[DAY]]}, None),
+        (dict[str, Decimal], {"price": Decimal(20)}, {"price": Decimal(20)}, None),
+        (dict, {"a": [1, None, 1.5]}, {"a": [1, None, 1.5]}, None),
+        (list[int], (Size.SMALL,), [1], None),
+        (Order, {"day": "2030-01-02"}, Order(day=DAY), None),
+    ],
+)
+def test_argument_keeps_its_type_or_warns_once(jobs, caplog, annotation, sent, arrived, lost):
+    @jobs.task(name="t")
+    def show(value: annotation):
+        return repr(value)
+
+    assert [run(jobs, show, sent) for _ in range(2)] == [repr(arrived)] * 2
+    warned = [text.partition(",")[0] for text in caplog.messages if "loses" in text]
+    assert warned == ([f"argument 'value' of task 't' loses the type {lost}"] if lost else [])
+
+
+@pytest.mark.parametrize("annotation", [str, Order, Iterable[int], Annotated[int, "a"], int | str])
+def test_only_a_parameter_whose_default_is_none_accepts_none(jobs, annotation):
+    @jobs.task
+    def show(optional: annotation = None, other: annotation = 1):
+        return repr(optional)
+
+    assert run(jobs, show, None) == "None"
+    with pytest.raises(ValueError, match="argument 'other'"):
+        show.enqueue(other=None)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "stored"),
+    [
+        (Any, {200: 3, None: 1, True: 2, 0.5: 4}, {"200": 3, "null": 1, "true": 2, "0.5": 4}),
+        (dict, Counter([Size.SMALL]), {"1": 1}),
+        (list[dict], ({1: DAY, DAY: float("nan")},), [{"1": "2030-01-02", "2030-01-02": None}]),
+        (dict[int, Any], {1: {2: 3}}, {1: {"2": 3}}),
+        (Node, Node({1: 2}), Node({"1": 2})),
+    ],
+)
+def test_untyped_result_and_progress_take_the_form_of_json(jobs, annotation, value, stored):
+    @jobs.task
+    def summarize() -> annotation:
+        current_task().report(value)
+        return value
+
+    assert run(jobs, summarize) == stored
+
+
+def test_result_that_contradicts_its_exact_type_fails(jobs):
+    @jobs.task
+    def summarize() -> dict[str, int]:
+        return {1: 2}
+
+    with pytest.raises(Exception, match="failed to store the result"):
+        run(jobs, summarize)
+
+
+@pytest.mark.parametrize(
+    ("parameters", "receiver"),
+    [
+        ("a", "a"),
+        ("a, b=None", "a"),
+        ("a=False", None),
+        ("a: bool = False", None),
+        ("a: int | None = None", None),
+        ("a: 'Ticket | None' = None", None),
+        ("a: list[Tick] = ()", None),
+        ("a: Mailer = None", None),
+        ("a=1, b: Any = None, c=None, **tick", None),
+        ("a=1, tick: float = 0.5", None),
+        ("tick=None", "tick"),
+        ("a=False, tick=None", "tick"),
+        ("*, a: Tick = None", "a"),
+        ("a: Tick | None = None", "a"),
+        ("a: 'missing.Tick | None' = None", "a"),
+        ("a: Any = None", "a"),
+        ("a: object = 1", "a"),
+        ("a: Timed = None", "a"),
+        ("a=None", "a"),
+    ],
+)
+def test_only_a_parameter_for_the_tick_receives_it(caplog, parameters, receiver):
+    names = {"Tick": Tick, "Any": Any, "Timed": Timed, "Mailer": Mailer}
+    exec(f"def job({parameters}): return locals()", names)
+    received = functions.for_ticks(names["job"])("TICK")
+    assert next((key for key, value in received.items() if "TICK" in str(value)), None) == receiver
+    assert ("'a' of job job receives the tick" in caplog.text) == (parameters == "a=None")
+
+
+@pytest.mark.parametrize("wrap", [lambda task: task, functools.partial])
+def test_schedule_above_an_async_task_runs_it_with_its_defaults(wrap):
+    async def main():
+        async def purge(dry_run=False):
+            seen.put_nowait(dry_run)
+
+        seen = asyncio.Queue()
+        async with TemporaryStore() as store, asyncio.timeout(PATIENCE):
+            jobs = Jobs(store)
+            jobs.schedule("purge", every=0.01)(wrap(jobs.task(purge)))
+            async with jobs:
+                assert await seen.get() is False
+
+    asyncio.run(main())
