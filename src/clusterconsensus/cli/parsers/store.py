@@ -65,7 +65,7 @@ def add_to(commands: Commands) -> None:
 
     parser = add("cancel", "remove one waiting entry from a queue")
     _add_queue(parser)
-    parser.add_argument("id", metavar="ID", help="id of the entry, as returned by put")
+    parser.add_argument("id", metavar="ID", help="id of an entry or task")
 
     parser = add(
         "clear",

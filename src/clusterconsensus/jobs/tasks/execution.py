@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import logging
 import os
 import socket
@@ -90,6 +91,8 @@ class Execution(ABC):
     limit_name: ClassVar[str]
     resets_tries: ClassVar[bool] = False
     """Whether only the record counts failures, so that the queue counts only lost workers."""
+    reruns_records: ClassVar[bool] = False
+    """Whether a failed task can run again without a dead letter, and so keeps its arguments."""
 
     def __init__(self, records: Records) -> None:
         self.records = records
@@ -415,7 +418,10 @@ class Execution(ABC):
             entry_id = record.dead_letter or await records.entry_id(record.queue_name, id)
             status = await records.done(queue.status(entry_id))
             if record.finished_at:
-                if record.dead_letter and status in ("waiting", "taken"):  # it was requeued
+                if record.dead_letter and status in (
+                    "waiting",
+                    "taken",
+                ):  # an old client requeued it
                     record = replace(record.reopened(), dead_letter=entry_id)
                 return record, revision
             if status in ("waiting", "taken"):
@@ -426,17 +432,32 @@ class Execution(ABC):
             for dead in await records.done(queue.dead_letters(after=entry_id[:-1], limit=1)):
                 if dead.id == entry_id:
                     reason = f"its entry is a dead letter after {dead.tries} tries: {dead.error}"
-            await self._abandon(replace(record, dead_letter=entry_id), revision, reason, None)
+            record = replace(record, dead_letter=entry_id)
+            if status is None and entry_id and not self.reruns_records:  # it can never run again
+                record = replace(record, args=[], kwargs={})
+                await self._fail(record, revision, self.abandoned_error(reason), None)
+            else:
+                await self._abandon(record, revision, reason, None)
 
-    async def holder_of(self, unique: str) -> tuple[Record | None, Revisions]:
-        """Return the unfinished task that has a unique key, or else the conditions to take it."""
-        records, key = self.records, self.records.key(unique, "unique")
-        if (found := await records.done(records.store.entry(key))) is None:
-            return None, {key: 0}
-        record, revision = await self.inspect(id := found.value.decode(errors="replace"))
-        if record is not None and not record.finished_at:
-            return record, {}
-        return None, {key: found.mod_revision, records.key(id): revision}
+    async def holder_of(self, new: Record) -> tuple[Record | None, str, Revisions]:
+        """Return the unfinished task in the queue of a new one that has the same unique key.
+
+        If there is none, return the key that the new task must take, and the conditions for that.
+        The first choice is the key that all queues share, because 0.9.0 knows only that one.
+        """
+        records, free, revisions = self.records, [], dict[bytes, int]()
+        queue_hash = hashlib.sha256(new.queue_name.encode()).hexdigest()[:32]
+        for unique in (new.unique, f"{new.unique}-{queue_hash}"):
+            key, record = records.key(unique, "unique"), None
+            if found := await records.done(records.store.entry(key)):
+                id = found.value.decode(errors="replace")
+                record, revisions[records.key(id)] = await self.inspect(id)
+            revisions[key] = found.mod_revision if found else 0
+            if record is None or record.finished_at:
+                free.append(unique)
+            elif record.queue_name == new.queue_name:
+                return record, unique, {}
+        return None, free[0], revisions
 
     def cancelled(self, record: Record) -> Record:
         """Return a record that has ended without an outcome."""

@@ -7,7 +7,7 @@ the outcome, and removes the entry and the pointer. After a failure or a schedul
 stays until ``close`` has reported the outcome, so that a sweep can do that if the worker dies.
 
 A *unique key* holds the id of a task. It counts only while that task is unfinished, so it cannot
-get stuck, and no other task can take it before that.
+get stuck, and no other task can take it before that. A task in another queue uses a second key.
 """
 
 from __future__ import annotations
@@ -31,17 +31,14 @@ from clusterconsensus.store.model.atomic_operations import AppendMany, NewEntry
 from clusterconsensus.store.model.errors import QuotaExceededError, UnsupportedOperationError
 from clusterconsensus.store.model.layout import written_in
 from clusterconsensus.store.model.operations import (
-    Compare,
-    CompareResult,
-    CompareTarget,
     Delete,
     Operation,
     Put,
-    Transaction,
 )
 from clusterconsensus.store.recipes.bulk_put import put_entries
 from clusterconsensus.store.recipes.dead_letters import DeadLetter
 from clusterconsensus.store.recipes.queue import Entry, Queue
+from clusterconsensus.store.recipes.task_letters import if_held, take_if_free
 
 PAGE = 500
 
@@ -180,7 +177,8 @@ class Records(StoreCalls):
             self._queues[name] = self.store.queue(self.queue_name(name), Ticket)
         return self._queues[name]
 
-    def _pointer(self, queue_name: str, id: str) -> bytes:
+    def pointer(self, queue_name: str, id: str) -> bytes:
+        """Return the key that holds the id of an unfinished task's entry."""
         return f"{self._pointers}{quote(queue_name, safe='')}/{id}".encode()
 
     # -- adding
@@ -192,7 +190,7 @@ class Records(StoreCalls):
             priority=100 - record.priority,
             delay=delay,
             with_keys={self.key(record.id): record.padded()},
-            id_key=self._pointer(record.queue_name, record.id),
+            id_key=self.pointer(record.queue_name, record.id),
         )
         await self.done(put)
 
@@ -223,7 +221,7 @@ class Records(StoreCalls):
 
     def _new_entry(self, record: Record, puts: Mapping[bytes, bytes]) -> NewEntry:
         writes = (self.key(record.id), record.padded()), *puts.items()
-        return NewEntry(record.ticket(), writes, self._pointer(record.queue_name, record.id))
+        return NewEntry(record.ticket(), writes, self.pointer(record.queue_name, record.id))
 
     # -- reading
 
@@ -234,7 +232,7 @@ class Records(StoreCalls):
 
     async def entry_id(self, queue_name: str, id: str) -> str:
         """Return the id of an unfinished task's entry, or else an empty string."""
-        return (await self.done(self.store.get(self._pointer(queue_name, id))) or b"").decode()
+        return (await self.done(self.store.get(self.pointer(queue_name, id))) or b"").decode()
 
     async def busy_queues(self) -> list[str]:
         """Return the names of the queues that have unfinished tasks."""
@@ -247,7 +245,7 @@ class Records(StoreCalls):
 
     async def orphans(self, queue_name: str) -> list[str]:
         """Return the ids of tasks with a pointer but no entry. A busy queue may hide a few."""
-        queue, prefix, ids = self.queue(queue_name), self._pointer(queue_name, ""), list[str]()
+        queue, prefix, ids = self.queue(queue_name), self.pointer(queue_name, ""), list[str]()
         size_before = await self.done(queue.size())
         page = await self.done(self.store.range(prefix, limit=1))
         surplus = page.count - max(size_before, await self.done(queue.size()))
@@ -276,13 +274,12 @@ class Records(StoreCalls):
         id, queue = record.id, record.queue_name
         writes: list[Operation] = [
             Put(self.key(id), record.padded()),
-            Put(self._pointer(queue, id), entry_id.encode()),
+            Put(self.pointer(queue, id), entry_id.encode()),
         ]
         if record.errors:
             writes.append(Delete(self.key(id, "kept")))
         if record.errors and record.unique:  # a requeued task takes its key back, if that is free
-            put = Put(self.key(record.unique, "unique"), id.encode())
-            writes.append(Transaction((written_in(put.key, 0),), (put,), (_if_held(id, put),)))
+            writes.append(take_if_free(self.key(record.unique, "unique"), id.encode()))
         if record.result_ttl is not None:
             writes.append(Delete(self.key(id, "progress")))
         if resets_tries:
@@ -298,7 +295,7 @@ class Records(StoreCalls):
         id, ttl, unique = record.id, await self._lifetime(record), self.key(record.unique, "unique")
         doomed = [] if record.result_ttl is None else [self.key(id, "progress")]
         if not record.needs_report:
-            doomed.append(self._pointer(record.queue_name, id))
+            doomed.append(self.pointer(record.queue_name, id))
             if record.unique and await self.done(self.store.get(unique)) == id.encode():
                 doomed.append(unique)
         with contextlib.suppress(UnsupportedOperationError):
@@ -338,11 +335,11 @@ class Records(StoreCalls):
         """
         found = await self.done(self.store.entry(self.key(id)))
         writes: list[Operation] = [
-            Delete(self._pointer(queue_name, id)),
+            Delete(self.pointer(queue_name, id)),
             Delete(self.key(id, "progress")),
         ]
         if found is None:
-            held = [_if_held(id, Delete(key)) for key in await self._unique_keys(id)]
+            held = [if_held(id.encode(), Delete(key)) for key in await self._unique_keys(id)]
             await self.write(id, 0, *writes, *held)
             return
         record, conditions = decode(found.value), [written_in(found.key, found.mod_revision)]
@@ -352,7 +349,7 @@ class Records(StoreCalls):
         if record.unique:
             key = self.key(record.unique, "unique")
             release = Put(key, id.encode(), found.lease) if has_failed else Delete(key)
-            writes.append(_if_held(id, release))
+            writes.append(if_held(id.encode(), release))
         if has_failed and not record.dead_letter:
             letter = _dead_letter(record, entry_id)
             burial = queue_writes.burial(self.queue_name(queue_name), letter, found.lease)
@@ -396,12 +393,6 @@ def decode(value: bytes) -> Record:
     # The hook is needed if freezegun has replaced the ``datetime`` in the annotations.
     fields = json.loads(value)
     return msgspec.convert(fields, Record, dec_hook=lambda _, text: datetime.fromisoformat(text))
-
-
-def _if_held(id: str, write: Put | Delete) -> Transaction:
-    """Return a write of a unique key that happens only if a task holds that key."""
-    is_held = Compare(write.key, CompareTarget.VALUE, CompareResult.EQUAL, value=id.encode())
-    return Transaction((is_held,), (write,))
 
 
 def _dead_letter(record: Record, entry_id: str) -> DeadLetter:

@@ -14,6 +14,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 
+from msgspec.structs import replace
+
 from clusterconsensus.errors import ConsensusError, Outcome
 from clusterconsensus.jobs.functions import Function, Registered
 from clusterconsensus.jobs.tasks.records import Record
@@ -111,12 +113,13 @@ class Task(Registered, Generic[StoreT, Params, ValueT, ReturnT]):
                 with naming_tasks([record]):
                     await records.add(record, self._delay)
                 return TaskResult(self.internals, record)
-            key = {records.key(self._unique, "unique"): record.id.encode()}
             while True:
-                holder, revisions = await execution.holder_of(self._unique)
-                with naming_tasks([record]):
-                    if holder or await records.add_if(record, self._delay, revisions, key):
-                        return TaskResult(self.internals, holder or record)
+                holder, unique, revisions = await execution.holder_of(record)
+                new = replace(record, unique=unique)
+                key = {records.key(unique, "unique"): new.id.encode()}
+                with naming_tasks([new]):
+                    if holder or await records.add_if(new, self._delay, revisions, key):
+                        return TaskResult(self.internals, holder or new)
 
         return self.internals.call("enqueue", enqueue)
 

@@ -1,6 +1,8 @@
-"""Recognizes the queue entries of tasks, so that operators see a task's name and id."""
+"""Recognizes the queue entries of tasks, and names the other keys of a task."""
 
 from __future__ import annotations
+
+import re
 
 import msgspec
 
@@ -8,6 +10,8 @@ TASK_QUEUES = (b"queue/jobs-tasks:", b"queue/django-tasks:")
 """The start of the keys of the queues that hold tasks."""
 
 MAX_TICKET_BYTES = 4096
+
+_UUID = re.compile("[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
 
 
 class _Ticket(msgspec.Struct):
@@ -27,3 +31,20 @@ def task_of(key: bytes, value: bytes) -> tuple[str, str]:
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         return "", ""
     return ticket.path, ticket.id
+
+
+def plain_id(text: str) -> str:
+    """Return a task's id in lower case and without the dashes of a UUID. Other text is kept."""
+    return text.replace("-", "").lower() if _UUID.fullmatch(text) else text
+
+
+class TaskKeys:
+    """The key prefixes of the tasks in a store's queue. ``jobs.tasks.records`` explains them."""
+
+    def __init__(self, queue: bytes) -> None:
+        owner, _, name = queue.rpartition(b":")
+        self.records = owner + b"/results/"
+        self.progress = owner + b"/progress/"
+        self.kept = owner + b"/kept/"
+        self.unique = owner + b"/unique/"
+        self.pointers = owner + b"/unfinished/" + name + b"/"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -26,7 +27,8 @@ from clusterconsensus.store.model.operations import (
     Transaction,
     TransactionResult,
 )
-from clusterconsensus.store.model.tickets import TASK_QUEUES, task_of
+from clusterconsensus.store.model.tickets import TASK_QUEUES, TaskKeys, plain_id, task_of
+from clusterconsensus.store.recipes.task_letters import TaskLetter
 from clusterconsensus.util.printable import printable
 
 logger = logging.getLogger("clusterconsensus.store")
@@ -88,9 +90,10 @@ def log_dead_letter(label: str, name: bytes, error: str) -> None:
 class DeadLetters:
     """The dead letters of one queue. ``label`` names the queue in errors."""
 
-    def __init__(self, store: KeyStore, keys: QueueKeys, label: str) -> None:
+    def __init__(self, store: KeyStore, name: bytes, label: str) -> None:
         self._store = store
-        self._keys = keys
+        self._keys = QueueKeys(name)
+        self._task_keys = TaskKeys(name) if self._keys.top.startswith(TASK_QUEUES) else None
         self._label = label
 
     async def page(self, after: str, limit: int, deadline: Deadline) -> list[DeadLetter]:
@@ -128,11 +131,11 @@ class DeadLetters:
         """Requeue or discard one dead letter, or all if ``id`` is None; return their number."""
         start = self._keys.dead if id is None else self._key(id)
         end, count = start + b"\0", 0
-        task = id if id and "/" not in id and start.startswith(TASK_QUEUES) else ""
+        task = plain_id(id) if id and "/" not in id and self._task_keys else ""
         if id is None or task:
             start, end = self._keys.dead, end_of_directory(self._keys.dead)
         while True:
-            keys = Range(start, end, PAGE, keys_only=not (requeue or task))
+            keys = Range(start, end, PAGE, keys_only=not (requeue or self._task_keys))
             found = await self._store.ask(keys, timeout=deadline.request_timeout)
             chosen = (kv for kv in found.kvs if not task or task_of(kv.key, kv.value)[1] == task)
             for batch in _batches(tuple(chosen)):
@@ -141,18 +144,26 @@ class DeadLetters:
                         f"timed out after {'reviving' if requeue else 'discarding'} {count} dead "
                         f"letters of {self._label}"
                     )
-                result = await self._store.transaction(
-                    [],
-                    [self._removal(kv, requeue) for kv in batch],
-                    timeout=deadline.request_timeout,
-                )
-                count += sum(
-                    isinstance(each, TransactionResult) and each.succeeded
-                    for each in result.responses
-                )
+                count += await self._remove_batch(batch, deadline, requeue)
             if not found.more:
                 return count
             start = found.kvs[-1].key + b"\0"
+
+    async def _remove_batch(
+        self, batch: tuple[KeyValue, ...], deadline: Deadline, requeue: bool
+    ) -> int:
+        async def remove_task(keys: TaskKeys, kv: KeyValue) -> bool:
+            id, name = task_of(kv.key, kv.value)[1], kv.key.removeprefix(self._keys.dead)
+            letter = TaskLetter(self._store, keys, id, name)
+            return await letter.remove(self._removal(kv, requeue), deadline, requeue=requeue)
+
+        if self._task_keys:  # one change each: records are large, and can share a unique key
+            return sum(await asyncio.gather(*(remove_task(self._task_keys, kv) for kv in batch)))
+        removals = [self._removal(kv, requeue) for kv in batch]
+        result = await self._store.transaction([], removals, timeout=deadline.request_timeout)
+        return sum(
+            isinstance(each, TransactionResult) and each.succeeded for each in result.responses
+        )
 
     def _removal(self, kv: KeyValue, requeue: bool) -> Transaction:
         name = kv.key[len(self._keys.dead) :]

@@ -11,6 +11,7 @@ from clusterconsensus import ConsensusError
 from clusterconsensus.django.management.backends import backend_of
 from clusterconsensus.django.tasks.execution import Execution
 from clusterconsensus.django.tasks.records import Record, Records, records_of
+from clusterconsensus.store.model.tickets import plain_id
 from clusterconsensus.util.printable import LONGEST_ERROR, printable
 
 
@@ -32,8 +33,8 @@ class Command(BaseCommand):
         try:
             records = records_of(backend)
             Execution(backend, records).sweep()  # a task that has lost its entry has failed too
-            if options["retry"]:
-                if refused := self._rerun(records, [*dict.fromkeys(options["retry"])]):
+            if ids := [plain_id(each) for each in options["retry"] or ()]:
+                if refused := self._rerun(records, [*dict.fromkeys(ids)]):
                     raise CommandError(f"no failed task has the id {printable(', '.join(refused))}")
                 return
             failed = sorted(_summary(each, options["verbosity"] > 1) for each in records.failed())

@@ -1,0 +1,91 @@
+"""Updates the record of a task in the change that requeues or discards its dead letter.
+
+Any client can do that through a plain ``Queue``, so this module edits the record as JSON.
+``jobs.tasks.records`` defines its fields.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.waiting import Deadline
+from clusterconsensus.store.model.layout import written_in
+from clusterconsensus.store.model.operations import (
+    Compare,
+    CompareResult,
+    CompareTarget,
+    Delete,
+    KeyValue,
+    Operation,
+    Put,
+    Transaction,
+    TransactionResult,
+)
+from clusterconsensus.store.model.tickets import TaskKeys
+
+_OUTCOME_FIELDS = "status", "finished_at", "is_abandoned", "dead_letter"
+_TRY_FIELDS = "retries", "misses", "is_cancelled", "progress"
+"""``Record.reopened`` resets these fields, and those of the outcome."""
+
+
+class TaskLetter:
+    """The dead letter of the task ``id``, whose entry is named ``entry``."""
+
+    def __init__(self, store: KeyStore, keys: TaskKeys, id: str, entry: bytes) -> None:
+        self._store, self._keys, self._id, self._entry = store, keys, id.encode(), entry
+
+    async def remove(self, removal: Transaction, deadline: Deadline, *, requeue: bool) -> bool:
+        """Apply the letter's removal with the task's writes, and return whether it succeeded."""
+        store, key = self._store, self._keys.records + self._id
+        while True:
+            found = await store.entry(key, timeout=deadline.request_timeout)
+            writes = self._writes(found, requeue) if found else []
+            result = await store.transaction(
+                [written_in(key, found.mod_revision if found else 0)],
+                [Transaction(removal.compare, (*removal.success, *writes))],
+                timeout=deadline.request_timeout,
+            )
+            if result.succeeded:
+                [inner] = result.responses
+                return isinstance(inner, TransactionResult) and inner.succeeded
+
+    def _writes(self, found: KeyValue, requeue: bool) -> list[Operation]:
+        keys, id, record = self._keys, self._id, _decode(found.value)
+        if record.get("dead_letter") != self._entry.decode(errors="replace"):
+            # A reader may be about to save the failure. A new revision makes it look again.
+            return [Put(found.key, ignore_value=True, ignore_lease=True)]
+        writes: list[Operation] = [Delete(keys.kept + id)]
+        if requeue:  # the task is unfinished again, so none of its keys may expire
+            for field in (*_OUTCOME_FIELDS, *_TRY_FIELDS):
+                record.pop(field, None)
+            writes += [Put(found.key, _encode(record)), Put(keys.pointers + id, self._entry)]
+            if unique := record.get("unique"):
+                writes.append(take_if_free(keys.unique + unique.encode(), id))
+        elif "result_ttl" in record:  # not Django's, whose command can still run the task again
+            record.update(args=[], kwargs={}, is_abandoned=False)
+            writes.append(Put(found.key, _encode(record), ignore_lease=True))
+        return writes
+
+
+def if_held(id: bytes, write: Put | Delete) -> Transaction:
+    """Return a write of a unique key that happens only if a task holds that key."""
+    is_held = Compare(write.key, CompareTarget.VALUE, CompareResult.EQUAL, value=id)
+    return Transaction((is_held,), (write,))
+
+
+def take_if_free(key: bytes, id: bytes) -> Transaction:
+    """Return the write that gives a task a unique key without an expiry, unless another has it."""
+    return Transaction((written_in(key, 0),), (Put(key, id),), (if_held(id, Put(key, id)),))
+
+
+def _decode(value: bytes) -> dict[str, Any]:
+    try:
+        return dict(json.loads(value))
+    except (ValueError, TypeError):  # the letter of a corrupt record must be removable too
+        return {}
+
+
+def _encode(record: dict[str, Any]) -> bytes:
+    return json.dumps(record, separators=(",", ":")).encode()
