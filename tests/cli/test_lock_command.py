@@ -10,8 +10,9 @@ import sys
 
 import pytest
 
-from clusterconsensus.cli import main, supervisor
+from clusterconsensus.cli import main
 from clusterconsensus.store.model.operations import RevokeLease
+from clusterconsensus.util import process_tree
 from tests.cluster_lifecycle.served import PROGRAM
 from tests.harness.commands import process_output
 from tests.harness.processes import Process, is_alive, send
@@ -124,8 +125,8 @@ def test_grace_longer_than_half_the_ttl_is_rejected(capsys):
 
 @pytest.mark.needs("ps")
 def test_portable_scan_remembers_orphans(monkeypatch):
-    monkeypatch.setattr(supervisor, "IS_LINUX", False)
-    tree = supervisor.ProcessTree(excluded=supervisor.ProcessTree().scan())
+    monkeypatch.setattr(process_tree, "IS_LINUX", False)
+    tree = process_tree.ProcessTree(excluded=process_tree.ProcessTree().scan())
     with Process(["sh", "-c", "sleep 300 & echo $!; wait"], stdout=subprocess.PIPE) as sh:
         child = int(sh.stdout.readline())
         try:
@@ -141,9 +142,11 @@ COUNT_SCANS = """
 import socket
 from unittest.mock import Mock
 from clusterconsensus.cli import supervisor
+from clusterconsensus.util import process_tree
 
+process_tree.IS_LINUX = False
 supervisor.IS_LINUX, supervisor.POLL_SECONDS = False, 3600
-supervisor._parents = scan = Mock(wraps=supervisor._parents)
+process_tree._parents = scan = Mock(wraps=process_tree._parents)
 channel, other_end = socket.socketpair()
 supervisor.Supervisor(channel.fileno(), 0, supervisor.now() + 2).run(["sleep", "300"])
 print(scan.call_count)

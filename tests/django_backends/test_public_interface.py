@@ -9,11 +9,12 @@ import clusterconsensus.django
 PUBLIC = {f"clusterconsensus{name}" for name in ("", ".store", ".sync", ".jobs")}
 SHARED = {
     "clusterconsensus_worker.py": {
-        "cli",
-        "cli.commands.worker",
-        "cli.parsers.worker",
+        "cli.exit_status",  # both workers have the same exit statuses and options
         "cli.parsers",
-        "cli.worker_child",
+        "cli.parsers.worker",
+        "jobs.worker",
+        "jobs.worker.process",
+        "jobs.worker.threads_child",
         "util.platforms",
     },
     "clusterconsensus_failed.py": {"util.printable"},

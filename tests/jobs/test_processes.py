@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from clusterconsensus.cli.pool_keeper import MEMBER_SCRIPT
 from clusterconsensus.jobs import Jobs
+from clusterconsensus.jobs.worker.pool_keeper import MEMBER_SCRIPT
 from clusterconsensus.store.shared.process.spawn import BOOTSTRAP
 from tests.harness.members import member_pid, stop_member
 from tests.harness.ports import free_ports

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from clusterconsensus.cli.worker_parent import BEAT_SECONDS, BLOCKED_SECONDS
+from clusterconsensus.jobs.worker.threads_parent import BEAT_SECONDS, BLOCKED_SECONDS
 from tests.harness.members import member_pid, stop_member
 from tests.harness.processes import Process, is_alive, read_text
 from tests.jobs.processes import Site

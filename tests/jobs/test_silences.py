@@ -5,8 +5,8 @@ import json
 import socket
 from unittest.mock import Mock
 
-from clusterconsensus.cli import worker_parent
-from clusterconsensus.cli.worker_parent import BEAT_SECONDS, BLOCKED_SECONDS
+from clusterconsensus.jobs.worker import threads_parent
+from clusterconsensus.jobs.worker.threads_parent import BEAT_SECONDS, BLOCKED_SECONDS
 
 BEATS = round(BLOCKED_SECONDS / BEAT_SECONDS)
 
@@ -24,9 +24,9 @@ def test_only_an_unbroken_silence_gets_a_child_killed(monkeypatch, capfd):
     with contextlib.ExitStack() as stack:
         ours, theirs = map(stack.enter_context, socket.socketpair())
         monkeypatch.setattr(socket, "socketpair", lambda: (ours, theirs.dup()))
-        monkeypatch.setattr(worker_parent.subprocess, "Popen", Mock())
-        monkeypatch.setattr(worker_parent, "_thread_states", lambda pid: {})
-        child = worker_parent._Child([], [])
+        monkeypatch.setattr(threads_parent.subprocess, "Popen", Mock())
+        monkeypatch.setattr(threads_parent, "_thread_states", lambda pid: {})
+        child = threads_parent._Child([], [])
         for _ in range(3):
             theirs.sendall(json.dumps({"runs": {"1": RUN}, "ticks": []}).encode() + b"\n")
             child.receive()

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from clusterconsensus.cli import supervisor
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.model.errors import LeaseLostError
+from clusterconsensus.util import process_tree
 
 MAX_DEFAULT_GRACE_SECONDS = 5.0
 UPDATE_SECONDS = 0.1
@@ -99,11 +100,11 @@ def _forwarding_signals(send: Callable[[str], None]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _adopting_orphans() -> Iterator[supervisor.ProcessTree]:
+def _adopting_orphans() -> Iterator[process_tree.ProcessTree]:
     """Inherit the command's processes if the supervisor is killed."""
-    tree = supervisor.ProcessTree(excluded=supervisor.ProcessTree().scan())
-    supervisor.prctl(supervisor.PR_SET_CHILD_SUBREAPER, 1)
+    tree = process_tree.ProcessTree(excluded=process_tree.ProcessTree().scan())
+    process_tree.prctl(process_tree.PR_SET_CHILD_SUBREAPER, 1)
     try:
         yield tree
     finally:
-        supervisor.prctl(supervisor.PR_SET_CHILD_SUBREAPER, 0)
+        process_tree.prctl(process_tree.PR_SET_CHILD_SUBREAPER, 0)

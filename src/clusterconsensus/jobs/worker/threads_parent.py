@@ -2,7 +2,7 @@
 
 No thread of a process can act while a job holds the interpreter lock, so this takes a second
 process. The worker command becomes this script, which keeps its process id and imports only the
-standard library, and runs again as its child. ``worker_child`` is the other end of their socket.
+standard library, and runs again as its child. ``threads_child`` is the other end of their socket.
 
 The child sends lines of JSON, at least every ``BEAT_SECONDS``: ``runs`` has changes of its running
 jobs, ``ticks`` has the claims of further ticks that a successor must repeat, and ``replace_in``

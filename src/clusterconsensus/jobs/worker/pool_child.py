@@ -17,21 +17,21 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from clusterconsensus.cli import worker_child
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.jobs.attempts import Attempt
 from clusterconsensus.jobs.handover import Claim, claim_of
 from clusterconsensus.jobs.runner import Runner
 from clusterconsensus.jobs.sole_job import SoleJob
+from clusterconsensus.jobs.worker import threads_child
 from clusterconsensus.store.running.permit import Permit
 from clusterconsensus.util.platforms import IS_WINDOWS
 
 if not IS_WINDOWS:
-    from clusterconsensus.cli import pool_keeper, pool_parent
+    from clusterconsensus.jobs.worker import pool_keeper, pool_parent
 
 _PARENT = """import sys
 sys.path.append(sys.argv[1])
-from clusterconsensus.cli.pool_parent import main
+from clusterconsensus.jobs.worker.pool_parent import main
 sys.exit(main(sys.argv[2:]))"""
 
 
@@ -48,7 +48,7 @@ class Pool:
         self._lock = threading.Lock()
         runs_schedules = role == pool_parent.SCHEDULES
         self.job = SoleJob(Permit(locks), runs_schedules, self.report, _has_descendants)
-        worker_child.observe_attempts(self.job)
+        threads_child.observe_attempts(self.job)
 
     @contextlib.asynccontextmanager
     async def serving(
@@ -103,7 +103,7 @@ class Pool:
         return {
             "claim": job.final_claim or claim_of(attempt),
             "ends_at": None if job.ends_at == math.inf else job.ends_at,
-            "max_silence": worker_child.max_silence(attempt) if job.stops else sys.float_info.max,
+            "max_silence": threads_child.max_silence(attempt) if job.stops else sys.float_info.max,
             "is_overdue": bool(attempt.loop.overdue or job.final_claim),
         }
 
@@ -118,11 +118,11 @@ def find_pool() -> Pool | None:
     if IS_WINDOWS or not (value := os.environ.pop(pool_parent.VARIABLE, "")):
         return None
     pid, descriptor, locks, role = value.split(":")
-    return Pool(worker_child.connect(int(pid), int(descriptor)), int(locks), role)
+    return Pool(threads_child.connect(int(pid), int(descriptor)), int(locks), role)
 
 
 def start_pool(size: int) -> NoReturn:
     """Turn this process into the parent, which runs the same command line in each child."""
-    home = str(Path(__file__).parents[2])
+    home = str(Path(__file__).parents[3])
     parent = [sys.executable, "-P", "-c", _PARENT, home, str(size)]
-    worker_child.become([*parent, *worker_child.command_line()])
+    threads_child.become([*parent, *threads_child.command_line()])

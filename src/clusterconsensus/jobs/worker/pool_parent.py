@@ -21,8 +21,9 @@ import socket
 import tempfile
 from typing import Any
 
-from clusterconsensus.cli import pool_keeper, supervisor, worker_parent
-from clusterconsensus.cli.worker_parent import log
+from clusterconsensus.jobs.worker import pool_keeper, threads_parent
+from clusterconsensus.jobs.worker.threads_parent import log
+from clusterconsensus.util import process_tree
 from clusterconsensus.util.clock import steady_seconds
 
 VARIABLE = "_CLUSTERCONSENSUS_POOL"
@@ -148,7 +149,7 @@ class _Child:
                 )
             if is_blocked:
                 log(f"{self.culprit} has blocked its process for {self._silence:.0f} s; ending it")
-                self.send_signal(worker_parent.DUMP_SIGNAL)
+                self.send_signal(threads_parent.DUMP_SIGNAL)
                 self.kill_at += BEAT_SECONDS
 
 
@@ -158,9 +159,9 @@ class _Pool:
     def __init__(self, size: int, command: list[str]) -> None:
         self._size, self._command = size, command
         self._signals = pool_keeper.signal_socket()
-        worker_parent.catch_signals()
-        supervisor.prctl(supervisor.PR_SET_CHILD_SUBREAPER, 1)
-        self._inherited = supervisor.ProcessTree().scan()
+        threads_parent.catch_signals()
+        process_tree.prctl(process_tree.PR_SET_CHILD_SUBREAPER, 1)
+        self._inherited = process_tree.ProcessTree().scan()
         """The processes that the command had started before it became this program."""
         self._locks = _anonymous_file()
         self._children: list[_Child] = []
@@ -209,7 +210,7 @@ class _Pool:
     def _on_signal(self, number: int) -> None:
         if number == signal.SIGCHLD:
             pool_keeper.reap()  # the keepers, and adopted orphans
-        elif number in worker_parent.STOPS:
+        elif number in threads_parent.STOPS:
             self._stops.append(number)
             self._stop(0, number)
         else:
@@ -347,4 +348,4 @@ def _explain(status: int) -> str:
 
 def main(arguments: list[str]) -> int:
     """Run a worker, given its number of processes and its command line."""
-    return worker_parent.end_with(_Pool(int(arguments[0]), arguments[1:]).run())
+    return threads_parent.end_with(_Pool(int(arguments[0]), arguments[1:]).run())

@@ -1,4 +1,4 @@
-"""The worker's side of ``worker_parent``: starts that parent, and reports running jobs to it."""
+"""The worker's side of ``threads_parent``: starts that parent, and reports running jobs to it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from clusterconsensus.jobs.handover import Claim, claim_of
 from clusterconsensus.util.platforms import IS_WINDOWS
 
 if not IS_WINDOWS:
-    from clusterconsensus.cli import supervisor, worker_parent
+    from clusterconsensus.jobs.worker import threads_parent
+    from clusterconsensus.util import process_tree
 
 BLOCKED_SHARE = 0.5
 """The part of its TTL for which a job may block the process. A claim that was due for renewal then
@@ -125,18 +126,18 @@ def find_parent() -> Parent | None:
     """Connect to the parent, if ``start_parent`` has started this process."""
     if IS_WINDOWS:
         return None
-    pid, _, descriptor = os.environ.pop(worker_parent.VARIABLE, "").partition(":")
+    pid, _, descriptor = os.environ.pop(threads_parent.VARIABLE, "").partition(":")
     return Parent(connect(int(pid), int(descriptor))) if pid else None
 
 
 def connect(pid: int, descriptor: int) -> socket.socket:
     """Return the socket to a parent, which can then dump this process's stacks. Die with it."""
-    supervisor.prctl(supervisor.PR_SET_PDEATHSIG, signal.SIGKILL)  # needs no interpreter lock
+    process_tree.prctl(process_tree.PR_SET_PDEATHSIG, signal.SIGKILL)  # needs no interpreter lock
     if pid != os.getppid():
         raise SystemExit("clusterconsensus: the worker command has ended during its start")
     with contextlib.suppress(AttributeError, OSError, RuntimeError):  # stderr may not be a file
-        faulthandler.register(worker_parent.THREAD_SIGNAL, all_threads=False, chain=True)
-        faulthandler.register(worker_parent.DUMP_SIGNAL, chain=True)
+        faulthandler.register(threads_parent.THREAD_SIGNAL, all_threads=False, chain=True)
+        faulthandler.register(threads_parent.DUMP_SIGNAL, chain=True)
     connection = socket.socket(fileno=descriptor)
     connection.set_inheritable(False)
     connection.setblocking(True)
@@ -145,7 +146,7 @@ def connect(pid: int, descriptor: int) -> socket.socket:
 
 def start_parent() -> NoReturn:
     """Turn this process into the parent, which runs the same command line again."""
-    become([sys.executable, "-P", worker_parent.__file__, *command_line()])
+    become([sys.executable, "-P", threads_parent.__file__, *command_line()])
 
 
 def command_line() -> list[str]:

@@ -19,7 +19,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from clusterconsensus.cli import supervisor
+from clusterconsensus.util import process_tree
 
 MEMBER_SCRIPT = b"/clusterconsensus/store/shared/process/bootstrap.py"
 """Is in the command line of a shared member, which any child can start for the whole host."""
@@ -28,7 +28,7 @@ KILL_SECONDS = 10.0
 """How long to wait for descendants that SIGKILL does not end, such as those of another user."""
 
 
-class JobTree(supervisor.ProcessTree):
+class JobTree(process_tree.ProcessTree):
     """The child and its descendants, without shared members."""
 
     def scan(self) -> list[int]:
@@ -66,7 +66,7 @@ def reap() -> dict[int, int]:
 def keep(command: list[str], parent: socket.socket) -> None:
     """Run a child until it exits or the parent dies, and then end its descendants."""
     signals, tree = signal_socket(), JobTree()
-    supervisor.prctl(supervisor.PR_SET_CHILD_SUBREAPER, 1)
+    process_tree.prctl(process_tree.PR_SET_CHILD_SUBREAPER, 1)
     child = subprocess.Popen(command, close_fds=False)
     os.setsid()
     while (status := reap().get(child.pid)) is None:
@@ -76,7 +76,7 @@ def keep(command: list[str], parent: socket.socket) -> None:
         numbers = b""
         with contextlib.suppress(ConnectionError):
             numbers = parent.recv(64)
-        if not supervisor.IS_LINUX:
+        if not process_tree.IS_LINUX:
             tree.scan()  # while the descendants still have their ancestor
         for number in numbers or [signal.SIGKILL]:
             os.kill(child.pid, number)

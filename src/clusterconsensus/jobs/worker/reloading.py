@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 
-from clusterconsensus.cli import worker_child
+from clusterconsensus.jobs.worker import threads_child
 
 CHECK_VARIABLE = "_CLUSTERCONSENSUS_CHECK"
 """Makes the worker command load the program, and exit."""
@@ -79,8 +79,8 @@ class Reloader:
 
     def _check(self, path: str) -> None:
         check = subprocess.run(
-            worker_child.command_line(),
-            cwd=worker_child.DIRECTORY,
+            threads_child.command_line(),
+            cwd=threads_child.DIRECTORY,
             env=os.environ | {CHECK_VARIABLE: "1"},
             stdin=subprocess.DEVNULL,
             capture_output=True,
