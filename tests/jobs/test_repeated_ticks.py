@@ -5,7 +5,7 @@ import asyncio
 import msgspec
 import pytest
 
-from clusterconsensus.jobs.handover import Claim, settle
+from clusterconsensus.jobs.orphaned_claims import JobReport, settle
 from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.recipes.tick_claimer import unfinished
 from tests.store.virtual import EPOCH, at_levels, stop
@@ -15,11 +15,11 @@ async def abandoned(cluster, outcome="", **verdict):
     """Return the claim of the tick at 60 s, whose process has gone."""
     claimer = (store := cluster.process()).schedule("x", every=60, ttl=30).internals
     tick = await claimer.claim_next(Deadline(None))
-    claim = Claim("the job", "", tick=unfinished(tick), **verdict)
+    claim = JobReport("the job", "", tick=unfinished(tick), **verdict)
     if outcome:
         await claimer.finish(tick, outcome)
     store.is_partitioned = True
-    return msgspec.json.decode(msgspec.json.encode(claim), type=Claim)
+    return msgspec.json.decode(msgspec.json.encode(claim), type=JobReport)
 
 
 async def successor(cluster, claim, seconds, **options):

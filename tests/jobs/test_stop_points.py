@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from clusterconsensus.jobs import thread_stop
-from clusterconsensus.jobs.attempts import Attempt, current_attempt
+from clusterconsensus.jobs.attempts import RunningJob, current_attempt
 from clusterconsensus.jobs.stop_points import stop_points
 from clusterconsensus.jobs.time_limit import TimeLimit
 from tests.jobs import stoppable
@@ -58,7 +58,7 @@ class Block:
 
 def stop(function, *arguments):
     """Call a function that must exceed a short limit."""
-    attempt = Attempt("job", None, 10, Mock(), Mock(), is_shielded=True)
+    attempt = RunningJob("job", None, 10, Mock(), Mock(), is_shielded=True)
     with attempt.running(), pytest.raises(TimeoutError):
         TimeLimit(0.05, "late", stops=True, is_async=False).call(lambda: function(*arguments))
 
@@ -190,7 +190,7 @@ def test_job_is_stopped_even_if_other_tools_have_all_ids(pool, monkeypatch):
 
 def test_call_within_its_limit_analyzes_nothing(pool):
     def call():
-        with Attempt("job", None, 10, Mock(), Mock()).running():
+        with RunningJob("job", None, 10, Mock(), Mock()).running():
             return TimeLimit(3600, "late", stops=True, is_async=False).call(lambda: 1)
 
     before = stop_points.cache_info()

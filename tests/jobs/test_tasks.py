@@ -11,7 +11,7 @@ import pytest
 
 from clusterconsensus import OutcomeUnknownError
 from clusterconsensus.jobs import Jobs, PermanentError, RetryLater, TaskFailedError, current_task
-from clusterconsensus.jobs.handover import Claim
+from clusterconsensus.jobs.orphaned_claims import JobReport
 from clusterconsensus.jobs.tasks.records import Records
 from clusterconsensus.store import LeaseLostError, PartlyAddedError, WaitTimeoutError
 from clusterconsensus.sync.wrapper import wrapped
@@ -223,7 +223,7 @@ def test_cancelled_task_whose_process_has_crashed_ends_as_cancelled(jobs):
     @jobs.task
     def crash():
         assert not result.cancel()
-        claim = Claim("", "", id=result.id, token=current_task().internals._record.token)
+        claim = JobReport("", "", id=result.id, token=current_task().internals._record.token)
         has_ended.append(jobs.internals.own_limits.on_timeout(claim, ChildProcessError("SIGKILL")))
 
     result, has_ended = crash.enqueue(), []

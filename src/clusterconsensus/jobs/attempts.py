@@ -18,7 +18,7 @@ logger = logging.getLogger("clusterconsensus.jobs")
 STAY_SECONDS = 2.0
 """A job that still runs this long after its limit hangs."""
 
-current_attempt = ContextVar["Attempt | None"]("clusterconsensus.attempt", default=None)
+current_attempt = ContextVar["RunningJob | None"]("clusterconsensus.attempt", default=None)
 
 
 class Observer(Protocol):
@@ -27,11 +27,11 @@ class Observer(Protocol):
     remedy: str
     """The remedy for a job that hangs, for the log."""
 
-    def on_change(self, attempt: Attempt) -> None: ...
+    def on_change(self, attempt: RunningJob) -> None: ...
 
 
 @dataclass(eq=False)
-class Attempt:
+class RunningJob:
     """One run of a job. It is created in the job's thread."""
 
     observer: ClassVar[Observer | None] = None
@@ -61,7 +61,7 @@ class Attempt:
         return isinstance(self.work, Entry)
 
     @contextlib.contextmanager
-    def running(self) -> Iterator[Attempt]:
+    def running(self) -> Iterator[RunningJob]:
         """Enclose the job, in its own context."""
         current_attempt.set(self)
         self.announce()
@@ -84,7 +84,7 @@ class Attempt:
     def report_hang(self, error: TimeoutError) -> None:
         """Log where the job hangs, and replace its loop unless an observer replaces the process."""
         self.hangs, self.loop.overdue = True, self.reason
-        observer = Attempt.observer
+        observer = RunningJob.observer
         remedy = observer.remedy if observer else "it is not retried until it ends"
         logger.error("%s hangs after its time limit; %s", self.title, remedy, exc_info=error)
         if observer is None:
@@ -93,5 +93,5 @@ class Attempt:
 
     def announce(self) -> None:
         """Show the observer a change, such as a new backoff."""
-        if Attempt.observer is not None:
-            Attempt.observer.on_change(self)
+        if RunningJob.observer is not None:
+            RunningJob.observer.on_change(self)

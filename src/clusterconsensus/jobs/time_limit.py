@@ -11,7 +11,7 @@ from types import FrameType, TracebackType
 from typing import Any, TypeVar
 
 from clusterconsensus.job_hooks import StopHooks
-from clusterconsensus.jobs.attempts import STAY_SECONDS, Attempt, current_attempt
+from clusterconsensus.jobs.attempts import STAY_SECONDS, RunningJob, current_attempt
 from clusterconsensus.jobs.thread_stop import ThreadStop
 from clusterconsensus.store.model.errors import LeaseLostError
 from clusterconsensus.store.running.executor import await_job, limit_reason
@@ -147,7 +147,7 @@ class TimeLimit:
 
 
 def limited(
-    job: Job, attempt_of: Callable[[Any], Attempt], seconds: float | None, *, is_async: bool
+    job: Job, attempt_of: Callable[[Any], RunningJob], seconds: float | None, *, is_async: bool
 ) -> Job:
     """Return a blocking job that runs as an attempt, and is stopped after ``seconds``, if any."""
 
@@ -161,7 +161,7 @@ def limited(
     return run
 
 
-def limited_async(job: Job, attempt_of: Callable[[Any], Attempt], seconds: float | None) -> Job:
+def limited_async(job: Job, attempt_of: Callable[[Any], RunningJob], seconds: float | None) -> Job:
     """Like ``limited``, for a job in the store's event loop, which its executor cancels."""
 
     async def run(work: Any) -> None:

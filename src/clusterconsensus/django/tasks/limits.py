@@ -11,8 +11,8 @@ from django.core.exceptions import ImproperlyConfigured
 from clusterconsensus.django.tasks import results
 from clusterconsensus.django.tasks.options import Limits, options_of, task_limits
 from clusterconsensus.jobs import Jobs
-from clusterconsensus.jobs.attempts import Attempt
-from clusterconsensus.jobs.handover import OnTimeout
+from clusterconsensus.jobs.attempts import RunningJob
+from clusterconsensus.jobs.orphaned_claims import OnTimeout
 from clusterconsensus.jobs.runner import OwnLimits
 from clusterconsensus.jobs.tasks.records import Ticket
 from clusterconsensus.store import Entry
@@ -35,7 +35,7 @@ class TaskLimits:
 
     def apply(self, jobs: Jobs[Any], on_timeout: OnTimeout) -> None:
         """Make jobs enforce the limits. ``on_timeout`` fails a task whose process has died."""
-        if self.common.time_limit or self.by_path or Attempt.observer is not None:
+        if self.common.time_limit or self.by_path or RunningJob.observer is not None:
             OwnLimits(self.stops, self._release_after, on_timeout).install(jobs)
 
     def _release_after(self, entry: Entry[Ticket]) -> float | None:

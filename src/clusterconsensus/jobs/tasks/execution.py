@@ -24,9 +24,9 @@ import msgspec
 from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError, InvalidChangeError, OutcomeUnknownError
-from clusterconsensus.jobs.attempts import STAY_SECONDS, Attempt, current_attempt
-from clusterconsensus.jobs.handover import Claim, acknowledge
-from clusterconsensus.jobs.sole_job import SoleJob
+from clusterconsensus.jobs.attempts import STAY_SECONDS, RunningJob, current_attempt
+from clusterconsensus.jobs.orphaned_claims import JobReport, acknowledge
+from clusterconsensus.jobs.process_job import ProcessJob
 from clusterconsensus.jobs.tasks.records import Record, Records, Revisions, Ticket
 from clusterconsensus.jobs.tasks.steps import Work, drive
 from clusterconsensus.jobs.time_limit import TimeLimit
@@ -269,7 +269,7 @@ class Execution(ABC):
             _check_held(entry)
             if record.token == entry.token:  # a request that timed out has started it
                 return TaskTry(record, revision, task, entry)
-            is_exact = most == 1 or isinstance(Attempt.observer, SoleJob)
+            is_exact = most == 1 or isinstance(RunningJob.observer, ProcessJob)
             if record.status != "READY" and tries > (most if is_exact else max(most, LEAST_DEATHS)):
                 reason = f"its worker was lost in try {tries - 1}"
                 await self._abandon(fenced, revision, reason, entry)
@@ -375,7 +375,7 @@ class Execution(ABC):
 
     # -- for tasks that are not running in this process
 
-    def fail_blocked(self, claim: Claim, error: Exception) -> bool:
+    def fail_blocked(self, claim: JobReport, error: Exception) -> bool:
         """Save the failure of an attempt that has blocked or crashed its process.
 
         If the task has ended, remove its entry, close it and return True.
@@ -391,7 +391,7 @@ class Execution(ABC):
         return True
 
     async def _save_loss(
-        self, record: Record, revision: int, claim: Claim, error: Exception
+        self, record: Record, revision: int, claim: JobReport, error: Exception
     ) -> None:
         is_last = isinstance(claim.failure, Reject)
         if isinstance(error, ChildProcessError) and not self.resets_tries:

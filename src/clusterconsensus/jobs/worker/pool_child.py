@@ -18,10 +18,10 @@ from typing import Any, NoReturn
 import msgspec
 
 from clusterconsensus.jobs import Jobs
-from clusterconsensus.jobs.attempts import Attempt
-from clusterconsensus.jobs.handover import Claim, claim_of
+from clusterconsensus.jobs.attempts import RunningJob
+from clusterconsensus.jobs.orphaned_claims import JobReport, report_of
+from clusterconsensus.jobs.process_job import ProcessJob
 from clusterconsensus.jobs.runner import Runner
-from clusterconsensus.jobs.sole_job import SoleJob
 from clusterconsensus.jobs.worker import threads_child
 from clusterconsensus.store.running.permit import Permit
 from clusterconsensus.util.platforms import IS_WINDOWS
@@ -44,11 +44,11 @@ class Pool:
         os.set_inheritable(locks, False)
         self._socket = connection
         self._lines = connection.makefile("rb")
-        self._claims = msgspec.json.decode(self._lines.readline(), type=list[Claim])
+        self._claims = msgspec.json.decode(self._lines.readline(), type=list[JobReport])
         self._lock = threading.Lock()
         runs_schedules = role == pool_parent.SCHEDULES
-        self.job = SoleJob(Permit(locks), runs_schedules, self.report, _has_descendants)
-        threads_child.observe_attempts(self.job)
+        self.job = ProcessJob(Permit(locks), runs_schedules, self.report, _has_descendants)
+        threads_child.observe_jobs(self.job)
 
     @contextlib.asynccontextmanager
     async def serving(
@@ -63,7 +63,7 @@ class Pool:
             )
 
         plan, listen = jobs.internals, partial(self._listen, on_stop)
-        plan.claims, plan.sole_job, plan.on_start = self._claims, self.job, on_start
+        plan.claims, plan.process_job, plan.on_start = self._claims, self.job, on_start
         threading.Thread(target=listen, name="clusterconsensus parent", daemon=True).start()
         self.report()
         beats = asyncio.create_task(self._beat())
@@ -72,14 +72,14 @@ class Pool:
                 yield
         finally:
             beats.cancel()
-            Attempt.observer = None
+            RunningJob.observer = None
             self.job.withdraw()
             self.report(is_exiting=True)
 
     def _listen(self, on_stop: Callable[[], None]) -> None:
         with contextlib.suppress(ConnectionError):
             for line in self._lines:
-                if (claims := msgspec.json.decode(line, type=list[Claim] | None)) is None:
+                if (claims := msgspec.json.decode(line, type=list[JobReport] | None)) is None:
                     on_stop()
                 else:  # only after ``started``
                     self._runner.settle(claims)
@@ -98,13 +98,13 @@ class Pool:
             run = None if attempt is None else self._describe(attempt)
             self._socket.sendall(msgspec.json.encode({"run": run, **fields}) + b"\n")
 
-    def _describe(self, attempt: Attempt) -> dict[str, Any]:
+    def _describe(self, attempt: RunningJob) -> dict[str, Any]:
         job = self.job
         return {
-            "claim": job.final_claim or claim_of(attempt),
+            "claim": job.final_report or report_of(attempt),
             "ends_at": None if job.ends_at == math.inf else job.ends_at,
             "max_silence": threads_child.max_silence(attempt) if job.stops else sys.float_info.max,
-            "is_overdue": bool(attempt.loop.overdue or job.final_claim),
+            "is_overdue": bool(attempt.loop.overdue or job.final_report),
         }
 
 

@@ -14,8 +14,8 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from clusterconsensus.jobs.attempts import STAY_SECONDS, Attempt, Observer
-from clusterconsensus.jobs.handover import Claim, claim_of
+from clusterconsensus.jobs.attempts import STAY_SECONDS, Observer, RunningJob
+from clusterconsensus.jobs.orphaned_claims import JobReport, report_of
 from clusterconsensus.util.platforms import IS_WINDOWS
 
 if not IS_WINDOWS:
@@ -40,13 +40,13 @@ class Parent:
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         self._lock = threading.Lock()
-        self._attempts: set[Attempt] = set()
+        self._attempts: set[RunningJob] = set()
         with self._socket.makefile("rb") as file:  # nothing follows before the first report
-            self.claims = msgspec.json.decode(file.readline(), type=list[Claim])
+            self.claims = msgspec.json.decode(file.readline(), type=list[JobReport])
             """The claims that the previous process has left."""
         self._ticks = list(self.claims)
         """The claims of the ticks that a successor would have to repeat."""
-        observe_attempts(self)
+        observe_jobs(self)
 
     def listen(self, on_stop: Callable[[], None]) -> None:
         """Call a function for each stop signal of the parent, and die with the parent."""
@@ -59,7 +59,7 @@ class Parent:
 
         threading.Thread(target=run, name="clusterconsensus parent", daemon=True).start()
 
-    def on_change(self, attempt: Attempt) -> None:
+    def on_change(self, attempt: RunningJob) -> None:
         """Report the start of an attempt or of its limit, or their end."""
         with self._lock:
             (self._attempts.add if attempt.is_running else self._attempts.discard)(attempt)
@@ -74,12 +74,12 @@ class Parent:
         """Ask to be replaced within some seconds. The successor repeats the healthy ticks."""
         with self._lock:
             healthy = [each for each in self._attempts if not each.loop.overdue]
-            self._ticks += [claim_of(each) for each in healthy if not each.may_be_retried]
+            self._ticks += [report_of(each) for each in healthy if not each.may_be_retried]
             self._send(self._attempts, replace_in=seconds)
 
     def end_reports(self) -> None:
         """Withdraw all attempts, because their loops have ended, and silence is now no hang."""
-        Attempt.observer = None
+        RunningJob.observer = None
         with self._lock:
             for each in self._attempts:
                 each.is_running = False
@@ -91,7 +91,7 @@ class Parent:
             limits = {each.loop: each.deadline for each in self._attempts if each.hangs}
         return {loop: end + STAY_SECONDS for loop, end in limits.items() if end is not None}
 
-    def _send(self, attempts: Iterable[Attempt], **fields: float) -> None:
+    def _send(self, attempts: Iterable[RunningJob], **fields: float) -> None:
         runs = {str(id(each)): _describe(each) if each.is_running else None for each in attempts}
         self._ticks = [each for each in self._ticks if each.tick and each.tick.is_pending]
         message = {"runs": runs, "ticks": self._ticks, **fields}
@@ -99,18 +99,18 @@ class Parent:
             self._socket.sendall(msgspec.json.encode(message) + b"\n")
 
 
-def observe_attempts(observer: Observer) -> None:
+def observe_jobs(observer: Observer) -> None:
     """Pass the attempts of this process to an observer, but not those of its forks."""
-    Attempt.observer = observer
-    os.register_at_fork(after_in_child=lambda: setattr(Attempt, "observer", None))
+    RunningJob.observer = observer
+    os.register_at_fork(after_in_child=lambda: setattr(RunningJob, "observer", None))
 
 
-def max_silence(attempt: Attempt) -> float:
+def max_silence(attempt: RunningJob) -> float:
     """Return the seconds for which a job that stops at its limit may block the process."""
     return BLOCKED_SHARE * (attempt.ttl if attempt.may_be_retried else max(attempt.ttl, TICK_TTL))
 
 
-def _describe(attempt: Attempt) -> dict[str, Any]:
+def _describe(attempt: RunningJob) -> dict[str, Any]:
     deadline = attempt.deadline
     return {
         "threads": attempt.threads,
@@ -118,7 +118,7 @@ def _describe(attempt: Attempt) -> dict[str, Any]:
         "max_silence": max_silence(attempt),
         "grace": attempt.loop.grace,
         "is_overdue": bool(attempt.loop.overdue),
-        "claim": claim_of(attempt),
+        "claim": report_of(attempt),
     }
 
 

@@ -33,7 +33,7 @@ from clusterconsensus.util.loggers import enable_loggers
 
 logger = logging.getLogger("clusterconsensus.store")
 
-Claim = AbstractAsyncContextManager[Any]
+ClaimBlock = AbstractAsyncContextManager[Any]
 """A block that waits for an entry or a tick, holds it, and acknowledges it at its end."""
 
 
@@ -51,7 +51,7 @@ class Loops(ABC):
         self,
         store: KeyStore,
         label: str,
-        claim: Callable[[Callable[[], bool]], Claim],
+        claim: Callable[[Callable[[], bool]], ClaimBlock],
         lease: Callable[[Any], Acquisition],
     ) -> None:
         self.store = store

@@ -5,7 +5,7 @@ permit until it looks for work again. The permit is given in order, so no queue 
 
 The processes of one worker share a file, in which each queue has a range of bytes. A process locks
 one byte as a *seat* while it runs a job of a queue that limits its concurrency. It locks another as
-a *ticket* while it claims, and there are only as many tickets as entries. The system releases the
+a *claim slot* while it claims, and there are only as many slots as entries. The system releases the
 locks of a process that dies.
 """
 
@@ -22,10 +22,10 @@ if not IS_WINDOWS:
     import fcntl
 
 RANGE_BYTES = 1024
-"""The most seats of one queue, and the most tickets."""
+"""The most seats of one queue, and the most claim slots."""
 
 RETRY_SECONDS = 0.025
-"""The pause of a loop that has got no seat or no ticket."""
+"""The pause of a loop that has got no seat or no claim slot."""
 
 CLOCK_SECONDS = 600.0
 """How long a reading of the replicated clock is used, because that clock may be set."""
@@ -83,11 +83,11 @@ class Permit:
         await self.acquire(b"")
         self.release(b"")
 
-    def take_ticket(self, name: bytes, entries: int) -> bool:
+    def take_claim_slot(self, name: bytes, entries: int) -> bool:
         """Return whether one of a queue's available entries is left for this process."""
         return self._lock_one(_start_of(name) + RANGE_BYTES, min(entries, RANGE_BYTES))
 
-    def return_ticket(self, name: bytes) -> None:
+    def return_claim_slot(self, name: bytes) -> None:
         """Let another process claim."""
         fcntl.lockf(self._locks, fcntl.LOCK_UN, RANGE_BYTES, _start_of(name) + RANGE_BYTES)
 

@@ -14,8 +14,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from clusterconsensus.jobs.attempts import STAY_SECONDS, Attempt, logger
-from clusterconsensus.jobs.handover import Claim, claim_of
+from clusterconsensus.jobs.attempts import STAY_SECONDS, RunningJob, logger
+from clusterconsensus.jobs.orphaned_claims import JobReport, report_of
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.running.executor import Executor, limit_reason
 from clusterconsensus.store.running.permit import Permit
@@ -33,7 +33,7 @@ TIMER_SECONDS = 0.01
 """How early an event loop may run a timer."""
 
 
-class SoleJob:
+class ProcessJob:
     """The state of this process's job. It observes the attempts.
 
     Arguments:
@@ -54,20 +54,20 @@ class SoleJob:
     ) -> None:
         self.permit = permit
         self.runs_schedules = runs_schedules
-        self.attempt: Attempt | None = None
+        self.attempt: RunningJob | None = None
         self.ends_at = math.inf
         """When the parent must kill the process, in ``steady_seconds``."""
         self.stops = False
         """Whether the job is within a limit that stops it."""
-        self.final_claim: Claim | None = None
+        self.final_report: JobReport | None = None
         """The claim that the exiting process leaves to another."""
         self.release_after: float | None = None
         """The job's time limit if that does not stop it. The grace period follows it."""
         self._report, self._has_descendants = report, has_descendants
 
-    def on_change(self, attempt: Attempt) -> None:
+    def on_change(self, attempt: RunningJob) -> None:
         """Report the start of the job, and the start and the timely end of its limit."""
-        if self.final_claim is not None:
+        if self.final_report is not None:
             return
         if (
             self.stops
@@ -97,20 +97,20 @@ class SoleJob:
         if attempt.may_be_retried and self._has_descendants():
             logger.warning("%s has lost its entry; %s", attempt.title, self.remedy)
             attempt.loop.is_stopping = True
-            self.final_claim = Claim(attempt.title, attempt.reason, is_logged=True)
+            self.final_report = JobReport(attempt.title, attempt.reason, is_logged=True)
             self.ends_at = min(self.ends_at, steady_seconds() + END_SECONDS)
             self._report()
 
     def withdraw(self) -> None:
         """Report that there is no job, unless it is left to another process."""
-        if self.attempt is not None and self.final_claim is None:
+        if self.attempt is not None and self.final_report is None:
             self.attempt, self.ends_at, self.stops = None, math.inf, False
             self._report()
 
-    def leave(self, attempt: Attempt, lease: Acquisition) -> None:
+    def leave(self, attempt: RunningJob, lease: Acquisition) -> None:
         """Make the process exit after its stopped job, without releasing the claim."""
         attempt.loop.overdue, attempt.loop.is_stopping = attempt.reason, True
-        self.final_claim = replace(claim_of(attempt), is_logged=True)
+        self.final_report = replace(report_of(attempt), is_logged=True)
         self.ends_at = min(self.ends_at, steady_seconds() + lease.ttl * EXIT_SHARE)
         self._report()
         lease.undo = None
@@ -118,14 +118,14 @@ class SoleJob:
             lease.end_soon()
 
 
-class SoleExecutor(Executor):
+class ProcessExecutor(Executor):
     """Wraps the executor of a loop, and keeps the process from other jobs while its job runs.
 
     ``release_after`` returns the time limit of an entry or a tick, if that does not stop its job.
     """
 
     def __init__(
-        self, inner: Executor, job: SoleJob, release_after: Callable[[Any], float | None]
+        self, inner: Executor, job: ProcessJob, release_after: Callable[[Any], float | None]
     ) -> None:
         super().__init__(inner.job, None)
         self._inner, self._job, self._release_after = inner, job, release_after

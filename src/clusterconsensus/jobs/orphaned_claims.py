@@ -14,7 +14,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from clusterconsensus.jobs.attempts import Attempt, logger
+from clusterconsensus.jobs.attempts import RunningJob, logger
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.model.atomic_operations import Applied, Reject, Settle, Verdict
 from clusterconsensus.store.model.errors import LeaseNotFoundError
@@ -25,11 +25,11 @@ from clusterconsensus.store.recipes.tick_claimer import UnfinishedTick, Unfinish
 
 SETTLE_SECONDS = 5.0
 
-OnTimeout = Callable[["Claim", Exception], bool]
+OnTimeout = Callable[["JobReport", Exception], bool]
 """Saves the failure of a blocked or crashed task, and returns whether it has removed the entry."""
 
 
-class Claim(msgspec.Struct):
+class JobReport(msgspec.Struct):
     """What a successor must know about a running job."""
 
     title: str
@@ -51,65 +51,67 @@ class Claim(msgspec.Struct):
     is_logged: bool = False
 
 
-def claim_of(attempt: Attempt) -> Claim:
+def report_of(attempt: RunningJob) -> JobReport:
     """Describe a running job."""
-    claim, work = Claim(attempt.title, attempt.reason), attempt.work
+    report, work = JobReport(attempt.title, attempt.reason), attempt.work
     if not isinstance(work, Entry):
-        return replace(claim, tick=unfinished(work))
+        return replace(report, tick=unfinished(work))
     tries = charged_tries(work)
-    return replace(claim, failure=failure_of(work), id=attempt.id, token=work.token, tries=tries)
+    return replace(report, failure=failure_of(work), id=attempt.id, token=work.token, tries=tries)
 
 
-async def settle(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) -> None:
+async def settle(store: KeyStore, report: JobReport, on_timeout: OnTimeout | None) -> None:
     """End a claim of the previous process. If that fails, the claim expires as after a crash."""
-    change, error = claim.failure, TimeoutError(f"{claim.reason}, or blocked its worker too long")
-    if (tick := claim.tick) is not None and not claim.is_alone:
+    change, error = report.failure, TimeoutError(f"{report.reason}, or blocked its worker too long")
+    if (tick := report.tick) is not None and not report.is_alone:
         # A suspect is repeated only once, because it may be the culprit.
-        tick.is_pending = not (claim.has_failed or (claim.is_suspect and tick.is_repeat))
+        tick.is_pending = not (report.has_failed or (report.is_suspect and tick.is_repeat))
         if tick.is_pending:
             store.internals.singleton(UnfinishedTicks)[tick.key] = tick
     try:
-        if claim.is_alone:
-            return await _fail_sole_job(store, claim, on_timeout)
-        if claim.has_failed:
-            logger.error("%s failed in the previous process: %s", claim.title, error)
-            if await _ends_task(on_timeout, claim, error):
+        if report.is_alone:
+            return await _fail_process_job(store, report, on_timeout)
+        if report.has_failed:
+            logger.error("%s failed in the previous process: %s", report.title, error)
+            if await _ends_task(on_timeout, report, error):
                 return None
             if isinstance(change, Reject):
                 change = replace(change, error=f"TimeoutError: {error}")
-        elif claim.is_suspect:
+        elif report.is_suspect:
             return None  # it counts as a death
         elif change is not None:
             change = Settle(change.queue, change.name, change.lease, Verdict.UNSEEN)
         if change is not None:
             await store.internals.atomic(change, Applied, SETTLE_SECONDS)
     except Exception as failure:  # the new jobs must start in any case
-        logger.warning("failed to settle %s of the previous process: %s", claim.title, failure)
+        logger.warning("failed to settle %s of the previous process: %s", report.title, failure)
 
 
-async def acknowledge(store: KeyStore, claim: Claim) -> None:
+async def acknowledge(store: KeyStore, report: JobReport) -> None:
     """Remove the entry of a claim, if it is still held."""
-    if (held := claim.failure) is not None:
+    if (held := report.failure) is not None:
         done = Settle(held.queue, held.name, held.lease, Verdict.DONE)
         await store.internals.atomic(done, Applied, SETTLE_SECONDS)
 
 
-async def _ends_task(on_timeout: OnTimeout | None, claim: Claim, error: Exception) -> bool:
-    if on_timeout is None or not claim.id:
+async def _ends_task(on_timeout: OnTimeout | None, report: JobReport, error: Exception) -> bool:
+    if on_timeout is None or not report.id:
         return False
-    return await asyncio.to_thread(on_timeout, claim, error)
+    return await asyncio.to_thread(on_timeout, report, error)
 
 
-async def _fail_sole_job(store: KeyStore, claim: Claim, on_timeout: OnTimeout | None) -> None:
-    cause = ChildProcessError(claim.crash) if claim.crash else TimeoutError(claim.reason)
-    change, error = claim.failure, describe(cause)
-    if not claim.is_logged:
-        logger.error("%s failed: %s", claim.title, error)
-    if await _ends_task(on_timeout, claim, cause):
+async def _fail_process_job(
+    store: KeyStore, report: JobReport, on_timeout: OnTimeout | None
+) -> None:
+    cause = ChildProcessError(report.crash) if report.crash else TimeoutError(report.reason)
+    change, error = report.failure, describe(cause)
+    if not report.is_logged:
+        logger.error("%s failed: %s", report.title, error)
+    if await _ends_task(on_timeout, report, cause):
         return
-    if claim.tick is not None:
+    if report.tick is not None:
         with contextlib.suppress(LeaseNotFoundError):
-            await store.change(RevokeLease(claim.tick.lease), timeout=SETTLE_SECONDS)
+            await store.change(RevokeLease(report.tick.lease), timeout=SETTLE_SECONDS)
     elif isinstance(change, Reject):
         change = replace(change, error=error)
         if (await store.internals.atomic(change, Applied, SETTLE_SECONDS)).succeeded:
