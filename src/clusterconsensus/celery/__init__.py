@@ -1,1 +1,5 @@
 """A broker, a result backend and beat schedulers for Celery, which need the extra ``celery``."""
+
+from clusterconsensus.celery.transport import Transport
+
+__all__ = ["Transport"]
