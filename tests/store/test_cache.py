@@ -231,6 +231,15 @@ async def test_full_cache_culls_its_oldest_entries(cluster, ttl, cull, left):
     assert set(await cache.get(keys)) == set(keys[-left:])
 
 
+@pytest.mark.parametrize(("cull", "evicted"), [(0, 1), (1, 100), (3, 100), (10, 40)])
+@at_levels(6, 7)
+async def test_one_write_to_a_large_cache_culls_a_small_step(cluster, cull, evicted):
+    cache, keys = cache_of(cluster.process(), max_entries=400, cull=cull), names(b"k", 400)
+    await cache.set(dict.fromkeys(keys, "v"))
+    await cache.set({"last": "v"})
+    assert len(await cache.get(keys)) == 400 - evicted
+
+
 @pytest.mark.slow
 @at_levels(6, 7)
 async def test_caches_together_leave_most_of_a_small_quota_free(cluster):

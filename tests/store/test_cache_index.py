@@ -74,7 +74,7 @@ def test_snapshot_is_indexed_in_short_sorts(monkeypatch):
     monkeypatch.setattr(memory, "SORTED_AT_ONCE", 100)
     monkeypatch.setattr(memory, "sorted", measured, raising=False)
     reloaded(store.state)
-    assert lengths == [100, 100, 50] * 2
+    assert lengths == [100, 100, 50]
 
 
 def test_index_forgets_a_change_whose_commit_failed(monkeypatch):

@@ -25,9 +25,13 @@ class Order:
 
     def __init__(self, rank: Rank, ordered: Sequence[KeyValue]) -> None:
         self._rank = rank
+        self.replace(ordered)
+
+    def replace(self, ordered: Sequence[KeyValue]) -> None:
+        """Replace all entries."""
         starts = range(0, len(ordered) or 1, BLOCK)
         self._blocks = [acyclic(list(ordered[start : start + BLOCK])) for start in starts]
-        self._bounds = [rank(block[0]) for block in self._blocks[1:]]
+        self._bounds = [self._rank(block[0]) for block in self._blocks[1:]]
         """The least rank that each block after the first may hold."""
 
     def __iter__(self) -> Iterator[KeyValue]:
