@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
-import math
 import os
 import signal
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 
@@ -31,11 +29,6 @@ YOUNG_OBJECTS = 10_000
 """The garbage collector's first threshold. With Python's own, collections slow the run."""
 FREEZE_EVERY_TESTS = 50
 _finished_tests = itertools.count(1)
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    text = "skip the tests that have not started at this Unix time, and report their number"
-    parser.addoption("--until", type=float, default=math.inf, help=text)
 
 
 def pytest_configure() -> None:
@@ -103,9 +96,7 @@ def pytest_runtest_logfinish() -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Check ``--until`` and the marker ``needs``, after ``skipif`` and before any fixture."""
-    if time.time() > item.config.getoption("until"):
-        pytest.skip("NOT RUN: the time of --until was used up")
+    """Check the marker ``needs``, after ``skipif`` and before any fixture."""
     for marker in item.iter_markers("needs"):
         require(*marker.args)
 

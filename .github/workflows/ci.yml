@@ -11,7 +11,7 @@ permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
@@ -41,8 +41,8 @@ jobs:
       - if: runner.os == 'macOS'
         run: CI=false make test PYTHON=python
 
-  everything:
-    name: All checks and searches
+  merge:
+    name: Checks for a merge
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
@@ -54,6 +54,20 @@ jobs:
       - run: |
           sudo git config --system --add safe.directory "$PWD"
           sudo env "PATH=$PATH:$CONDA/condabin" .ci/run
+
+  weekly:
+    name: Searches and deployments
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: |
+          sudo git config --system --add safe.directory "$PWD"
+          sudo env "PATH=$PATH:$CONDA/condabin" bash -c 'source .ci/prepare && make weekly'
 
   django:
     name: Django 6
