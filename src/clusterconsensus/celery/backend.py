@@ -1,0 +1,282 @@
+"""Celery's result backend."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, suppress
+from contextvars import ContextVar
+from functools import cache, partial
+from typing import Any, TypeVar
+
+from celery import current_task, exceptions, states
+from celery.app.task import Context
+from celery.backends.base import KeyValueStoreBackend
+from celery.result import ResultSet
+
+from clusterconsensus.celery.chords import Chord
+from clusterconsensus.celery.result_watch import watch_values
+from clusterconsensus.celery.retries import outlast_outage
+from clusterconsensus.celery.stores import get_store
+from clusterconsensus.errors import ConsensusError
+from clusterconsensus.store.caller.arguments import ATTEMPT_SECONDS
+from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS, is_transient
+from clusterconsensus.store.model.keys import Text, encoded
+from clusterconsensus.store.model.limits import MAX_TTL_SECONDS
+from clusterconsensus.sync.base_store import call_blocking
+from clusterconsensus.sync.stream import Stream
+from clusterconsensus.sync.wrapper import any_bridge_of, wrapped
+
+ValueT = TypeVar("ValueT")
+
+PREFIX = b"celery/"
+
+MIN_CHORD_SECONDS = 24 * 3600
+"""A short ``result_expires`` must not end a chord whose parts are slow."""
+
+LATE_RESULT_SECONDS = 3.0
+"""The time after an outage in which a process above its time limit can still store its result."""
+
+_storing: ContextVar[str | None] = ContextVar("storing", default=None)
+"""The state that ``store_result`` is writing, which Celery does not pass to ``set``."""
+
+_log = logging.getLogger("clusterconsensus.celery")
+
+
+class Backend(KeyValueStoreBackend):
+    """The result backend for ``result_backend = "clusterconsensus://"``. Reads are linearizable.
+
+    A worker waits for the end of an outage. Other callers get ``BackendGetMetaError`` or
+    ``BackendStoreError``, except that ``AsyncResult.get`` waits until its timeout.
+    """
+
+    task_keyprefix, group_keyprefix, chord_keyprefix = "results/", "groups/", "chords/"
+    supports_autoexpire = supports_native_join = True
+    supports_failure_expires = supports_result_compression = True
+
+    # -- keys
+
+    def get(self, key: Text) -> bytes | None:
+        """Return the value of a key."""
+        if _storing.get():  # Celery looks for an earlier success, which ``set`` does atomically
+            return None
+        return _call(lambda: get_store().get(PREFIX + encoded(key)), exceptions.BackendGetMetaError)
+
+    def mget(self, keys: Iterable[Text]) -> list[bytes | None]:
+        """Return the values of several keys."""
+        return [self.get(key) for key in keys]
+
+    def set(self, key: Text, value: Text) -> None:
+        """Write a key that expires. A task's success is never overwritten."""
+        store, key, state = get_store(), PREFIX + encoded(key), _storing.get()
+        expires = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
+        ttl = self.prepare_expires(self.expires if expires is None else expires, float) or None
+
+        def put_state() -> None:
+            found = None if state == states.SUCCESS else store.entry(key)  # usually the only state
+            while found is None or self.decode(found.value)["status"] != states.SUCCESS:
+                if store.put_if(key, value, revision=found.mod_revision if found else 0, ttl=ttl):
+                    return
+                found = store.entry(key)
+
+        _call(lambda: outlast_outage(put_state) if state else store.put(key, value, ttl=ttl))
+
+    def delete(self, key: Text) -> None:
+        """Delete a key."""
+        _call(lambda: get_store().delete(PREFIX + encoded(key)))
+
+    def exception_safe_to_retry(self, exc: BaseException | None) -> bool:
+        """Return whether an outage of the store or the broker has caused an error."""
+        is_of_broker = isinstance(exc, exceptions.OperationalError)
+        while exc is not None and not isinstance(exc, ConsensusError):
+            exc = exc.__cause__
+        return is_of_broker if exc is None else is_transient(exc)
+
+    # -- states
+
+    def store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
+        """Store the state of a task, however long an outage lasts."""
+        token = _storing.set(state)
+        try:
+            return super().store_result(task_id, result, state, *args, **kwargs)
+        finally:
+            _storing.reset(token)
+
+    def mark_as_done(
+        self, task_id: str, result: Any, request: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        """Record a success, even if the soft time limit expires meanwhile."""
+        # If a process dies after it has stored a success, Celery may acknowledge the message
+        # without running it again. So with ``acks_late``, the chord must come first.
+        is_chord_first = request and request.chord and current_task and current_task.acks_late
+        alone = Context(vars(request), chord=None) if is_chord_first else request
+        store_once = cache(partial(super().mark_as_done, task_id, result, alone, *args, **kwargs))
+        while True:
+            with suppress(exceptions.SoftTimeLimitExceeded):
+                if is_chord_first:
+                    self.on_chord_part_return(request, states.SUCCESS, result, on_sent=store_once)
+                store_once()
+                return
+
+    def mark_as_failure(self, task_id: str, exc: BaseException, *args: Any, **kwargs: Any) -> None:
+        """Record a failure, unless only storing a success has exceeded the hard time limit."""
+        if isinstance(exc, exceptions.TimeLimitExceeded):
+            began, key = time.monotonic(), PREFIX + self.get_key_for_task(task_id)
+            read = partial(_call, lambda: outlast_outage(lambda: get_store().get(key)))
+            read()
+            if time.monotonic() - began > OUTAGE_RETRY_SECONDS:
+                time.sleep(LATE_RESULT_SECONDS)  # Celery kills the process only after this call
+            if (meta := self.decode(read())) and meta["status"] == states.SUCCESS:
+                self.mark_as_done(task_id, meta["result"], kwargs.get("request"))
+                return
+        super().mark_as_failure(task_id, exc, *args, **kwargs)
+
+    # -- waiting
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float | None = 0.5,
+        *,
+        on_message: Callable[[Any], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        max_iterations: int | None = None,
+        **options: Any,
+    ) -> Iterator[tuple[str, Any]]:
+        """Yield the id and the record of each task when it ends."""
+        store, pending = get_store(), {PREFIX + self.get_key_for_task(id): id for id in task_ids}
+        stream = Stream(any_bridge_of(store), lambda: watch_values(wrapped(store), list(pending)))
+        now, interval, iterations = time.monotonic(), interval or 0.5, max_iterations or math.inf
+        deadline, next_interval = now + (math.inf if timeout is None else timeout), now + interval
+        wait = ATTEMPT_SECONDS  # the first read has this long, even with a timeout of 0
+        with closing(stream):
+            while pending and iterations:
+                kvs = []
+                with suppress(TimeoutError):
+                    kvs = _call(partial(stream.next, wait), exceptions.BackendGetMetaError)
+                for kv in (kv for kv in kvs if kv.key in pending):
+                    meta = self.decode_result(kv.value)
+                    if on_message:
+                        on_message(meta)
+                    if meta["status"] in options.get("READY_STATES", states.READY_STATES):
+                        yield pending.pop(kv.key), meta
+                if pending and time.monotonic() >= deadline:
+                    raise exceptions.TimeoutError("The operation timed out.")
+                if time.monotonic() >= next_interval:
+                    if on_interval:
+                        on_interval()
+                    next_interval, iterations = time.monotonic() + interval, iterations - 1
+                wait = max(0, min(deadline, next_interval) - time.monotonic())
+
+    def wait_for(self, task_id: str, *args: Any, on_interval: Any = None, **options: Any) -> Any:
+        """Return the record of a task when it has ended."""
+        [(_, meta)] = self.get_many([task_id], *args, on_interval=on_interval, **options)
+        if on_interval and meta["status"] in states.PROPAGATE_STATES:
+            on_interval()  # raises the exception of a failed part, instead of ``ChordError``
+        return meta
+
+    def wait_for_pending(self, result: Any, on_message: Any = None, **options: Any) -> Any:
+        """Return the result of a task, and pass each of its states to ``on_message``."""
+        if on_message:
+            self.wait_for(result.id, on_message=on_message, **options)
+        return super().wait_for_pending(result, **options)
+
+    # -- chords
+
+    def apply_chord(self, header_result_args: Any, body: Any, **options: Any) -> None:
+        """Open a chord before its first part is sent."""
+        group_id, results = header_result_args
+        ttl = self.app.conf.get("result_chord_expires")
+        if ttl is None:
+            ttl = self.expires and max(float(self.expires), MIN_CHORD_SECONDS)
+        chord = self._chord(group_id)
+        _call(lambda: chord.open(self.prepare_expires(ttl, float) or MAX_TTL_SECONDS))
+        # A subclass of list stands for a generator, which must not be consumed yet.
+        if type(results) is list and any(isinstance(each, ResultSet) for each in results):
+            _call(lambda: chord.record("shape", json.dumps(_nested_ids(results)).encode()))
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        """Record the number of parts, before the last one is sent."""
+        _call(lambda: self._chord(group_id).record("size", b"%d" % chord_size))
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        """Make a running chord wait for one more part."""
+        _call(lambda: self._chord(chord_id).record(f"added/{result.id}"))
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
+        """Record the outcome of a part, and end the chord if it now has all."""
+        if request.id and request.group:
+            chord = self._chord(request.group)
+            part = self.encode([request.group_index, state, self.encode_result(result, state)])
+            record = partial(chord.record, f"parts/{request.id}", encoded(part))
+            if head := _call(lambda: outlast_outage(record)):
+                send = partial(self._end_chord, self.app.signature(request.chord))
+                chord.finish(head, send, options.get("on_sent", lambda: None))
+
+    def _chord(self, group_id: str) -> Chord:
+        return Chord(PREFIX + self.get_key_for_chord(group_id))
+
+    def _end_chord(self, callback: Any, recorded: dict[str, bytes]) -> None:
+        """Send the callback, or else fail it."""
+        try:
+            self._send(callback, self._header_values(recorded))
+        except exceptions.SoftTimeLimitExceeded:
+            raise
+        except Exception as error:
+            _log.exception("the chord of the callback %s failed", callback.id)
+            failure = error
+            if not isinstance(error, exceptions.ChordError):
+                failure = exceptions.ChordError(f"failed to send the callback: {error!r}")
+            self.chord_error_from_stack(callback, failure)
+            if (options := callback.options).get("chord"):  # it is a part of an outer chord
+                part = Context(options, id=callback.id, group=options.get("group_id"))
+                self.on_chord_part_return(part, states.FAILURE, failure)
+
+    def _header_values(self, recorded: dict[str, bytes]) -> list[Any]:
+        """Return the callback's argument, or raise ``ChordError`` for the first part to fail."""
+        values, positions = {}, {}
+        for name, part in recorded.items():
+            kind, _, id = name.partition("/")
+            if kind == "parts":
+                index, state, values[id] = self.decode(part)
+                positions[id] = math.inf if index is None else index
+                if state in states.PROPAGATE_STATES:
+                    cause = self.exception_to_python(values[id])
+                    # Applications take the id from this text, which all backends share.
+                    raise exceptions.ChordError(f"Dependency {id} raised {cause!r}") from cause
+
+        def arrange(ids: list[Any]) -> list[Any]:
+            return [arrange(each) if isinstance(each, list) else values[each] for each in ids]
+
+        shape = recorded.get("shape")
+        return arrange(json.loads(shape) if shape else sorted(values, key=positions.__getitem__))
+
+    def _send(self, callback: Any, values: list[Any]) -> None:
+        """Send a callback, however long the broker is unavailable."""
+        while True:
+            try:
+                callback.delay(values)
+                return
+            except Exception as error:
+                if not self.exception_safe_to_retry(error):
+                    raise
+                _log.warning("failed to send the callback %s, retrying: %s", callback.id, error)
+            time.sleep(OUTAGE_RETRY_SECONDS)
+
+
+def _nested_ids(results: Iterable[Any]) -> list[Any]:
+    return [_nested_ids(each) if isinstance(each, ResultSet) else each.id for each in results]
+
+
+def _call(request: Callable[[], ValueT], error_class: Any = exceptions.BackendStoreError) -> ValueT:
+    """Make an idempotent request with Celery's errors. Within a task, outlast an outage."""
+    if current_task and not current_task.request.called_directly:
+        request = partial(outlast_outage, request)
+    try:
+        return call_blocking(get_store(), request)
+    except ConsensusError as error:
+        raise error_class(str(error)) from error

@@ -1,0 +1,24 @@
+"""The scheduler of django-celery-beat in any number of processes."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any
+
+from django_celery_beat import schedulers
+
+from clusterconsensus.celery.beat import SharedScheduler
+
+
+class DatabaseScheduler(SharedScheduler, schedulers.DatabaseScheduler):
+    """The scheduler for ``beat_scheduler = "clusterconsensus-django"``."""
+
+    def key_of(self, entry: Any) -> str:
+        """Return the key of an entry. A one-off task that is enabled again gets a new one."""
+        key, model = super().key_of(entry), entry.model
+        return f"{key}/{model.date_changed.isoformat()}" if model.one_off else key
+
+    def adopt(self, entry: Any, time: datetime, count: int) -> None:
+        """Set the last run of an entry, and of the row that it saves later."""
+        super().adopt(entry, time, count)
+        entry.model.last_run_at, entry.model.total_run_count = entry.last_run_at, count

@@ -1,0 +1,216 @@
+"""The result backend stores, expires and watches results, also through outages."""
+
+import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import celery
+import pytest
+from celery import exceptions, states
+
+from clusterconsensus.celery import backend as backend_module
+from clusterconsensus.celery.result_watch import MAX_WATCHES, watch_values
+from clusterconsensus.errors import NoMasterError, OutcomeUnknownError, SettingsError
+from clusterconsensus.store import CompactedError, QuotaExceededError
+from clusterconsensus.testing import TemporaryStore
+from tests.celery_adapter.backend_support import application, fail_next
+from tests.error_table import example
+from tests.harness.waiting import until
+from tests.patience import PATIENCE
+
+new_settings = pytest.mark.skipif(celery.VERSION < (5, 7), reason="the setting is new in 5.7")
+
+
+@pytest.fixture
+def app(store):
+    with application(result_expires=60) as app:
+        yield app
+
+
+def when_waiting(action):
+    """Return options for ``get`` with which it calls ``action`` once, after its first read."""
+    actions = [action]
+    return {
+        "timeout": PATIENCE,
+        "interval": 1e-6,
+        "on_interval": lambda: actions and actions.pop()(),
+    }
+
+
+def test_results_and_groups_expire(app, store):
+    app.backend.mark_as_done("a", [1, "é"])
+    app.GroupResult("g", [app.AsyncResult("a")]).save()
+    store.advance(30)
+    assert app.GroupResult.restore("g").get(timeout=PATIENCE) == [[1, "é"]]
+    assert [kv.key for kv in store.range().kvs] == [b"celery/groups/g", b"celery/results/a"]
+    store.advance(31)
+    assert not store.range().kvs
+
+
+@pytest.mark.parametrize("expires", [None, 0])
+def test_result_without_expiry_stays_until_it_is_forgotten(app, store, expires):
+    app.conf.result_expires = expires
+    app.backend.mark_as_done("a", 1)
+    assert store.entry("celery/results/a").lease == 0
+    app.AsyncResult("a").forget()
+    assert app.AsyncResult("a").state == states.PENDING
+
+
+@new_settings
+def test_failure_has_its_own_expiry(app, store):
+    app.conf.result_failure_expires = 600
+    app.backend.mark_as_failure("a", KeyError("x"))
+    app.backend.mark_as_done("b", 1)
+    store.advance(100)
+    assert [app.AsyncResult(id).state for id in "ab"] == [states.FAILURE, states.PENDING]
+
+
+@new_settings
+def test_compressed_result_can_exceed_the_limit(app):
+    app.conf.result_compression = "gzip"
+    app.backend.mark_as_done("a", "x" * 2**21)
+    assert len(app.AsyncResult("a").result) == 2**21
+
+
+def test_binary_result_is_unchanged(app):
+    app.conf.update(result_serializer="pickle", result_accept_content=["pickle"])
+    app.backend.mark_as_done("a", {bytes(range(256))})
+    assert app.AsyncResult("a").get(timeout=PATIENCE) == {bytes(range(256))}
+
+
+def test_result_above_the_limit_is_refused_with_the_limit(app):
+    with pytest.raises(exceptions.BackendStoreError, match=r"1572864|1\.5 MiB"):
+        app.backend.mark_as_done("a", "x" * 2**21)
+
+
+@pytest.mark.parametrize("error", [QuotaExceededError, SettingsError])
+def test_permanent_error_is_raised_with_its_reason(app, monkeypatch, error):
+    fail_next(monkeypatch, "put_if", error("the reason"))
+    with pytest.raises(exceptions.BackendStoreError, match="the reason"):
+        app.backend.mark_as_done("a", 1)
+
+
+def test_first_success_is_final(app):
+    app.backend.mark_as_failure("a", KeyError())
+    app.backend.mark_as_done("a", 1)
+    app.backend.mark_as_started("a")
+    app.backend.mark_as_failure("a", KeyError())
+    app.backend.mark_as_done("a", 2)
+    assert app.AsyncResult("a").result == 1
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_success_outlasts_an_outage_and_the_soft_time_limit(app, monkeypatch, is_applied):
+    errors = [example(OutcomeUnknownError), exceptions.SoftTimeLimitExceeded()]
+    fail_next(monkeypatch, "put_if", *errors, *[NoMasterError()] * 50, is_applied=is_applied)
+    app.backend.mark_as_done("a", 1)
+    assert app.AsyncResult("a").result == 1
+
+
+def test_hard_time_limit_in_an_outage_waits_for_a_late_success(app, monkeypatch):
+    fail_next(monkeypatch, "get", NoMasterError())
+    monkeypatch.setattr(backend_module, "OUTAGE_RETRY_SECONDS", 0)
+    late = backend_module.LATE_RESULT_SECONDS
+    monkeypatch.setattr(time, "sleep", lambda s: s == late and app.backend.mark_as_done("a", 1))
+    for id in "ab":
+        app.backend.mark_as_failure(id, exceptions.TimeLimitExceeded(1))
+    assert [app.AsyncResult(id).state for id in "ab"] == [states.SUCCESS, states.FAILURE]
+
+
+def test_read_in_an_outage_fails_except_within_a_task(app, monkeypatch):
+    @app.task(shared=False)
+    def read():
+        return app.AsyncResult("a").state
+
+    fail_next(monkeypatch, "get", *[NoMasterError("no master")] * 3)
+    with pytest.raises(exceptions.BackendGetMetaError, match="no master"):
+        read()
+    assert read.apply().get() == states.PENDING
+
+
+def test_get_reports_every_state_without_polling(app):
+    app.backend.store_result("a", 0, "PROGRESS")
+    seen = []
+    with ThreadPoolExecutor() as pool:
+        options = {"timeout": PATIENCE, "interval": 3600, "on_message": seen.append}
+        waiter = pool.submit(app.AsyncResult("a").get, **options)
+        until(lambda: seen)
+        app.backend.store_result("a", 1, "PROGRESS")
+        app.backend.forget("a")
+        app.backend.store_result("a", 2, "PROGRESS")
+        app.backend.mark_as_done("a", 3)
+        assert waiter.result() == 3
+    assert [meta["result"] for meta in seen] == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("size", [2, MAX_WATCHES + 2, pytest.param(1000, marks=pytest.mark.slow)])
+def test_group_returns_its_own_results_in_order(app, size):
+    def finish():
+        app.backend.mark_as_done("0 of another group", None)
+        for number in reversed(range(1, size)):
+            app.backend.mark_as_done(str(number), number)
+
+    app.backend.mark_as_done("0", 0)
+    group = app.GroupResult("g", [app.AsyncResult(str(number)) for number in range(size)])
+    assert group.get(**when_waiting(finish)) == list(range(size))
+
+
+@pytest.mark.parametrize("timeout", [0, 0.01])
+def test_get_times_out_and_can_be_repeated(app, timeout):
+    result = app.AsyncResult("a")
+    with pytest.raises(exceptions.TimeoutError):
+        result.get(timeout=timeout, interval=3600)
+    app.backend.mark_as_done("a", 1)
+    assert result.get(timeout=timeout) == 1
+
+
+def test_get_raises_the_exception_of_a_failed_parent(app):
+    def fail(meta):
+        app.backend.mark_as_failure("part", KeyError())
+
+    app.backend.mark_as_failure("callback", exceptions.ChordError())
+    result = app.AsyncResult("callback", parent=app.AsyncResult("part"))
+    with pytest.raises(KeyError):
+        result.get(timeout=PATIENCE, interval=3600, on_message=fail)
+
+
+@pytest.mark.parametrize("error", [NoMasterError, CompactedError])
+def test_watch_continues_after_an_error_without_repeating_values(error):
+    async def main():
+        async with TemporaryStore() as store:
+
+            def fail(keys):
+                raise example(error)
+
+            store.watch_range = fail
+            await store.put("a", "1")
+            values = watch_values(store, [b"a", b"b"])
+            assert [kv.value for kv in await anext(values)] == [b"1"]
+            await store.put("b", "2")
+            assert [kv.value for kv in await anext(values)] == [b"2"]
+            await values.aclose()
+
+    asyncio.run(main())
+
+
+def test_get_fails_if_the_store_is_closed_meanwhile(app, store):
+    with pytest.raises(exceptions.BackendGetMetaError, match="closed"):
+        app.AsyncResult("a").get(**when_waiting(store.close))
+
+
+def test_backend_works_in_an_event_loop(app):
+    async def endpoint():
+        app.backend.mark_as_done("a", 1)
+        return app.AsyncResult("a").state, app.AsyncResult("a").get(timeout=PATIENCE)
+
+    assert asyncio.run(endpoint()) == (states.SUCCESS, 1)
+
+
+@pytest.mark.slow
+def test_many_threads_wait_through_one_backend(app):
+    results = [app.AsyncResult(str(number)) for number in range(1000)]
+    with ThreadPoolExecutor(len(results)) as pool:
+        values = pool.map(lambda result: result.get(timeout=5 * PATIENCE, interval=60), results)
+        for result in results:
+            app.backend.mark_as_done(result.id, result.id)
+        assert list(values) == [result.id for result in results]

@@ -1,0 +1,140 @@
+"""Any number of beats send each tick at most once."""
+
+import random
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from celery.beat import Service
+from celery.schedules import crontab
+
+from clusterconsensus.errors import OutcomeUnknownError, SettingsError
+from clusterconsensus.store import QuotaExceededError
+from tests.celery_adapter.backend_support import application, fail_next
+from tests.error_table import example
+
+START = datetime(2030, 1, 1, 23, 57, 30, tzinfo=UTC)
+DAY = 24 * 3600
+
+
+class Hosts:
+    """Beats on a common virtual clock, with the times at which they have sent tasks."""
+
+    def __init__(self):
+        self.seconds, self.sent = 0, []
+
+    def start(self, schedule=60, skew=lambda: 0, names="a", **settings):
+        entries = {name: {"task": name, "schedule": schedule} for name in names}
+        app = application(beat_schedule=entries, **settings)
+        app.now = lambda: (START + timedelta(0, self.seconds + skew())).astimezone(app.timezone)
+        app.send_task = lambda *_, **options: self.sent.append(self.seconds)
+        beat = Service(app, scheduler_cls="clusterconsensus").get_scheduler()
+        self.run(self.seconds, beat)
+        return beat
+
+    def run(self, seconds, *beats):
+        self.seconds = seconds
+        for beat in beats:
+            assert any(beat.tick() > 0 for _ in range(5)), "the beat never sleeps"
+
+
+@pytest.fixture
+def hosts(store):
+    return Hosts()
+
+
+def test_three_beats_send_each_interval_once(hosts):
+    beats, rng = [hosts.start(names="ab") for _ in range(3)], random.Random(1)
+    for seconds in range(0, 200, 10):
+        hosts.run(seconds, *rng.sample(beats, 2))
+    assert hosts.sent == [60, 60, 120, 120, 180, 180]
+    assert beats[0].tick() == 50
+
+
+def test_crontab_is_sent_once_although_clocks_differ_slightly(hosts, caplog):
+    beats = [
+        hosts.start(crontab(), lambda skew=skew: skew, timezone="Asia/Tokyo") for skew in (-2, 0, 2)
+    ]
+    for seconds in range(0, 220, 2):
+        hosts.run(seconds, *beats)
+    assert hosts.sent == [28, 88, 148, 208]
+    assert "in the future" not in caplog.text
+
+
+def test_beat_that_freezes_before_its_claim_sends_nothing(hosts):
+    def is_due(entry):
+        hosts.run(60, other)
+        return entry.is_due()
+
+    frozen, other = hosts.start(), hosts.start()
+    frozen.is_due = is_due
+    hosts.run(60, frozen)
+    assert hosts.sent == [60]
+
+
+def test_first_start_and_last_run_survive_restarts(hosts):
+    for hosts.seconds in 0, 40, 60, 100, 120, 1000, 1010:
+        beat = hosts.start()
+    assert hosts.sent == [60, 120, 1000]
+    assert beat.schedule["a"].total_run_count == 3
+
+
+def test_restored_key_repeats_no_tick(hosts, store):
+    beat = hosts.start()
+    backup = store.get("celery/beat/a")
+    hosts.seconds = 60
+    beat.tick()
+    store.put("celery/beat/a", backup)
+    hosts.run(61, beat)
+    assert hosts.sent == [60]
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_claim_with_an_unknown_outcome_loses_no_tick(hosts, monkeypatch, is_applied):
+    beat = hosts.start()
+    fail_next(monkeypatch, "put_if", example(OutcomeUnknownError), is_applied=is_applied)
+    hosts.run(60, beat)
+    assert hosts.sent == [60]
+
+
+@pytest.mark.parametrize("survivor", [0, 1])
+def test_clock_far_ahead_is_reported_and_the_remedy_works(hosts, store, caplog, survivor):
+    skew = DAY
+    beats = hosts.start(), hosts.start(skew=lambda: skew)
+    hosts.run(60, beats[0])
+    assert "86340 s in the future" in caplog.text
+    assert "'celery/beat/a'" in caplog.text
+    skew = 0
+    store.delete("celery/beat/a")
+    for seconds in 70, 130:
+        hosts.run(seconds, beats[survivor])
+    assert hosts.sent[-1] == 130
+
+
+def test_error_of_one_entry_is_logged_and_retried(hosts, monkeypatch, caplog):
+    beat = hosts.start(names="ab")
+    fail_next(monkeypatch, "put_if", QuotaExceededError("the store is full"))
+    hosts.run(60, beat)
+    hosts.run(70, beat)
+    assert hosts.sent == [60, 70]
+    assert "the store is full" in caplog.text
+
+
+def test_wrong_variable_ends_the_beat(hosts, monkeypatch):
+    fail_next(monkeypatch, "entry", SettingsError())
+    with pytest.raises(SettingsError):
+        hosts.start()
+
+
+def test_key_expires_only_if_its_entry_was_removed(hosts, store):
+    hosts.start(60 * DAY, names="ab")
+    for day in 20, 40, 60:
+        store.advance(20 * DAY)
+        hosts.seconds = day * DAY
+        hosts.start(60 * DAY)
+    assert hosts.sent == [60 * DAY]
+    assert [kv.key for kv in store.range().kvs] == [b"celery/beat/a"]
+
+
+def test_backend_without_expiry_gets_its_cleanup(hosts, monkeypatch):
+    monkeypatch.setattr("clusterconsensus.celery.backend.Backend.supports_autoexpire", False)
+    assert "celery.backend_cleanup" in hosts.start().schedule

@@ -1,0 +1,225 @@
+"""A chord sends its callback once, whichever parts are repeated or interrupted."""
+
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+from celery import exceptions, states
+from celery.app.task import Context
+
+from clusterconsensus.celery import backend, chords
+from clusterconsensus.errors import NoMasterError, OutcomeUnknownError
+from clusterconsensus.store import RequestTooLargeError
+from tests.celery_adapter.backend_support import application, fail_next
+from tests.error_table import example
+from tests.harness.waiting import until
+
+DAY = 24 * 3600
+
+
+class Killed(BaseException):
+    pass
+
+
+class Workers:
+    """Makes the backend calls of Celery's workers, and records the callbacks that they send."""
+
+    def __init__(self, app):
+        self.app, self.sent, self.before_send = app, [], []
+        self.callback = app.signature("callback", task_id="callback")
+        app.send_task = self.send
+
+    def send(self, name, args, *_, **options):
+        if self.before_send:
+            self.before_send.pop(0)()
+        self.sent.append(args[0])
+
+    def start(self, size, results=(), group="g"):
+        self.app.backend.apply_chord((group, list(results)), self.callback)
+        self.app.backend.set_chord_size(group, size)
+
+    def request(self, index):
+        return Context(id=f"part{index}", group="g", group_index=index, chord=dict(self.callback))
+
+    def finish(self, *indexes):
+        for index in indexes:
+            self.app.backend.mark_as_done(f"part{index}", index, self.request(index))
+
+
+def raising(error, cause=None):
+    def fail():
+        raise error from cause
+
+    return fail
+
+
+@pytest.fixture
+def workers(store, monkeypatch):
+    monkeypatch.setattr(chords, "TAKEOVER_SECONDS", 0)
+    monkeypatch.setattr(backend, "OUTAGE_RETRY_SECONDS", 0)
+    with application(result_expires=60) as app:
+        yield Workers(app)
+    assert all(kv.key.startswith(b"celery/results/") for kv in store.range().kvs)
+
+
+def test_repeated_parts_count_once(workers):
+    workers.start(3)
+    workers.finish(2, 2, 0, 0)
+    workers.app.backend.mark_as_failure("part0", KeyError(), request=workers.request(0))
+    assert not workers.sent
+    workers.finish(1, 1, 0, 2)
+    assert workers.sent == [[0, 1, 2]]
+
+
+def test_concurrent_parts_send_one_callback(workers):
+    workers.start(2)
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(workers.finish, [0, 1] * 4))
+    assert workers.sent == [[0, 1]]
+
+
+def test_part_can_end_before_the_size_is_known(workers):
+    workers.app.backend.apply_chord(("g", []), workers.callback)
+    workers.finish(0)
+    workers.start(2)  # the starter has run again
+    workers.finish(1)
+    assert workers.sent == [[0, 1]]
+
+
+def test_added_part_is_awaited(workers):
+    workers.start(1)
+    workers.app.backend.add_to_chord("g", workers.app.AsyncResult("part1"))
+    workers.finish(0, 1)
+    assert workers.sent == [[0, 1]]
+
+
+def test_nested_group_gives_a_nested_list(workers):
+    first, *others = [workers.app.AsyncResult(f"part{index}") for index in range(3)]
+    workers.start(3, [first, workers.app.GroupResult("inner", others)])
+    workers.finish(2, 1, 0)
+    assert workers.sent == [[0, [1, 2]]]
+
+
+def test_chord_that_is_applied_again_during_the_send_starts_empty(workers):
+    workers.start(2)
+    workers.before_send = [lambda: workers.start(2)]
+    workers.finish(0, 1, 0)
+    assert len(workers.sent) == 1
+    workers.finish(1)
+    assert len(workers.sent) == 2
+
+
+def test_failed_part_fails_the_callback_and_the_outer_chord(workers):
+    workers.callback.set(group_id="outer", chord=workers.app.signature("last", task_id="last"))
+    workers.start(1, group="outer")
+    workers.start(2)
+    workers.app.backend.mark_as_failure("part0", KeyError("x"), request=workers.request(0))
+    workers.finish(1)
+    assert not workers.sent
+    for id in "callback", "last":
+        with pytest.raises(exceptions.ChordError, match="part0 raised KeyError"):
+            workers.app.AsyncResult(id).maybe_throw()
+
+
+@pytest.mark.parametrize("dies", [False, True])
+def test_repeated_part_waits_for_the_sender_and_replaces_a_dead_one(workers, store, dies):
+    def repeat():
+        pool.submit(workers.finish, 0)
+        until(lambda: len(store.lock("celery/chords/g").contenders()) == 2)
+        if dies:
+            raise Killed
+
+    workers.start(1)
+    workers.before_send = [repeat]
+    with ThreadPoolExecutor(2) as pool:
+        assert isinstance(pool.submit(workers.finish, 0).exception(), Killed) == dies
+    assert workers.sent == [[0]]
+
+
+def test_sender_that_lost_its_lock_gets_time_to_close_the_chord(workers, store, monkeypatch):
+    def pause(seconds):
+        waiting.append(seconds)
+        until(lambda: not store.get("celery/chords/g"))
+
+    def repeat():
+        store.lose_lock("celery/chords/g")
+        pool.submit(workers.finish, 0)
+        until(lambda: waiting)
+
+    waiting = []
+    monkeypatch.setattr(chords, "time", SimpleNamespace(sleep=pause))
+    workers.start(1)
+    workers.before_send = [repeat]
+    with ThreadPoolExecutor(1) as pool:
+        workers.finish(0)
+    assert workers.sent == [[0]]
+
+
+@pytest.mark.parametrize(("acks_late", "state"), [(True, "PENDING"), (False, "SUCCESS")])
+def test_success_with_acks_late_is_stored_only_after_the_send(workers, acks_late, state):
+    @workers.app.task(shared=False, acks_late=acks_late)
+    def part():
+        workers.finish(0)
+
+    seen, result = [], workers.app.AsyncResult("part0")
+    workers.start(1)
+    workers.before_send = [lambda: seen.append(result.state)]
+    part.apply(throw=True)
+    assert (seen, result.state, workers.sent) == ([state], states.SUCCESS, [[0]])
+
+
+def test_hard_time_limit_after_a_success_does_not_fail_the_chord(workers):
+    workers.start(1)
+    workers.app.backend.store_result("part0", 0, states.SUCCESS)
+    error = exceptions.TimeLimitExceeded(1)
+    workers.app.backend.mark_as_failure("part0", error, request=workers.request(0))
+    assert workers.sent == [[0]]
+
+
+@pytest.mark.parametrize("method", ["entry", "transaction", "range"])
+def test_chord_outlasts_outages_of_the_store_and_the_broker(workers, monkeypatch, method):
+    workers.start(1)
+    fail_next(monkeypatch, method, *[example(OutcomeUnknownError)] * 3, is_applied=True)
+    workers.before_send = [
+        raising(exceptions.OperationalError(), ConnectionError()),
+        raising(exceptions.SoftTimeLimitExceeded()),
+        raising(exceptions.OperationalError(), NoMasterError()),
+    ]
+    workers.finish(0)
+    assert workers.sent == [[0]]
+
+
+def test_refused_callback_fails_with_the_reason(workers):
+    workers.start(1)
+    workers.before_send = [raising(exceptions.OperationalError("large"), RequestTooLargeError())]
+    workers.finish(0)
+    with pytest.raises(exceptions.ChordError, match="large"):
+        workers.app.AsyncResult("callback").maybe_throw()
+    assert workers.app.AsyncResult("part0").successful()
+
+
+def test_chord_outlives_its_results_while_parts_keep_ending(workers, store):
+    workers.start(3)
+    for index in range(3):
+        store.advance(DAY - 100)
+        workers.finish(index)
+    assert workers.sent == [[0, 1, 2]]
+
+
+@pytest.mark.parametrize("expires", [None, 100])
+def test_abandoned_chord_expires(workers, store, expires):
+    workers.app.conf.result_chord_expires = expires
+    workers.start(2)
+    workers.finish(0)
+    store.advance((expires or DAY) + 1)
+    assert not store.range().kvs
+
+
+def test_only_the_last_part_reads_the_others(workers, monkeypatch):
+    workers.start(5)
+    fail_next(monkeypatch, "range", Killed())
+    workers.finish(0, 1, 2, 3)
+    with pytest.raises(Killed):
+        workers.finish(4)
+    workers.finish(4)
+    assert workers.sent == [[0, 1, 2, 3, 4]]
