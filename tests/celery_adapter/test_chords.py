@@ -56,6 +56,7 @@ def raising(error, cause=None):
 @pytest.fixture
 def workers(store, monkeypatch):
     monkeypatch.setattr(chords, "TAKEOVER_SECONDS", 0)
+    monkeypatch.setattr(backend, "LATE_RESULT_SECONDS", 0)
     monkeypatch.setattr(backend, "OUTAGE_RETRY_SECONDS", 0)
     with application(result_expires=60) as app:
         yield Workers(app)
