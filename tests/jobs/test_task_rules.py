@@ -1,7 +1,6 @@
 """The retries, keys, cancellations, bounds and costs of tasks, in virtual time."""
 
 import asyncio
-import contextlib
 import itertools
 
 import pytest
@@ -9,35 +8,11 @@ import pytest
 from clusterconsensus.jobs import Jobs, PermanentError, RetryLater, TaskFailedError, current_task
 from clusterconsensus.store import UnsupportedOperationError, WaitTimeoutError
 from clusterconsensus.store.model.operations import SetQuota
+from tests.jobs.virtual_tasks import app, end_of, keys, now
 from tests.store.virtual import at_levels, inspector, only_at_levels, started, stop
 from tests.store_client.rig import simulate
 
 DAY = 86400
-
-
-def now():
-    return asyncio.get_running_loop().time()
-
-
-def app(cluster, function=None, **options):
-    """Return the jobs of a new process, and their task."""
-
-    async def echo(value=None):
-        return value
-
-    jobs = Jobs(cluster.process(), grace=0)
-    return jobs, jobs.task(name="t", **options)(function or echo)
-
-
-async def keys(jobs):
-    kvs = (await jobs.store.range("jobs-tasks/")).kvs
-    return [kv.key.split(b"/")[1].decode() for kv in kvs]
-
-
-async def end_of(result):
-    with contextlib.suppress(TaskFailedError):
-        await result.wait()
-    return result.status
 
 
 @at_levels(7)

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from rich.table import Table
 
 from clusterconsensus.cli.tables import plain_table, plain_text
+from clusterconsensus.cli.task_rows import TaskRow
 from clusterconsensus.listings import (
     DeadLetterRow,
     LeaseRow,
@@ -50,17 +51,24 @@ def _queue(row: QueueRow, now: float) -> Lines:
 
 
 def _dead_letter(row: DeadLetterRow, now: float) -> Lines:
-    failed = "" if row.time is None else f"{duration(max(0, now - row.time))} ago"
     value = f"task {row.task_name}, id {row.task_id}" if row.task_id else row.value
-    yield row.name, value, failed, row.tries or "", row.host, row.error
+    yield row.name, value, _ago(row.time, now), row.tries or "", row.host, row.error
+
+
+def _task(row: TaskRow, now: float) -> Lines:
+    times = (_ago(each, now) for each in (row.enqueued_at, row.started_at, row.finished_at))
+    yield row.id, row.name, row.queue, row.tries, *times, row.error or ""
+
+
+def _ago(time: float | None, now: float) -> str:
+    return "" if time is None else f"{duration(max(0, now - time))} ago"
 
 
 def _schedule(row: ScheduleRow, now: float) -> Lines:
-    started = "" if row.started is None else f"{duration(max(0, now - row.started))} ago"
     due = ""
     if row.next is not None:
         due = f"{'in' if row.next >= now else 'overdue by'} {duration(abs(row.next - now))}"
-    yield row.name, row.rule, row.state, started, row.owner, due
+    yield row.name, row.rule, row.state, _ago(row.started, now), row.owner, due
 
 
 def _lease(row: LeaseRow, now: float) -> Lines:
@@ -83,6 +91,9 @@ SECTIONS = {
     "queues": Section(Listing[QueueRow], "queue ready taken delayed dead oldest", _queue),
     "dead-letters": Section(
         Listing[DeadLetterRow], "entry value failed tries host error", _dead_letter
+    ),
+    "tasks": Section(
+        Listing[TaskRow], "id task queue tries enqueued started finished error", _task
     ),
     "schedules": Section(
         Listing[ScheduleRow], "schedule rule state started runner next", _schedule

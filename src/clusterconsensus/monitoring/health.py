@@ -22,6 +22,7 @@ from clusterconsensus.transport.expiry import describe_expiry, is_due
 
 BEHIND_ENTRIES = 10_000
 QUOTA_WARNING_PERCENT = 80
+RESULTS_CAUSE_PERCENT = 33
 
 SLOW_SECONDS = 1.0
 
@@ -141,6 +142,11 @@ def _own(status: Status) -> Iterator[tuple[Level, str, Rank]]:
         yield "warning", f"{why}: {status.divergence}. {CHECK_VERSIONS}", Rank.OTHER
     if (percent := status.store.get("quota_used_percent", 0)) > QUOTA_WARNING_PERCENT:
         step = "Delete keys, compact the history or raise the quota"
+        if (share := status.store.get("task_results_percent", 0)) >= RESULTS_CAUSE_PERCENT:
+            step = (
+                f"Results of tasks are about {share} % of its "
+                "data: lower result_ttl (RESULT_TTL in Django), or raise the quota"
+            )
         yield "warning", f"the store uses {percent} % of its quota. {step}", Rank.OTHER
 
 

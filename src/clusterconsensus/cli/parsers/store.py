@@ -22,6 +22,7 @@ LISTINGS = {
     "leaders": "list elections with their leaders",
     "queues": "list queues with their depth and number of dead letters",
     "dead-letters": "list the dead letters of a queue with their errors",
+    "tasks": "list waiting, running or failed tasks, without their arguments",
     "schedules": "list schedules with their latest and next runs",
     "leases": "list leases with their remaining time and keys",
 }
@@ -103,6 +104,15 @@ def _add_queue(parser: argparse.ArgumentParser) -> None:
 def _add_listing_options(parser: argparse.ArgumentParser, action: str) -> None:
     if action == "dead-letters":
         _add_queue(parser)
+    elif action == "tasks":
+        parser.add_argument(
+            "status",
+            nargs="?",
+            default="waiting",
+            metavar="STATUS",
+            help="waiting (default), running or failed; succeeded tasks cannot be listed",
+        )
+        parser.add_argument("--queue", type=os.fsencode, help="list only the tasks of this queue")
     elif action not in ("overview", "leases"):
         parser.add_argument(
             "--prefix",
@@ -121,8 +131,9 @@ def _add_listing_options(parser: argparse.ArgumentParser, action: str) -> None:
         parser.add_argument(
             "--cursor", help="continue at the cursor that the previous page printed"
         )
-    parser.add_argument(
-        "--local",
-        action="store_true",
-        help="show one member's copy, which may be stale; works without a majority",
-    )
+    if action != "tasks":
+        parser.add_argument(
+            "--local",
+            action="store_true",
+            help="show one member's copy, which may be stale; works without a majority",
+        )

@@ -2,8 +2,9 @@
 
 Both share ``records``, which keeps the state of each task in the store, and ``execution``, which
 runs its tries. Those are written once for blocking and async stores, as ``steps`` explains.
+``listing`` finds the tasks of both by their status.
 
 The other modules are only for ``Jobs.task``. ``task`` and ``result`` have its public classes,
 ``signature`` converts arguments, ``registered`` runs the functions, and ``running`` is what a
-function sees of its task.
+function sees of its task. ``subtask_wait`` warns of a task that waits for another in vain.
 """

@@ -46,6 +46,10 @@ LEAST_DEATHS = 3
 
 ValueT = TypeVar("ValueT")
 
+finished_logger = logging.getLogger("clusterconsensus.jobs.finished")
+
+_ENDINGS = {"SUCCESSFUL": "succeeded", "FAILED": "failed", "CANCELLED": "was cancelled"}
+
 
 class Limits(msgspec.Struct):
     """The options that can differ between the tasks of a queue."""
@@ -332,7 +336,10 @@ class Execution(ABC):
                     return False
 
         forms, note = self.outcomes(run, outcome), "; it finished, but was not acknowledged yet"
-        if not await self._patiently(run.entry, save, note):
+        seconds = steady_seconds() - run.delivered
+        if await self._patiently(run.entry, save, note):
+            _log_end(forms[0], seconds)
+        else:
             self.logger.warning("the outcome of task %s is dropped: its entry was lost", outcome.id)
 
     async def _end(
@@ -384,6 +391,8 @@ class Execution(ABC):
         if record is not None and (record.status, record.token) == ("RUNNING", claim.token):
             drive(self._save_loss(record, revision, claim, error))
             record, _ = drive(self.records.load(claim.id))
+            if record and record.finished_at and record.last_attempted_at:
+                _log_end(record, (record.finished_at - record.last_attempted_at).total_seconds())
         if record is None or record.token != claim.token or not record.finished_at:
             return False
         drive(self.records.in_loop(lambda store: acknowledge(store, claim)))
@@ -489,6 +498,11 @@ class Execution(ABC):
                 await self.inspect(id)
                 with contextlib.suppress(QuotaExceededError):  # a dead letter needs room
                     await self.records.close(name, id)
+
+
+def _log_end(record: Record, seconds: float) -> None:
+    text = "task %s (%r) %s in %.3f s"
+    finished_logger.info(text, record.id, record.path, _ENDINGS[record.status], seconds)
 
 
 def _check_held(entry: Entry[Ticket]) -> None:

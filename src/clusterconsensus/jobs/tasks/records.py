@@ -17,7 +17,7 @@ import contextlib
 import json
 import re
 from collections.abc import Iterable, Mapping
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Literal, TypeVar
 from urllib.parse import quote, unquote
 
@@ -38,7 +38,7 @@ from clusterconsensus.store.model.operations import (
 from clusterconsensus.store.recipes.bulk_put import put_entries
 from clusterconsensus.store.recipes.dead_letters import DeadLetter
 from clusterconsensus.store.recipes.queue import Entry, Queue
-from clusterconsensus.store.recipes.task_letters import if_held, take_if_free
+from clusterconsensus.store.recipes.task_records import if_held, take_if_free
 
 PAGE = 500
 
@@ -62,7 +62,18 @@ T = TypeVar("T")
 Revisions = Mapping[bytes, int]
 """Keys, each with the revision in which it must have been written last; 0 if it must be missing."""
 
+TaskStatus = Literal["waiting", "running", "succeeded", "failed", "cancelled"]
+
+STATUSES: dict[str, TaskStatus] = {
+    "READY": "waiting",
+    "RUNNING": "running",
+    "SUCCESSFUL": "succeeded",
+    "FAILED": "failed",
+    "CANCELLED": "cancelled",
+}
+
 _ID = re.compile("[0-9a-f]{32}")
+_compact = json.JSONEncoder(separators=(",", ":")).encode
 
 
 class Ticket(msgspec.Struct):
@@ -109,6 +120,29 @@ class Record(Ticket, omit_defaults=True):
     """Whether a caller has asked to cancel it while it was running."""
     misses: int = 0
     """The consecutive deliveries to workers that could not run it."""
+    run_us: int | None = None
+    """Microseconds from the first start to the success. It is shorter than ``started_at``."""
+
+    @property
+    def first_start(self) -> datetime | None:
+        """When the first try started."""
+        if self.finished_at is None or self.run_us is None:
+            return self.started_at
+        return self.finished_at - timedelta(microseconds=self.run_us)
+
+    @property
+    def tries(self) -> int:
+        """The tries that have failed, and the running or final one. Django lists each worker."""
+        has_current = self.status != "READY" and self.first_start is not None
+        return len(self.worker_ids) if self.result_ttl is None else self.retries + has_current
+
+    @property
+    def can_run_again(self) -> bool:
+        """Whether a registered task is unfinished or can be requeued, and so has its arguments."""
+        if self.status == "FAILED":
+            return self.is_abandoned or not self.dead_letter
+        return self.finished_at is None
+
     positional: int | None = None
     """How many arguments the caller passed by position. Version 0.9.0 does not store it."""
 
@@ -134,7 +168,7 @@ class Record(Ticket, omit_defaults=True):
     def encode(self) -> str:
         """Return the record as JSON. Unlike msgspec, ``json`` keeps NaN and lone surrogates."""
         # The hook gets subclasses of ``datetime``, such as freezegun's.
-        return json.dumps(msgspec.to_builtins(self, enc_hook=lambda moment: moment.isoformat()))
+        return _compact(msgspec.to_builtins(self, enc_hook=lambda moment: moment.isoformat()))
 
     def padded(self) -> bytes:
         """Like ``encode``, but with spaces up to a length that later attempts do not change."""
@@ -353,7 +387,9 @@ class Records(StoreCalls):
         if has_failed and not record.dead_letter:
             letter = _dead_letter(record, entry_id)
             burial = queue_writes.burial(self.queue_name(queue_name), letter, found.lease)
-            buried = replace(record, is_abandoned=True, dead_letter=entry_id, retries=0)
+            buried = replace(record, is_abandoned=True, dead_letter=entry_id)
+            if record.result_ttl is None:  # Django subtracts them from a requeued entry's tries
+                buried.retries = 0
             conditions += burial.compare
             writes += [*burial.success, Put(found.key, buried.encode().encode(), found.lease)]
         if (await self.done(self.store.transaction(conditions, writes))).succeeded and record.tick:

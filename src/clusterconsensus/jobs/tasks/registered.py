@@ -12,7 +12,7 @@ import json
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
@@ -31,6 +31,7 @@ from clusterconsensus.jobs.tasks.running import (
 )
 from clusterconsensus.jobs.tasks.signature import Arguments, Signature
 from clusterconsensus.jobs.tasks.steps import Work, drive
+from clusterconsensus.jobs.tasks.subtask_wait import SubtaskWait, subtask_wait
 from clusterconsensus.store.recipes.dead_letters import describe
 from clusterconsensus.store.recipes.queue import Entry, postpone, set_backoff
 from clusterconsensus.store.recipes.schedule import loops_of
@@ -236,6 +237,7 @@ class TaskExecution(Execution):
         set_backoff(run.entry, call.delay, call.delay)
         call.running = RunningTask(run, self.records)
         running_task.set(call.running)
+        subtask_wait.set(SubtaskWait(run.record))
 
         def invoke(_: object) -> Any:
             args, kwargs = call.arguments
@@ -265,11 +267,28 @@ class TaskExecution(Execution):
             value.close()
             raise TypeError(f"task {known.name!r} returned a coroutine instead of awaiting it")
         stored = known.signature.result.dump(value) if run.record.result_ttl else None
-        done = replace(run.record, status="SUCCESSFUL", return_value=stored, finished_at=self.now())
-        return replace(done, args=[], kwargs={}, positional=None, errors=[])
+        now = self.now()
+        return replace(
+            run.record,
+            status="SUCCESSFUL",
+            return_value=stored,
+            finished_at=now,
+            # Results are what fills a store, so they keep only what ``TaskResult`` shows.
+            run_us=(now - (run.record.started_at or now)) // timedelta(microseconds=1),
+            started_at=None,
+            last_attempted_at=None,
+            worker_ids=[],
+            args=[],
+            kwargs={},
+            positional=None,
+            errors=[],
+        )
+
+    def cancelled(self, record: Record) -> Record:
+        return super().cancelled(_without_next_try(record))
 
     def failed(self, record: Record, error: BaseException) -> Record:
-        cause = describe(error)
+        record, cause = _without_next_try(record), describe(error)
         if isinstance(error, TaskAbandonedError):  # any reader must be able to save it
             cause = _brief(cause)
         return replace(record, status="FAILED", finished_at=self.now(), errors=[{"cause": cause}])
@@ -305,6 +324,12 @@ class TaskExecution(Execution):
         if record.status == "FAILED" and task is not None and task.running.id:
             text = "task %s (%r) has failed: %r"
             logger.error(text, record.id, record.path, record.cause(), exc_info=sys.exception())
+
+
+def _without_next_try(record: Record) -> Record:
+    """Return a record that does not count the retry for which its task is waiting, if any."""
+    is_retrying = record.status == "READY" and record.retries > 0
+    return replace(record, retries=record.retries - 1) if is_retrying else record
 
 
 def _brief(text: str) -> str:

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import json
+from datetime import datetime
 from types import GenericAlias
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.jobs.tasks.records import Record
+from clusterconsensus.jobs.tasks.records import STATUSES, Record, TaskStatus
 from clusterconsensus.jobs.tasks.registered import TaskExecution, Tasks
 from clusterconsensus.jobs.tasks.steps import Work
+from clusterconsensus.jobs.tasks.subtask_wait import SubtaskWait, subtask_wait
 from clusterconsensus.store.api import BaseStore as AsyncStore
 from clusterconsensus.store.caller.waiting import (
     OUTAGE_RETRY_SECONDS,
@@ -38,16 +41,6 @@ else:
 
 MAX_READING_WAITS = 32
 
-TaskStatus = Literal["waiting", "running", "succeeded", "failed", "cancelled"]
-
-_STATUSES: dict[str, TaskStatus] = {
-    "READY": "waiting",
-    "RUNNING": "running",
-    "SUCCESSFUL": "succeeded",
-    "FAILED": "failed",
-    "CANCELLED": "cancelled",
-}
-
 
 class TaskFailedError(Exception):
     """The task that ``wait`` was called for has failed, or was cancelled."""
@@ -63,11 +56,15 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
 
     __class_getitem__ = classmethod(GenericAlias)  # type: ignore[var-annotated]  # for the default
 
-    def __init__(self, tasks: Tasks, record: Record) -> None:
+    def __init__(self, tasks: Tasks, record: Record, *, cursor: str = "") -> None:
         self.id = record.id
         """32 hexadecimal digits, for ``Jobs.get_result``."""
         self.name = record.path
         """The name of the task."""
+        self.queue = record.queue_name
+        """The name of its queue, as given to ``Jobs.task``."""
+        self.cursor = cursor
+        """Its position in ``Jobs.results``, as URL-safe text; empty if it was not listed."""
         self._tasks = tasks
         self._record = record
 
@@ -77,7 +74,7 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
     @property
     def status(self) -> TaskStatus:
         """``"waiting"``, ``"running"``, ``"succeeded"``, ``"failed"`` or ``"cancelled"``."""
-        return _STATUSES[self._record.status]
+        return STATUSES[self._record.status]
 
     @property
     def value(self) -> ValueT | None:
@@ -94,6 +91,48 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
     def progress(self) -> Any:
         """The latest value that the current or the final try has reported, or None."""
         return self._record.progress
+
+    @property
+    def enqueued_at(self) -> datetime:
+        """When the task was enqueued, in UTC by its caller's clock."""
+        return self._record.enqueued_at
+
+    @property
+    def started_at(self) -> datetime | None:
+        """When its first try started, in UTC by the worker's clock, or None."""
+        return self._record.first_start
+
+    @property
+    def finished_at(self) -> datetime | None:
+        """When it succeeded, failed or was cancelled, in UTC, or None."""
+        return self._record.finished_at
+
+    @property
+    def tries(self) -> int:
+        """The tries so far: those that have failed, and the running or final one."""
+        return self._record.tries
+
+    @property
+    def args(self) -> tuple[Any, ...] | None:
+        """The positional arguments, or None once the task cannot run again, as after a success.
+
+        A process that lacks the task, or whose parameters do not fit, gets plain JSON.
+        """
+        return self._arguments()[0] if self._record.can_run_again else None
+
+    @property
+    def kwargs(self) -> dict[str, Any] | None:
+        """The keyword arguments, or None, as for ``args``."""
+        return self._arguments()[1] if self._record.can_run_again else None
+
+    def _arguments(self) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        record = self._record
+        with contextlib.suppress(Exception):  # the validators of a type can raise anything
+            args, kwargs = self._tasks.by_name[self.name].signature.call_of(record)
+            return tuple(args), kwargs
+        args, named = copy.deepcopy((record.args, list(record.kwargs.items())))
+        count = max(0, (record.positional or 0) - len(args))  # these are stored by name
+        return (*args, *(value for _, value in named[:count])), dict(named[count:])
 
     @overload
     def refresh(self: TaskResult[ValueT, AsyncStore]) -> Work[None]: ...
@@ -118,7 +157,8 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
     def wait(self, timeout: float | None = None) -> Any:
         """Wait until the task has ended, and return its value. The wait outlasts outages.
 
-        A timeout or a cancellation of this call does not affect the task.
+        A timeout or a cancellation of this call does not affect the task. A task that calls this
+        keeps its thread or process meanwhile, which the awaited task may need.
 
         Raises:
             TaskFailedError: the task has failed, or was cancelled.
@@ -128,7 +168,7 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
         """
 
         async def wait(execution: TaskExecution) -> object:
-            await execution.records.in_loop(lambda store: self._wait(store, timeout))
+            await execution.records.in_loop(lambda store: self._wait(store, timeout, caller))
             if self.status == "succeeded":
                 return self.value
             end = f"failed: {self.error}" if self.status == "failed" else "was cancelled"
@@ -136,6 +176,7 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
 
         if not self._record.result_ttl:
             raise ValueError(f"task {self.name!r} has result_ttl=0, so wait() has no result")
+        caller = subtask_wait.get()
         return self._tasks.call("wait", wait)
 
     @overload
@@ -181,8 +222,13 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
                 if await records.write(self.id, revision, Put(records.key(self.id), asked)):
                     return False
 
-    async def _wait(self, store: AsyncStore, timeout: float | None) -> None:
+    async def _wait(
+        self, store: AsyncStore, timeout: float | None, caller: SubtaskWait | None
+    ) -> None:
         deadline, execution, outage = Deadline(timeout), self._tasks.execution(store), ""
+        warnings = caller and asyncio.create_task(
+            caller.warn(execution.records, self._record, self)
+        )
         try:
             async with asyncio.timeout(deadline.request_timeout):
                 while True:
@@ -199,6 +245,9 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
                 f"task {self.id} ({self.name!r}) had not ended after {timeout:g} s; it was last "
                 f"seen {self.status}{outage}"
             ) from None
+        finally:
+            if warnings:
+                warnings.cancel()
 
     async def _watch(self, execution: TaskExecution, deadline: Deadline) -> None:
         """Watch the record, and also the entry, which can leave its queue without a worker."""

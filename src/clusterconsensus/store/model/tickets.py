@@ -6,7 +6,8 @@ import re
 
 import msgspec
 
-TASK_QUEUES = (b"queue/jobs-tasks:", b"queue/django-tasks:")
+JOBS_QUEUES = b"queue/jobs-tasks:"
+TASK_QUEUES = (JOBS_QUEUES, b"queue/django-tasks:")
 """The start of the keys of the queues that hold tasks."""
 
 MAX_TICKET_BYTES = 4096

@@ -24,17 +24,23 @@ from clusterconsensus.store.model.operations import (
     Transaction,
     TransactionResult,
 )
+from clusterconsensus.store.model.tickets import JOBS_QUEUES, TaskKeys
+from clusterconsensus.store.recipes.task_records import argument_removals
 
 SEARCH_PAGE = 2000
 """Timers that one request reads, in search of the one that ends a backoff."""
+
+TASKS_PAGE = 32
+"""Tasks that one request clears. Their records are read and written too."""
 
 
 class Cancellation:
     """One call of ``Queue.cancel`` or ``Queue.clear``. ``label`` names the queue in errors."""
 
-    def __init__(self, store: KeyStore, keys: QueueKeys, label: str, deadline: Deadline) -> None:
+    def __init__(self, store: KeyStore, name: bytes, label: str, deadline: Deadline) -> None:
         self._store = store
-        self._keys = keys
+        self._keys = QueueKeys(name)
+        self._task_keys = TaskKeys(name) if self._keys.top.startswith(JOBS_QUEUES) else None
         self._label = label
         self._deadline = deadline
 
@@ -63,15 +69,27 @@ class Cancellation:
         keys, count = self._keys, 0
         start = await self._store.ask(Range(keys.top), timeout=self._deadline.request_timeout)
         # A removal names seven keys, and a request must stay small however long they are.
-        size = min(MAX_OPERATIONS, MAX_VALUE_BYTES // (16 * len(keys.timers)))
+        most = TASKS_PAGE if self._task_keys else MAX_OPERATIONS
+        size = min(most, MAX_VALUE_BYTES // (16 * len(keys.timers)))
         for prefix in (keys.timers, keys.entries):  # in this order, because delays end meanwhile
             async for page in self._pages(prefix, size, start.revision):
                 if count and self._deadline.has_passed:
                     raise WaitTimeoutError(
                         f"timed out after removing {count} entries of {self._label}"
                     )
-                count += await self._apply([self._removal_by_key(key) for key in page])
+                count += await self._apply(await self._removals(page))
         return count
+
+    async def _removals(self, page: list[bytes]) -> list[Transaction]:
+        removals = [self._removal_by_key(key) for key in page]
+        if self._task_keys is None:
+            return removals
+        entries = [each.compare[0].key for each in removals]  # the first condition names the entry
+        writes = await argument_removals(self._store, self._task_keys, entries, self._deadline)
+        return [
+            replace(removal, success=(*removal.success, *own))
+            for removal, own in zip(removals, writes, strict=True)
+        ]
 
     async def _find_timer(self, name: bytes) -> bytes | None:
         """Return the timer of a delayed entry. Its name tells the time, except for a backoff."""

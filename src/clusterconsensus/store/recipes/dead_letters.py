@@ -28,7 +28,7 @@ from clusterconsensus.store.model.operations import (
     TransactionResult,
 )
 from clusterconsensus.store.model.tickets import TASK_QUEUES, TaskKeys, plain_id, task_of
-from clusterconsensus.store.recipes.task_letters import TaskLetter
+from clusterconsensus.store.recipes.task_records import TaskLetter
 from clusterconsensus.util.printable import printable
 
 logger = logging.getLogger("clusterconsensus.store")

@@ -1,4 +1,4 @@
-"""Updates the record of a task in the change that requeues or discards its dead letter.
+"""Updates the record of a task in the change that clears, requeues or discards its entry.
 
 Any client can do that through a plain ``Queue``, so this module edits the record as JSON.
 ``jobs.tasks.records`` defines its fields.
@@ -20,10 +20,11 @@ from clusterconsensus.store.model.operations import (
     KeyValue,
     Operation,
     Put,
+    Range,
     Transaction,
     TransactionResult,
 )
-from clusterconsensus.store.model.tickets import TaskKeys
+from clusterconsensus.store.model.tickets import TaskKeys, task_of
 
 _OUTCOME_FIELDS = "status", "finished_at", "is_abandoned", "dead_letter"
 _TRY_FIELDS = "retries", "misses", "is_cancelled", "progress"
@@ -67,6 +68,27 @@ class TaskLetter:
             record.update(args=[], kwargs={}, is_abandoned=False)
             writes.append(Put(found.key, _encode(record), ignore_lease=True))
         return writes
+
+
+async def argument_removals(
+    store: KeyStore, keys: TaskKeys, entries: list[bytes], deadline: Deadline
+) -> list[list[Transaction]]:
+    """Return, for the key of each entry, the writes that free its task's arguments.
+
+    A sweep would do that too, but it needs a worker, and room in the store for its tick.
+    """
+    tickets = await store.ask_all([Range(key) for key in entries], timeout=deadline.request_timeout)
+    ids = [task_of(each.kvs[0].key, each.kvs[0].value)[1] if each.kvs else "" for each in tickets]
+    ranges = [Range(keys.records + id.encode()) for id in ids]
+    records = await store.ask_all(ranges, timeout=deadline.request_timeout)
+    return [[_without_arguments(kv) for kv in each.kvs] for each in records]
+
+
+def _without_arguments(found: KeyValue) -> Transaction:
+    padding = found.value[len(found.value.rstrip()) :]  # the room for its failure
+    value = _encode(_decode(found.value) | {"args": [], "kwargs": {}}) + padding
+    put = Put(found.key, value, ignore_lease=True)
+    return Transaction((written_in(found.key, found.mod_revision),), (put,))
 
 
 def if_held(id: bytes, write: Put | Delete) -> Transaction:

@@ -1,0 +1,69 @@
+"""Warns when a task waits for another that is ready, but that no worker starts."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from contextvars import ContextVar
+from weakref import WeakKeyDictionary
+
+from clusterconsensus.errors import ConsensusError
+from clusterconsensus.jobs.tasks.records import Record, Records
+from clusterconsensus.store.model.layout import QueueKeys
+from clusterconsensus.store.model.operations import Range
+
+logger = logging.getLogger("clusterconsensus.jobs")
+
+FIRST_SECONDS = 10.0
+REPEAT_SECONDS = 60.0
+
+MAX_TIMERS = 1000
+"""How many delays that have ended are searched for that of the subtask."""
+
+
+class SubtaskWait:
+    """The waits of one try. Together they log one warning a minute at most."""
+
+    def __init__(self, caller: Record) -> None:
+        self._caller = caller
+        self._quiet_until = -math.inf
+        self._check_at = WeakKeyDictionary[object, float]()
+        """The next check of each awaited result, so that repeated short waits count as one."""
+
+    async def warn(self, records: Records, subtask: Record, result: object) -> None:
+        """Check a subtask until this is cancelled, in the event loop of the store."""
+        now = records.store.now
+        while True:
+            await asyncio.sleep(self._check_at.setdefault(result, now() + FIRST_SECONDS) - now())
+            with contextlib.suppress(ConsensusError):  # an outage explains the wait
+                if now() >= self._quiet_until and await _is_ready(records, subtask):
+                    self._log(subtask, now())
+            self._check_at[result] = max(now() + FIRST_SECONDS, self._quiet_until)
+
+    def _log(self, subtask: Record, now: float) -> None:
+        if now >= self._quiet_until:  # another wait may have logged during the read
+            self._quiet_until = now + REPEAT_SECONDS
+            logger.warning(
+                "task %s (%r) is waiting for task %s (%r), which no worker has started. If waiting "
+                "tasks occupy all threads or processes, queue %r stops: enqueue the next step from "
+                "the subtask instead of waiting, or give subtasks their own queue and worker",
+                *(self._caller.id, self._caller.path, subtask.id, subtask.path, subtask.queue_name),
+            )
+
+
+subtask_wait = ContextVar[SubtaskWait | None]("clusterconsensus.subtask_wait", default=None)
+
+
+async def _is_ready(records: Records, task: Record) -> bool:
+    """Return whether a task is in its queue, and neither running nor delayed."""
+    store, keys = records.store, QueueKeys(records.queue_name(task.queue_name).encode())
+    name = (await records.entry_id(task.queue_name, task.id)).encode()
+    entry, claim = await store.ask_all([Range(keys.entries + name), Range(keys.claims + name)])
+    if not claim.kvs or claim.kvs[0].lease:
+        return bool(entry.kvs) and not claim.kvs
+    # A delay keeps its claim after it has ended, until a consumer is free.
+    end = keys.timer(store.internals.wall_clock(), b"")
+    due = await store.ask(Range(keys.timers, end, MAX_TIMERS, keys_only=True))
+    return any(kv.key.endswith(name) for kv in due.kvs)

@@ -1,0 +1,285 @@
+"""What a task's record shows, and how it follows the changes of its queue."""
+
+import asyncio
+import contextlib
+import logging
+import uuid
+from datetime import date
+
+import pytest
+
+from clusterconsensus.jobs import Jobs, RetryLater, current_task
+from clusterconsensus.store import WaitTimeoutError
+from clusterconsensus.store.model.operations import SetQuota
+from tests.jobs.virtual_tasks import app, bury, end_of, fail, keys, work
+from tests.store.virtual import at_levels, stop
+
+RECORDS = "clusterconsensus.jobs.tasks.records"
+
+
+@pytest.fixture
+def short_week(monkeypatch):
+    monkeypatch.setattr(f"{RECORDS}.KEPT_SECONDS", 20)
+
+
+@at_levels(7)
+async def test_result_shows_times_tries_queue_and_arguments(cluster):
+    async def export(day: date, format="csv", pages=1):
+        await asyncio.sleep(1)
+        if current_task().tries == 1:
+            raise OSError
+
+    jobs, task = app(cluster, export, queue="a/b", backoff=0)
+    result = await task.enqueue(date(2026, 1, 2), pages=3)
+    assert (result.queue, result.tries, result.started_at) == ("a/b", 0, None)
+    assert (result.args, result.kwargs) == ((date(2026, 1, 2),), {"pages": 3})
+    for other in (Jobs(jobs.store), app(cluster)[0]):  # without the task, or its parameters
+        plain = await other.get_result(result.id)
+        assert (plain.args, plain.kwargs) == (("2026-01-02",), {"pages": 3})
+    async with jobs:
+        await asyncio.sleep(0.5)
+        running = await jobs.get_result(result.id)
+        await result.wait()
+    assert (running.tries, running.finished_at, running.kwargs) == (1, None, {"pages": 3})
+    assert running.enqueued_at == result.enqueued_at < result.started_at < result.finished_at
+    assert result.started_at == running.started_at
+    assert (result.tries, result.args, result.kwargs) == (2, None, None)
+
+
+@at_levels(7)
+@pytest.mark.parametrize(("end", "tries"), [("failure", 2), ("cancel", 1), ("clear", 1)])
+async def test_ended_task_counts_only_the_tries_that_ran(cluster, end, tries):
+    async def flaky():
+        raise OSError
+
+    jobs, task = app(cluster, flaky, max_tries=2, backoff=4)
+    result = await task.enqueue()
+    await work(jobs)
+    assert (await jobs.get_result(result.id)).tries == 1
+    await {"failure": lambda: work(jobs, 5), "cancel": result.cancel, "clear": task.queue.clear}[
+        end
+    ]()
+    await result.refresh()
+    assert (result.tries, result.args) == (tries, () if end == "failure" else None)
+
+
+@at_levels(7)
+async def test_each_finished_task_is_logged_once_without_values(cluster, caplog):
+    async def flaky(value):
+        if current_task().tries == 1:
+            raise OSError
+        return value
+
+    caplog.set_level(logging.INFO, name := "clusterconsensus.jobs.finished")
+    jobs, task = app(cluster, flaky, backoff=0)
+    good, bad = await task.enqueue("secret"), await jobs.task(name="f")(fail).enqueue("secret")
+    await work(jobs)
+    lines = [each.getMessage().split(" in ") for each in caplog.records if each.name == name]
+    expected = [f"task {good.id} ('t') succeeded", f"task {bad.id} ('f') failed"]
+    assert sorted(text for text, _ in lines) == sorted(expected)
+    assert all(float(seconds.removesuffix(" s")) >= 0 for _, seconds in lines)
+
+
+@at_levels(7)
+async def test_id_works_in_each_form_of_a_uuid(cluster):
+    jobs, task = app(cluster, fail)
+    column = uuid.UUID((await task.enqueue()).id)
+    for id in (column, str(column), str(column).upper(), column.hex.upper()):
+        assert (await jobs.get_result(id)).id == column.hex
+    assert await jobs.get_result(f"-{column}") is None
+    for remove in (task.queue.revive, task.queue.discard):
+        await work(jobs)
+        assert await remove(str(column).upper()) == 1
+
+
+# -- clearing, discarding and requeuing
+
+
+@at_levels(7)
+async def test_clearing_frees_the_arguments_in_a_full_store(cluster):
+    jobs, task = app(cluster)
+    results = await task.using(delay=1000).enqueue_many([("x" * 20_000,)] * 5)
+    await cluster.apply(SetQuota(50_000))
+    await task.queue.clear()
+    assert cluster.state.size_bytes < 15_000
+    await work(jobs, 125)
+    assert cluster.state.size_bytes < 10_000
+    assert (await end_of(results[0]), results[0].args) == ("failed", None)
+
+
+@at_levels(7)
+async def test_clearing_keeps_the_arguments_of_a_task_that_a_worker_holds(cluster):
+    jobs, task = app(cluster)
+    held, _ = await task.enqueue_many([(1,), (2,)])
+    async with (claim := task.queue.take()):
+        assert await task.queue.clear() == 1
+        claim.abandon()
+    async with jobs:
+        assert await held.wait() == 1
+
+
+@at_levels(7)
+async def test_discarding_frees_the_allowance_and_the_arguments(cluster, monkeypatch, short_week):
+    monkeypatch.setattr(f"{RECORDS}.MAX_KEPT", 1)
+    jobs, task = app(cluster, fail, result_ttl=0)
+    for _ in range(2):
+        result = await task.enqueue("x" * 20_000)
+        await work(jobs, 5)
+        assert await task.queue.discard() == 1
+        await result.refresh()
+        assert (result.status, result.args) == ("failed", None)
+        assert cluster.state.size_bytes < 10_000
+    await asyncio.sleep(25)
+    assert await keys(jobs) == []
+
+
+@at_levels(7)
+@pytest.mark.parametrize("end", ["succeeded", "cancelled", "failed"])
+async def test_requeued_task_and_its_key_expire_only_after_its_next_end(cluster, short_week, end):
+    broken, task = app(cluster, fail, result_ttl=5)
+    result, records = await task.using(unique="k").enqueue(7), task.internals.execution().records
+    await work(broken)
+    failed, _ = await records.load(result.id)
+    assert await task.queue.revive() == 1
+    await asyncio.sleep(30)
+    assert (await records.load(result.id))[0] == failed.reopened()
+    assert (await task.using(unique="k").enqueue()).id == result.id
+    if end != "succeeded":
+        assert await (result.cancel() if end == "cancelled" else task.queue.clear())
+    async with app(cluster)[0]:
+        assert (await end_of(result), result.value) == (end, 7 if end == "succeeded" else None)
+        await asyncio.sleep(10)
+    assert await keys(broken) == []
+
+
+@pytest.mark.slow
+@at_levels(7)
+async def test_requeue_that_races_a_reader_leaves_no_expiry(cluster):
+    jobs, task = app(cluster)
+
+    async def requeue(delay):
+        await asyncio.sleep(delay)
+        assert await task.queue.revive() == 1
+
+    for step in range(30):
+        result = await task.enqueue(step)
+        await bury(task)
+        await asyncio.gather(result.refresh(), requeue(step / 2000))
+        assert not (await jobs.store.entry(f"jobs-tasks/results/{result.id}")).lease
+        async with jobs:
+            assert await result.wait() == step
+
+
+@at_levels(7)
+async def test_cancelled_and_concurrent_requeues_move_each_task_once(cluster):
+    jobs, task = app(cluster, fail)
+    for number in range(4):
+        await task.using(unique="shared").enqueue(number)
+        await work(jobs)
+    await cluster.apply(SetQuota(100))
+    for step in range(8):
+        calls = [asyncio.create_task(task.queue.revive()) for _ in range(2)]
+        await asyncio.sleep(step / 1000)
+        await stop(*calls)
+    assert [each.args for each in await jobs.results("waiting")] == [(0,), (1,), (2,), (3,)]
+    assert await keys(jobs) == ["results"] * 4 + ["unfinished"] * 4 + ["unique"]
+
+
+@at_levels(7)
+@pytest.mark.parametrize("record", [None, b"\xff", b"1"])
+async def test_dead_letter_without_a_valid_record_is_discarded_once(cluster, record):
+    jobs, task = app(cluster)
+    key = f"jobs-tasks/results/{(await task.enqueue()).id}"
+    await bury(task)
+    await (jobs.store.put(key, record) if record else jobs.store.delete(key))
+    assert sum(await asyncio.gather(task.queue.discard(), task.queue.discard())) == 1
+
+
+# -- unique keys
+
+
+@at_levels(7)
+async def test_unique_key_counts_within_each_queue(cluster):
+    async def enqueue_in_each():
+        results = await asyncio.gather(*(each.enqueue() for each in tasks * 3))
+        assert [each.id for each in results] == [each.id for each in results[:3]] * 3
+        assert [each.queue for each in results[:3]] == ["a", "b", "c"]
+        return results[:3]
+
+    apps = [app(cluster, queue=name) for name in "abc"]
+    tasks = [task.using(unique="key") for _, task in apps]
+    stranded = await tasks[0].enqueue()
+    first = await enqueue_in_each()
+    assert (first[0].id, await stranded.cancel()) == (stranded.id, True)
+    assert (await tasks[1].enqueue()).id == first[1].id
+    assert (await enqueue_in_each())[2].id == first[2].id
+    for jobs, _ in apps:
+        await work(jobs)
+    assert set(await keys(jobs)) == {"results"}
+
+
+@at_levels(7)
+async def test_running_task_holds_its_key_after_a_cancel_until_it_ends(cluster):
+    async def slow():
+        await asyncio.sleep(2)
+
+    jobs, task = app(cluster, slow)
+    result = await (task := task.using(unique="key")).enqueue()
+    async with jobs:
+        await asyncio.sleep(1)
+        assert (await result.cancel(), (await task.enqueue()).id) == (False, result.id)
+        await end_of(result)
+        assert (await task.enqueue()).id != result.id
+
+
+# -- subtasks
+
+
+def warnings_in(caplog):
+    return [each for each in caplog.messages if "is waiting for task" in each]
+
+
+@at_levels(7)
+@pytest.mark.parametrize(("delay", "timeout"), [(0, None), (3, None), (0, 4)])
+async def test_wait_for_ready_subtasks_warns_after_10_s_and_then_each_minute(
+    cluster, caplog, delay, timeout
+):
+    async def wait(result):
+        while True:
+            with contextlib.suppress(WaitTimeoutError):
+                return await result.wait(timeout)
+
+    async def total():
+        parts.extend(await part.using(delay=delay).enqueue_many([()] * 3))
+        await asyncio.gather(*map(wait, parts))
+
+    (jobs, part), parts = app(cluster), []
+    result = await jobs.task(name="total")(total).enqueue()
+    async with jobs:
+        for seconds, count in [(9, 0), (2, 1), (58, 1), (2, 2)]:
+            await asyncio.sleep(seconds)
+            assert len(warnings_in(caplog)) == count
+        text = warnings_in(caplog)[0]
+    assert text.startswith(f"task {result.id} ('total')")
+    assert any(f"{each.id} ('t')" in text for each in parts)
+    await asyncio.sleep(70)
+    assert len(warnings_in(caplog)) == 2
+
+
+@at_levels(7)
+async def test_wait_for_a_delayed_or_running_subtask_or_outside_a_task_is_silent(cluster, caplog):
+    async def slow():
+        await asyncio.sleep(12)
+        if errors:
+            raise errors.pop()
+
+    async def total():
+        await (await part.using(delay=15).enqueue()).wait()
+
+    (jobs, part), errors = app(cluster, slow, concurrency=2), [RetryLater(15)]
+    result = await jobs.task(total).enqueue()
+    with pytest.raises(WaitTimeoutError):
+        await result.wait(15)
+    async with jobs:
+        await result.wait()
+    assert warnings_in(caplog) == []
