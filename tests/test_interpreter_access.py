@@ -49,6 +49,7 @@ ALLOWED = {
         "ctypes gc",
         "bounds the pauses and the memory of a member's own process",
     ),
+    "runtime/memory_guard": ("ctypes", "a member's threads reserve no arenas under ulimit -v"),
     "runtime/monitors/determinism_monitor": ("hooks", "observes live calls"),
     "runtime/sliced_steps": ("gc", "keeps a snapshot from causing full collections"),
     "runtime/tracebacks": ("frames", "gives a caller the traceback of apply"),

@@ -127,6 +127,34 @@ def test_other_errors_are_logged_and_a_stop_needs_no_new_thread(tmp_path):
     assert "timed out" not in log
 
 
+ARENAS = """
+import asyncio, resource, threading
+from contextlib import closing
+from pathlib import Path
+from clusterconsensus.runtime.memory_guard import memory_guard
+
+def reserved_mib():
+    return int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize() >> 20
+
+resource.setrlimit(resource.RLIMIT_AS, (2**32, 2**32))
+threading.stack_size(2**20)
+before, barrier = reserved_mib(), threading.Barrier(5)
+with closing(asyncio.new_event_loop()) as loop, memory_guard(loop):
+    for _ in range(4):
+        threading.Thread(target=lambda: (bytearray(10_000), barrier.wait())).start()
+    barrier.wait()
+    print(reserved_mib() - before)
+"""
+
+
+@on_linux
+def test_threads_reserve_no_arenas_under_an_address_limit(tmp_path, monkeypatch):
+    monkeypatch.delenv("MALLOC_ARENA_MAX", raising=False)
+    with Process([sys.executable, "-c", ARENAS], tmp_path / "log") as process:
+        assert process.wait(PATIENCE) == 0
+        assert int(process.logged(100_000)) < 64
+
+
 def guarded(tmp_path, cpu_seconds, *arguments):
     command = [sys.executable, "-c", GUARDED, str(cpu_seconds), *arguments]
     with Process(command, tmp_path / "log") as process:

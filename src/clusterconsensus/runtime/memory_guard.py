@@ -19,7 +19,7 @@ import resource
 import signal
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 CHECK_SECONDS = 0.25
@@ -32,10 +32,14 @@ REASON = (
     b"quota. Exiting now; no acknowledged change is lost\n"
 )
 
+_M_ARENA_MAX = -8
+"""The option of glibc's ``mallopt`` that limits the number of arenas."""
+
 
 @contextmanager
 def memory_guard(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     """Exit with status 1 at an unhandled ``MemoryError``, or when no memory is left."""
+    _limit_arenas()
     ended, has_timer, earlier_hook = threading.Event(), threading.Event(), threading.excepthook
 
     def postpone_timer() -> None:
@@ -68,6 +72,16 @@ def memory_guard(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
         if has_timer.is_set():
             has_timer.clear()
             signal.setitimer(signal.ITIMER_PROF, 0)
+
+
+def _limit_arenas() -> None:
+    """Under ``ulimit -v``, keep glibc from reserving 64 MiB of addresses for each new thread."""
+    is_chosen = "MALLOC_ARENA_MAX" in os.environ
+    if not is_chosen and resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+        with suppress(ImportError, AttributeError):  # Python can lack ctypes, and libc the function
+            import ctypes
+
+            ctypes.pythonapi.mallopt(_M_ARENA_MAX, 1)
 
 
 def _watch(ended: threading.Event, has_timer: threading.Event) -> None:
