@@ -158,6 +158,33 @@ def test_a_read_only_transaction_follows_a_restore(replace_cluster):
     simulate(main)
 
 
+@pytest.mark.parametrize("is_loading", [True, False, None])
+@pytest.mark.parametrize("era", [0, 5])
+def test_loop_waits_for_a_later_era_only_while_the_member_may_load(
+    replace_cluster, monkeypatch, is_loading, era
+):
+    """A member of 0.9.0 does not report whether it loads."""
+
+    async def main(rig):
+        _, client = await rig.cluster("a"), await rig.client()
+        task = await started(BACKGROUND["queue"](client))
+        client._channel.failover.era = 5
+        replace_cluster(era=era)
+        client.disturb(lambda exchange: "broken")
+        client.fault = lambda exchange: None
+        await asyncio.wait([task], timeout=5)
+        assert task.done() != bool(is_loading or (is_loading is None and not era))
+        await asyncio.wait([task], timeout=10)
+        assert task.done() != bool(is_loading)
+        monkeypatch.setattr(ClientAccess, "is_loading", lambda _: False)
+        with pytest.raises(WrongClusterError):
+            await asyncio.wait_for(task, 5)
+
+    monkeypatch.setattr("clusterconsensus.client.failover.LOADING_SECONDS", 8)
+    monkeypatch.setattr(ClientAccess, "is_loading", lambda _: is_loading)
+    simulate(main)
+
+
 @pytest.mark.parametrize("other", [{"related": False}, {"era": 0}])
 def test_a_client_moves_only_to_a_later_restore_of_its_own_cluster(replace_cluster, other):
     async def main(rig):

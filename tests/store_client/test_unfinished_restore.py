@@ -26,7 +26,7 @@ RESTORED = "later calls use the restored"
 OTHERS = ["unjoined", "unjoined 0.6.0", "down", "frozen"]
 
 
-async def start_restored(rig):
+async def start_restored(rig, *, keeps_tokens=False):
     """Restore a backup of ``a`` as the member ``r``, and start ``u``, which waits to be added."""
     await rig.stores["a"].participant.snapshot()
     old_id = rig.stores["a"].participant.status().cluster_id
@@ -41,7 +41,7 @@ async def start_restored(rig):
         cluster_id=descendant_id(old_id, "f" * 32),
         disk_id="e" * 32,
         segment_bytes=65536,
-        jump=TokenJump(now=0.0),
+        jump=None if keeps_tokens else TokenJump(now=0.0),
     )
     rig.disks["r"] = disk
     await rig.start("r", "ru", directory="/restored")
@@ -163,6 +163,23 @@ def test_many_concurrent_calls_fail_together_and_write_nothing(monkeypatch):
         errors = await asyncio.gather(*puts, return_exceptions=True)
         assert set(map(type, errors)) == {WrongClusterError}
         assert await client.get("k") == b"old"
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("keeps_tokens", [False, True])
+def test_loop_ends_if_a_restore_is_undone_or_keeps_its_tokens(keeps_tokens):
+    async def main(rig):
+        await rig.cluster("a")
+        await start_restored(rig, keeps_tokens=keeps_tokens)
+        before, after = "ar" if keeps_tokens else "ra"
+        client = await rig.client(before)
+        worker = await started(client.queue("q").run(print))
+        client.route = lambda address: after
+        client.disturb(lambda exchange: "broken")
+        client.fault = lambda exchange: None
+        with pytest.raises(WrongClusterError, match="create a new client"):
+            await asyncio.wait_for(worker, 5)
 
     simulate(main)
 

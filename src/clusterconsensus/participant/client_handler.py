@@ -120,6 +120,9 @@ class ParticipantClientHandler(Responder):
     def info(self) -> ClusterInfo:
         return self._access.info()
 
+    def is_loading(self) -> bool:
+        return self._access.is_loading()
+
     def note_certificate(self, client: str, period: Validity) -> None:
         self._access.certificates.note(client, period)
 

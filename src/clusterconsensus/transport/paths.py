@@ -76,10 +76,13 @@ class ClusterInfo(msgspec.Struct, frozen=True):
     election_seconds: float = 1.0
     era: int = 0
     """0 until the first restore. Every restore raises it, together with all fencing tokens."""
+    is_loading: bool | None = None
+    """Whether the member may not know the era yet. Only the refusal of a cluster id reports it."""
 
     def header(self) -> str:
         """Return the value of ``INFO_HEADER``."""
-        return f"{self.cluster_id};{self.feature_level};{self.election_seconds};{self.era}"
+        text = f"{self.cluster_id};{self.feature_level};{self.election_seconds};{self.era}"
+        return text if self.is_loading is None else f"{text};{self.is_loading:d}"
 
     @classmethod
     def parse(cls, header: str) -> ClusterInfo:
@@ -87,7 +90,8 @@ class ClusterInfo(msgspec.Struct, frozen=True):
         cluster_id, level, seconds, *rest = header.split(";")
         if not 0 < float(seconds) < float("inf"):
             raise ValueError(f"invalid election timeout {seconds!r}")
-        return cls(cluster_id, int(level), float(seconds), int(rest[0]) if rest else 0)
+        is_loading = rest[1] != "0" if len(rest) > 1 else None
+        return cls(cluster_id, int(level), float(seconds), int(rest[0]) if rest else 0, is_loading)
 
 
 def path_of(cluster: str, endpoint: str) -> str:

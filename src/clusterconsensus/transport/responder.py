@@ -56,6 +56,10 @@ class Responder:
         """Return the cluster information that accompanies each response."""
         return ClusterInfo()
 
+    def is_loading(self) -> bool:
+        """Return whether the member may not know its cluster's era yet."""
+        return False
+
     def note_certificate(self, client: str, period: Validity) -> None:
         """Record a client's certificate, so that its expiry can be reported."""
 
