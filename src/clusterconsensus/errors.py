@@ -210,7 +210,7 @@ class Refusal(ApplyError):  # noqa: N818 (it is expected, and no fault)
     A call or a query that raises ``SoldOut("no apples")`` raises that class in its caller, also on
     a client, and nothing is logged. As for any ``ApplyError``, nothing is rolled back.
 
-    Only the class and the message are sent: the caller's copy lacks other attributes, and its
+    The caller's copy has the class, the message and the attributes with small, plain values; its
     ``__init__`` does not run. A caller that has not imported the class gets the nearest base class
     below ``Refusal`` that it has, or else ``ApplyError`` for a call and ``QueryError`` for a query.
     """

@@ -6,6 +6,7 @@ import copy
 import pickle
 import sys
 from dataclasses import dataclass
+from decimal import Decimal
 from types import SimpleNamespace
 
 import attrs
@@ -196,7 +197,9 @@ def test_custom_state_refuses_changes_and_awaited_queries(tmp_path):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("define", [dataclass(frozen=True), attrs.frozen, attrs.define])
+@pytest.mark.parametrize(
+    "define", [dataclass(frozen=True), dataclass(slots=True), attrs.frozen, attrs.define]
+)
 def test_record_classes_arrive_and_can_be_printed(tmp_path, define):
     @define
     class Closed(Refusal):
@@ -215,8 +218,69 @@ def test_record_classes_arrive_and_can_be_printed(tmp_path, define):
             sends = (member.call, client.call, client.read)
             errors = [await error_of(send(Shop.enter)) for send in sends]
             assert described(errors) == [(Closed, "closed at 18")] * 3
+            assert [error.hour for error in errors] == [18] * 3
 
     run(main())
+
+
+def arrived(error):
+    """Return a refusal as a client gets it through a follower."""
+    [passed] = outcomes.unpack_batch(outcomes.batch([outcomes.failure(error)]), bytes)
+    sent = msgspec.json.encode(calls.failure(passed))
+    return calls.error(msgspec.json.decode(sent, type=calls.Failure))
+
+
+def test_class_keeps_its_constants_and_an_instance_can_override_them():
+    class Missing(Refusal):
+        kind, detail, status = "job", "there is no such job", 404
+
+    sent = Missing("x")
+    error = arrived(sent)
+    assert (error.kind, error.detail, error.status, str(error)) == ("job", sent.detail, 404, "x")
+    sent.detail, sent.status = "it was deleted", 410
+    assert (arrived(sent).detail, arrived(sent).status) == ("it was deleted", 410)
+
+
+def short_of(annotation, left):
+    body = {"__annotations__": {"left": annotation}, "left": 0, "__module__": __name__}
+    error = type("Short", (Refusal,), body)()
+    error.left, error.item = left, "pear"
+    return error
+
+
+@pytest.mark.parametrize(
+    ("annotation", "left"),
+    [
+        (int, 3),
+        (float, 3),
+        ("Undefined", {"a:\nb": [1.0, None, True]}),
+        (Decimal, Decimal("1.50")),
+        (tuple[bytes, ...], (b"x",)),
+        (set[int], {1, 2}),
+    ],
+)
+def test_plain_or_annotated_field_arrives_exactly(annotation, left, caplog):
+    assert repr(arrived(short_of(annotation, left)).left) == repr(left)
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize(
+    "left", [object(), (1,), {1: 2}, Decimal(1), "x" * 2000, [0] * 5000, "\udc80"], ids=type
+)
+def test_field_that_cannot_arrive_is_reported_once_if_its_default_stands_in(left, caplog):
+    sent = short_of(object, left)
+    sent.other = left
+    for error in (arrived(sent), arrived(sent)):
+        assert (error.item, hasattr(error, "other")) == ("pear", False)
+    [warning] = caplog.messages
+    assert warning.startswith("Short.left did not reach the caller")
+
+
+@pytest.mark.parametrize("line", ["{", '{"a":1}', '{"__dict__":[false,{"a":1}]}', '{"a":[true,1]}'])
+def test_invalid_fields_are_ignored(line):
+    names = f"{__name__}:SoldOut\n{line}"
+    error = calls.error(calls.Failure(code="apply", detail="no", kind="SoldOut", refusal=names))
+    assert (type(error), str(error), hasattr(error, "a")) == (SoldOut, "no", False)
 
 
 def test_other_exception_of_an_awaited_query_is_a_query_error(tmp_path):

@@ -1,4 +1,4 @@
-"""Carries a ``Refusal`` to its caller, as its message and the names of its classes.
+"""Carries a ``Refusal`` to its caller, as its message, the names of its classes and its fields.
 
 The receiver looks the names up among the subclasses of ``Refusal`` that it has defined. It imports
 nothing, and runs no constructor.
@@ -10,6 +10,7 @@ import sys
 from pathlib import PurePath
 from typing import NamedTuple, TypeVar
 
+from clusterconsensus.calls.refusal_fields import encode_fields, set_fields
 from clusterconsensus.errors import RECEIVED, ConsensusError, Refusal, blank_error
 
 ErrorT = TypeVar("ErrorT", bound=ConsensusError)
@@ -24,13 +25,15 @@ class Refused(NamedTuple):
     kind: str
     message: str
     classes: str
-    """A line ``module:name`` for its class, and for each base class below ``Refusal``."""
+    """A line ``module:name`` for its class, and for each base class below ``Refusal``.
+    A last line may hold its fields, which 0.9.0 skips like an unknown class."""
 
 
 def classes_of(refusal: Refusal) -> str:
-    """Return the names by which a receiver finds the class of a refusal."""
+    """Return the names by which a receiver finds the class of a refusal, and then its fields."""
     own = [kind for kind in type(refusal).__mro__ if Refusal in kind.__mro__[1:]]
-    return "\n".join(f"{_module_of(kind)}:{kind.__qualname__}" for kind in own or [Refusal])
+    names = [f"{_module_of(kind)}:{kind.__qualname__}" for kind in own or [Refusal]]
+    return "\n".join(filter(None, [*names, encode_fields(refusal)]))
 
 
 def marked(error: ErrorT, refused: Refused) -> ErrorT:
@@ -55,7 +58,9 @@ def with_own_class(error: ErrorT) -> ErrorT | Refusal:
         for name in refused.classes.split("\n"):
             if found := _find(name, known):
                 refusal = blank_error(found, refused.message)
-                vars(refusal).update(kind=refused.kind, detail=refused.message)
+                if found.kind is Refusal.kind:  # unless the class has its own
+                    vars(refusal)["kind"] = refused.kind
+                set_fields(refusal, refused.classes.rpartition("\n")[2])
                 return marked(refusal, refused)
     return error
 

@@ -44,7 +44,7 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True):
     If it was the first attempt, the change was not applied.
     """
     refusal: str | UnsetType = UNSET
-    """For a ``Refusal``: the names by which a Python client finds its class."""
+    """For a ``Refusal``: the names by which a Python client finds its class, and its fields."""
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
