@@ -111,6 +111,9 @@ APPEND_MANY_LEVEL = 9
 CLEAN_CONTEXT_LEVEL = 9
 """An application's state inherits no context variables, and no settings of ``decimal``."""
 
+OMITTED_CONSTANTS_LEVEL = 9
+"""A logged call omits all empty defaults, and its signature names all other constant ones."""
+
 REFUSAL_LEVEL = 9
 """The outcome of a ``Refusal`` names its classes (``calls.refusals``)."""
 

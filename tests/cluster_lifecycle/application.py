@@ -116,6 +116,18 @@ class DeployedApplication(MachineApplication):
     async def count(self):
         return await self.participant.call(self.app.Shop.count)
 
+    async def omit(self):
+        await self.participant.call(self.app.Shop.place, {"cents": 1})
+        return await self.participant.read(
+            lambda shop: [[each.note, each.regions.copy()] for each in shop.orders]
+        )
+
+    async def refuse(self):
+        try:
+            await self.participant.call(self.app.Shop.refuse)
+        except self.app.Short as refusal:
+            return refusal.left
+
     async def lead(self):
         await self.participant.ping_master()
         await self.participant.transfer_master(self.participant.member.id)

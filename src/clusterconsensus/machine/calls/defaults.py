@@ -4,7 +4,7 @@ A logged value arrives like a given one, which a record may convert, change or r
 logged only if the record that they give is exactly the record that the plain data gives. The
 exception is a value from a clock or from chance, which no member could compute again.
 
-Constants are never logged, and plain defaults of integers and text count as constants.
+Constants are recorded instead; ``recorded_defaults`` decides which defaults count as such.
 
 The defaults of a method's own parameters are logged in its ``Signature`` instead.
 """
@@ -14,29 +14,32 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import is_dataclass
-from datetime import date, datetime, time
+from datetime import datetime
 from enum import IntEnum
 from functools import lru_cache, partial
 from itertools import chain
-from typing import Any, TypeVar, get_origin
-from uuid import UUID
+from typing import Any, TypeVar
 
 import msgspec
 
 from clusterconsensus.codec import MsgpackCodec
-from clusterconsensus.codec.containers import COLLECTIONS, option_of
 from clusterconsensus.codec.models import convert, encode
 from clusterconsensus.codec.nesting import SIMPLE
-from clusterconsensus.codec.records import is_model
+from clusterconsensus.codec.records import has_hook, is_model
 from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.machine.calls.methods import CODEC_ERRORS, Arguments, Method
+from clusterconsensus.machine.calls.recorded_defaults import (
+    TIMES_AND_IDS,
+    constant_of,
+    must_log,
+    options_in,
+)
 from clusterconsensus.machine.calls.sameness import (
     attributes,
     deviates,
     encode_value,
     is_close,
     is_same,
-    parts,
     varies,
 )
 from clusterconsensus.machine.fields import Field, record_fields, types_in
@@ -44,13 +47,6 @@ from clusterconsensus.machine.snapshots.evolution import Adapter, as_array
 from clusterconsensus.machine.snapshots.slots import Record, Slot
 from clusterconsensus.machine.snapshots.writer import Writer
 from clusterconsensus.state import Codec
-
-_TIMES_AND_IDS = (float, bytes, UUID, date, datetime, time)
-"""The types of plain defaults that an import may compute, as in ``started: float = time()``."""
-
-_EMPTY_FACTORIES = (bool, list, dict, set, frozenset, tuple, *COLLECTIONS)
-
-_HOOKS = ("__post_init__", "__attrs_pre_init__", "__attrs_post_init__")
 
 _decode = msgspec.msgpack.Decoder().decode
 
@@ -93,7 +89,7 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
 
     def can_log_complete(is_equal: Comparison) -> bool:
         with suppress(Exception):  # validators may raise anything
-            return not _has_option(wanted) and is_equal(arrived(complete), wanted)
+            return not options_in(wanted) and is_equal(arrived(complete), wanted)
         return False
 
     filler, wanted = _Filler(is_as_sent), ((None, *bound[0][1:]), bound[1])
@@ -149,20 +145,14 @@ def _constants_of(method: Method) -> dict[str, list[Any]]:
             return {}  # some fields are unknown here, or missing from the encoded arguments
         for field in (each for each in record_fields(kind) or () if not each.is_required):
             may_be_computed = any(
-                each in _TIMES_AND_IDS and not (each in SIMPLE and is_model(kind))
+                each in TIMES_AND_IDS and not (each in SIMPLE and is_model(kind))
                 for each in types_in(field.annotation)
             )
-            if not (declared := _declared(field)) or (may_be_computed and _decode(declared)):
+            if not (declared := constant_of(field)) or (may_be_computed and _decode(declared)):
                 varying.add(field.key)
             else:
                 found.setdefault(field.key, []).append(_decode(declared))
     return {key: values for key, values in found.items() if key not in varying}
-
-
-def _declared(field: Field) -> bytes:
-    """Return the encoded default of a field, or nothing if a factory may compute it."""
-    is_empty = (get_origin(field.factory) or field.factory) in _EMPTY_FACTORIES
-    return encode_value(field.factory()) if is_empty else field.full_default
 
 
 @lru_cache(maxsize=1024)
@@ -172,7 +162,7 @@ def _takes_inherited_defaults(method: Method) -> bool:
     A decoded dataclass reads a plain default from its class, and msgspec then omits that field.
     """
     return any(
-        type(default := getattr(kind, field.name, None)) in _TIMES_AND_IDS and default
+        type(default := getattr(kind, field.name, None)) in TIMES_AND_IDS and default
         for kind in filter(is_dataclass, types_in(*method.annotations.values()))
         for field in record_fields(kind) or ()
     )
@@ -226,12 +216,12 @@ class _Filler(Adapter):
 
     def _has_only_constants(self, record: Record, data: Data, made: Any) -> bool:
         """Return whether the omitted fields hold their declared values, whatever is given."""
-        if not self._is_as_sent and _has_hook(record.kind):
+        if not self._is_as_sent and has_hook(record.kind):
             return False
         held = attributes(made)
         with suppress(*CODEC_ERRORS):  # not encodable
             return all(
-                _declared(field) == encode_value(held[field.name])
+                constant_of(field) == encode_value(held[field.name])
                 for key, field in record.fields.items()
                 if key not in data
             )
@@ -257,18 +247,6 @@ class _Filler(Adapter):
                 f"cannot be logged: {error}"
             ) from None
         return plain
-
-
-def _has_hook(kind: Any) -> bool:
-    """Return whether code of a record type can set a field that was omitted."""
-    if not is_model(kind):
-        return any(hasattr(kind, name) for name in _HOOKS)
-    return bool(
-        kind.__pydantic_decorators__.model_validators
-        or kind.__pydantic_post_init__
-        or kind.model_config.get("validate_default")
-        or any(each.validate_default for each in kind.model_fields.values())
-    )
 
 
 def _with_unchanged_values(record: Record, data: Data, is_equal: Comparison) -> Data:
@@ -315,7 +293,7 @@ def _omitted_values(record: Record, data: Data, made: Any) -> Data:
     for key, field in record.fields.items():
         if key not in data:
             with suppress(*CODEC_ERRORS):  # not encodable
-                if _may_differ(record, field, held[field.name]):
+                if must_log(record.kind, field, held[field.name]):
                     values[key] = _to_log(field, held[field.name])
     return values
 
@@ -341,20 +319,3 @@ def _build(record: Record, data: Data) -> Any:
     return convert(
         _decode(encode(as_array(record, data) if record.is_array else data)), record.full_type
     )
-
-
-def _has_option(value: Any) -> bool:
-    """Return whether logging a value would lose a ``maxlen`` or a factory."""
-    return option_of(value) is not None or any(map(_has_option, parts(value)))
-
-
-def _may_differ(record: Record, field: Field, value: Any) -> bool:
-    """Return whether another member could give an omitted field another value."""
-    if _has_option(value) or (type(value) in COLLECTIONS and not value):
-        return False  # 0.7.0 accepts a collection only as an omitted field
-    if encode_value(value) != _declared(field):
-        return True
-    if is_model(record.kind) and type(value) in SIMPLE:
-        return False  # a partial update relies on ``model_fields_set``
-    is_time_or_id = type(value) in _TIMES_AND_IDS and bool(value)
-    return is_time_or_id and type(value) in types_in(field.annotation)

@@ -17,11 +17,12 @@ import msgspec
 
 from clusterconsensus.codec.models import decode_as, encode_canonical
 from clusterconsensus.errors import ReplayError
-from clusterconsensus.levels import CHECKED_LEVEL
+from clusterconsensus.levels import CHECKED_LEVEL, OMITTED_CONSTANTS_LEVEL
 from clusterconsensus.machine import base
 from clusterconsensus.machine.base import REJECTED, Machine, RejectedCallError
 from clusterconsensus.machine.calls.defaults import with_defaults
-from clusterconsensus.machine.calls.methods import Method, Signature
+from clusterconsensus.machine.calls.methods import Method, Signature, decode_signature
+from clusterconsensus.machine.calls.recorded_defaults import Defaults
 from clusterconsensus.machine.fields import encode_default, layout_of
 from clusterconsensus.machine.snapshots.attributes import DECODE_ERRORS
 from clusterconsensus.machine.snapshots.clock_checks import hint_for
@@ -32,6 +33,10 @@ from clusterconsensus.util.clean_context import clean_context
 from clusterconsensus.util.printable import printable
 
 MAX_REASON_CHARACTERS = 500
+
+_DEFAULTS = "="
+"""Follows a method's name in the key of its ``Defaults``. They are not part of its signature, which
+a member of 0.9.0 would then take for that of another class."""
 
 
 def screen(state: Machine, codec: Codec, data: bytes) -> bytes:
@@ -66,23 +71,30 @@ def objection(state: Machine, codec: Codec, data: bytes, signatures: bytes) -> s
     try:
         change = codec.decode_change(data)
         if is_call(change):
-            clean_context().run(base.resolve, state, change, _signature(change, signatures))
+            clean_context().run(base.resolve, state, change, *_signature(change, signatures))
     except Exception as error:
         return printable(str(error) or type(error).__name__, MAX_REASON_CHARACTERS)
     return ""
 
 
+def signatures_of(name: str, method: Method) -> list[tuple[str, bytes]]:
+    """Return the items that a method adds to the signatures of a group."""
+    items = [(name, method.encoded_signature), (name + _DEFAULTS, method.encoded_defaults)]
+    return [(key, data) for key, data in items if data]
+
+
 @lru_cache(maxsize=64)
-def _decode_signatures(data: bytes) -> dict[str, bytes]:
-    return msgspec.msgpack.decode(data, type=dict[str, bytes])
+def _decode_signatures(data: bytes) -> dict[str, tuple[bytes, bytes]]:
+    items = msgspec.msgpack.decode(data, type=dict[str, bytes])
+    return {name: (each, items.get(name + _DEFAULTS, b"")) for name, each in items.items()}
 
 
-def _signature(change: Any, signatures: bytes) -> bytes:
-    """Return the signature that was logged with a call's group, or b""."""
+def _signature(change: Any, signatures: bytes) -> tuple[bytes, bytes]:
+    """Return the signature and the defaults that were logged with a call's group, or b""."""
     match change:
         case [str(name), _, _] if signatures:
-            return _decode_signatures(signatures).get(name, b"")
-    return b""
+            return _decode_signatures(signatures).get(name, (b"", b""))
+    return b"", b""
 
 
 class Description(msgspec.Struct, frozen=True):
@@ -90,6 +102,7 @@ class Description(msgspec.Struct, frozen=True):
 
     initial: dict[str, bytes]
     methods: dict[str, Signature]
+    defaults: dict[str, Defaults] = {}
 
 
 class Guard:
@@ -108,6 +121,7 @@ class Guard:
         self.description = Description(
             {name: encode_default(value) for name, value in vars(machine).items()},
             {name: method.signature for name, method in self._methods.items()},
+            {name: method.recorded_defaults for name, method in self._methods.items()},
         )
         self._layouts = {
             name: f"{name}:{layout_of(annotation)}"
@@ -123,7 +137,7 @@ class Guard:
     def apply(self, change: Any, context: Context, signatures: bytes, *, verify: bool) -> Any:
         """Apply a change like ``Machine.apply``. Without ``verify``, skip it if it does not fit."""
         try:
-            method, bound = base.resolve(self._machine, change, _signature(change, signatures))
+            method, bound = base.resolve(self._machine, change, *_signature(change, signatures))
         except MemoryError:
             raise
         except Exception as error:
@@ -145,10 +159,9 @@ class Guard:
         if not is_call(change):
             return
         name, args, named = change
-        signature = _signature(change, signatures)
-        written = None if self.previous is None else self.previous.methods.get(name)
+        signature, defaults = _signature(change, signatures)
         try:
-            method, _ = base.resolve(self._machine, change, signature)
+            method, _ = base.resolve(self._machine, change, signature, defaults)
         except Exception as error:
             if level < CHECKED_LEVEL and has_checksum:
                 return
@@ -157,13 +170,20 @@ class Guard:
             self._suspects.setdefault(name, (args, named, self._mismatch(name, error)))
             return
         self._called.add(name)
-        if signature or written == method.signature:
-            return
         try:
-            if written is not None and (changed := method.changed_defaults(written, args, named)):
-                raise TypeError(f"the default of {min(changed)!r} has changed")
-            if written is not None or (level < CHECKED_LEVEL and not self._is_client(session)):
-                method.bind_as(written, self._machine, args, named)
+            if signature:
+                is_other = signature != method.encoded_signature
+                if is_other and not defaults and level >= OMITTED_CONSTANTS_LEVEL:
+                    signed = decode_signature(signature)
+                    if lost := method.lost_defaults(signed):
+                        method.bind_as(signed, lost, self._machine, args, named)
+            elif self.previous is not None and name in self.previous.methods:
+                written = self.previous.methods[name]
+                recorded = self.previous.defaults.get(name, {})
+                if written != method.signature or recorded not in ({}, method.recorded_defaults):
+                    method.check_as(written, recorded, args, named)
+            elif level < CHECKED_LEVEL and not self._is_client(session):
+                method.check_as(None, {}, args, named)
         except base.BIND_ERRORS as error:
             raise self._mismatch(name, error) from error
 

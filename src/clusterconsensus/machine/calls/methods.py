@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
-from copy import copy
+from copy import copy, deepcopy
 from types import GenericAlias
 from typing import Any, TypeVar
 
@@ -30,6 +30,8 @@ from clusterconsensus.codec.records import is_model
 from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.errors import ApplyError
 from clusterconsensus.levels import COLLECTIONS_LEVEL, EXACT_RESULTS_LEVEL
+from clusterconsensus.machine.calls.changed_defaults import CallAdapter
+from clusterconsensus.machine.calls.recorded_defaults import Default, Defaults, defaults_in
 from clusterconsensus.machine.calls.results import loose_defaults, with_fields, with_level_4_fields
 from clusterconsensus.machine.fields import (
     Fields,
@@ -50,6 +52,8 @@ CODEC_ERRORS = (*DECODE_ERRORS, OverflowError, RecursionError)
 
 QUERY_MARK = "_clusterconsensus_query"
 """The attribute of a function that is marked with ``@query``."""
+
+_MAY_BE_EMPTY = (b"", encode([]), encode({}), encode(False))
 
 _decode = msgspec.msgpack.Decoder().decode
 
@@ -179,6 +183,10 @@ class Method:
         self.encoded_signature = msgspec.msgpack.encode(self._detailed_signature())
         self.own_signatures = (self.encoded_signature, msgspec.msgpack.encode(self.signature))
         """The encodings that this version of the method has in the log."""
+        self._defaults, self.recorded_defaults = defaults_in(*self.annotations.values())
+        self.encoded_defaults = encode(self.recorded_defaults) if self.recorded_defaults else b""
+        """The defaults that are logged beside the signature, which does not describe them."""
+        self._takes_models = any(map(is_model, taken))
         self._positional_types = [self.annotations.get(name) for name in self.signature.positional]
         self._simple_counts = set()
         """The numbers of positional arguments that make a valid call by themselves."""
@@ -189,7 +197,7 @@ class Method:
 
     def _detailed_signature(self) -> Signature:
         arguments = GenericAlias(tuple, tuple(self.annotations.values()))
-        records = records_in(arguments, full_defaults=True)
+        records = self._records = records_in(arguments, full_defaults=True)
         has_arrays = any(
             getattr(getattr(kind, "__struct_config__", None), "array_like", False)
             for kind in types_in(arguments)
@@ -242,43 +250,91 @@ class Method:
 
     def bind_as(
         self,
-        written: Signature | None,
+        written: Signature,
+        defaults: Defaults,
         machine: object,
         args: Sequence[Any],
         named: Mapping[str, Any],
     ) -> Arguments:
-        """Bind a call that was made for another signature (None if unknown), with its defaults.
+        """Bind a call that was made for another signature, with its defaults.
 
         Raises:
             TypeError, msgspec.ValidationError: the call would fail or change its meaning.
         """
-        if written is not None:
-            check_order(written, self.signature, len(args))
-            named = {**named, **self.changed_defaults(written, args, named)}
-        bound = self._python.bind(machine, *args, **named)
-        writer = Writer(
-            None if written is None else written.fields,
-            self.signature.fields,
-            self._retired,
-            written.arguments if isinstance(written, DetailedSignature) else None,
-        )
-        adapter = Adapter(writer, *self.annotations.values())
-        self._adapt(adapter, bound)
-        # An unchanged class also drops fields: those of a subclass, or extra keys of a dict.
-        if written is not None or adapter.may_have_renamed_field:
-            adapter.check()
+        check_order(written, self.signature, len(args))
+        named = {**named, **self.changed_defaults(written, args, named)}
+        adapter = self._adapter_for(written, defaults)
+        bound = self._bind_plain(adapter, machine, args, named)
+        adapter.check()
+
+        def trial() -> Any:
+            copies = deepcopy((args, named))  # validators may change their input
+            return self._convert(self._bind_plain(adapter, None, *copies)).arguments
+
+        if adapter.refusal and self._takes_models and not adapter.is_unnoticed(trial):
+            raise adapter.refusal
         self._convert(bound)
         return bound.args, bound.kwargs
 
-    def _adapt(self, adapter: Adapter, bound: inspect.BoundArguments) -> None:
+    def check_as(
+        self,
+        written: Signature | None,
+        defaults: Defaults,
+        args: Sequence[Any],
+        named: Mapping[str, Any],
+    ) -> None:
+        """Check a call for another signature (None if unknown) that gets this version's defaults.
+
+        Raises:
+            TypeError: the call would change its meaning.
+        """
+        if written is None:
+            unknown = Adapter(Writer(None, self.signature.fields, self._retired))
+            self._bind_plain(unknown, None, args, named)
+            # An unchanged class also drops fields: those of a subclass, or extra keys of a dict.
+            if unknown.may_have_renamed_field:
+                unknown.check()
+            return
+        if changed := self.changed_defaults(written, args, named):
+            raise TypeError(f"the default of {min(changed)!r} has changed")
+        check_order(written, self.signature, len(args))
+        adapter = self._adapter_for(written, defaults)
+        self._bind_plain(adapter, None, args, named)
+        adapter.check()
+        if adapter.refusal:
+            raise adapter.refusal
+
+    def lost_defaults(self, written: DetailedSignature) -> Defaults:
+        """Return, as unknown, the defaults that a signature of 0.9.0 lacks and that have changed.
+
+        That release left out ``list[str]`` and other empty defaults, and named all other constants.
+        """
+        lost: Defaults = {}
+        for name, fields in self._records.items():
+            for key, default in fields.items():
+                before = [each.get(key) for each in written.arguments.values()]
+                is_only = written.fields.get(key) == [b""] and len(self._defaults[key]) == 1
+                if is_only and not any(before) and default not in _MAY_BE_EMPTY:
+                    lost[key] = [(name, Default())]
+        return lost
+
+    def _adapter_for(self, written: Signature, defaults: Defaults) -> CallAdapter:
+        records = written.arguments if isinstance(written, DetailedSignature) else None
+        writer = Writer(written.fields, self.signature.fields, self._retired, records)
+        return CallAdapter(writer, defaults, self._defaults, *self.annotations.values())
+
+    def _bind_plain(
+        self, adapter: Adapter, machine: object, args: Sequence[Any], named: Mapping[str, Any]
+    ) -> inspect.BoundArguments:
+        bound = self._python.bind(machine, *args, **named)
         for name, value in bound.arguments.items():
             if name in self.annotations and type(value) not in SIMPLE:
                 bound.arguments[name] = adapter.adapt(value, self.annotations[name])
+        return bound
 
     def adapted(self, adapter: Adapter, args: Sequence[Any], named: Mapping[str, Any]) -> list[Any]:
         """Adapt plain arguments. Named ones stay named, for another version of the method."""
-        bound = self._python.bind(None, *args, **named)
-        self._adapt(adapter, bound)
+        bound = self._bind_plain(adapter, None, args, named)
         by_name = bound.arguments | bound.kwargs
         return [list(bound.args[1 : len(args) + 1]), {name: by_name[name] for name in named}]
 

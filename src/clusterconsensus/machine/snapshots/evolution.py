@@ -45,7 +45,7 @@ class Adapter:
         Raises:
             TypeError: the items of an ``array_like`` Struct cannot be assigned to its fields.
         """
-        return self._adapt(data, Slot([(annotation, {})]))
+        return self.adapt_part(data, Slot([(annotation, {})]))
 
     def check(self) -> None:
         """Raise ``TypeError`` if the data of a field was lost, or a default has changed."""
@@ -57,7 +57,8 @@ class Adapter:
         """Whether one record type had both unknown and omitted fields."""
         return not self._with_unknown.isdisjoint(self._with_omitted)
 
-    def _adapt(self, data: Any, slot: Slot) -> Any:
+    def adapt_part(self, data: Any, slot: Slot) -> Any:
+        """Adapt the data at one position of a value."""
         if (
             slot.is_leaf
             or not isinstance(data, _CONTAINERS)
@@ -67,15 +68,15 @@ class Adapter:
         if isinstance(data, dict):
             if records := self._closest(data, slot):
                 return self.adapt_record(data, records, slot)
-            keys = [self._adapt(key, slot.key()) for key in data]
-            values = [self._adapt(part, slot.value()) for part in data.values()]
+            keys = [self.adapt_part(key, slot.key()) for key in data]
+            values = [self.adapt_part(part, slot.value()) for part in data.values()]
             if all(map(operator.is_, [*keys, *values], [*data, *data.values()])):
                 return data
             return type(data)(zip(keys, values, strict=True))
         for record in slot.records:
             if record.is_array and list(data[: len(record.tag)]) == list(record.tag.values()):
-                return _same_or(self._adapt_array(data, record, slot), data)
-        return _same_or([self._adapt(part, slot.item(n)) for n, part in enumerate(data)], data)
+                return self._adapt_array(data, record, slot)
+        return _same_or([self.adapt_part(part, slot.item(n)) for n, part in enumerate(data)], data)
 
     def _closest(self, data: Mapping[Any, Any], slot: Slot) -> list[Record]:
         """Return the record types of a union that fit a dict best. They lack the same keys."""
@@ -109,12 +110,14 @@ class Adapter:
         for key, part in data.items():
             if key in record.fields:
                 is_container = isinstance(part, _CONTAINERS)
-                adapted[key] = self._adapt(part, slot.field(records, key)) if is_container else part
+                adapted[key] = (
+                    self.adapt_part(part, slot.field(records, key)) if is_container else part
+                )
             elif key in record.tag or not self.drops(record, key, part):
                 adapted[key] = part
         for key in record.fields:
             if key not in data:
-                adapted.update(self._omitted(record, key))
+                adapted.update(self.omitted(record, key))
         if len(adapted) == len(data) and all(adapted.get(key, ...) is data[key] for key in data):
             return data
         return adapted
@@ -140,20 +143,21 @@ class Adapter:
         # A model that ignores the key may still read it in a validator.
         return (is_field or is_disposable) and record.extra != "ignore"
 
-    def _omitted(self, record: Record, key: str) -> dict[str, Any]:
+    def omitted(self, record: Record, key: str) -> dict[str, Any]:
         """Return the writer's default of a field that it omitted, if this version has another."""
         self._with_omitted.add(record.kind)
         defaults = self._writer.changed_defaults(record, record.fields[key])
         if len(defaults) == 1 and omits_defaults(record.kind):
             return {key: _decode(defaults[0])}
         if defaults:
-            self._note(f"the default of the field {record.name}.{key} has changed")
+            self._note(str(changed_default(record, key)))
         return {}
 
-    def _adapt_array(self, data: Sequence[Any], record: Record, slot: Slot) -> list[Any]:
+    def _adapt_array(self, data: Sequence[Any], record: Record, slot: Slot) -> Any:
         items = data[len(record.tag) :]
         named = name_items(record, items, self._writer, self._earlier_than(record.kind))
-        return as_array(record, self.adapt_record(named, [record], slot))
+        adapted = self.adapt_record(named, [record], slot)
+        return _same_or(as_array(record, adapted), data) if isinstance(adapted, dict) else adapted
 
     def _earlier_than(self, kind: Any) -> set[str]:
         """Return the field names of the record types that precede one in ``Fields``."""
@@ -166,6 +170,14 @@ class Adapter:
 
     def _note(self, problem: str) -> None:
         self._problem = self._problem or problem
+
+
+def changed_default(record: Record, key: str) -> TypeError:
+    """Return the error for an omitted field that cannot get the default of another version."""
+    return TypeError(
+        f"the default of the field {record.name}.{key} has changed, and the other version's "
+        "cannot be used: follow the steps in docs/versions.md#changing-a-default"
+    )
 
 
 def _same_or(parts: list[Any], data: Any) -> Any:

@@ -78,6 +78,7 @@ class Slot:
 
     def __init__(self, annotations: Iterable[Scoped]) -> None:
         self.records: list[Record] = []
+        self.named_tuples: list[Record] = []
         self.takes_any_dict = False
         """Whether a dict may also stand for something other than a record."""
         self._keys: list[Scoped] = []
@@ -100,6 +101,7 @@ class Slot:
             inner = dict(zip(getattr(kind, "__parameters__", ()), arguments, strict=False))
             if issubclass(kind, tuple):
                 self._tuples.append([(field.annotation, inner) for field in fields])
+                self.named_tuples.append(Record(kind, inner))
             else:
                 self.records.append(Record(kind, inner))
         elif issubclass(kind, Mapping):

@@ -29,7 +29,7 @@ from clusterconsensus.consensus.sessions import (
 )
 from clusterconsensus.consensus.types import ITSELF, Incarnation, Role, member_id_of
 from clusterconsensus.machine.base import REJECTED, Machine, methods_of
-from clusterconsensus.machine.calls.guard import MAX_REASON_CHARACTERS, objection
+from clusterconsensus.machine.calls.guard import MAX_REASON_CHARACTERS, objection, signatures_of
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.util.printable import printable
 
@@ -75,7 +75,7 @@ class DeployGate:
         self._machine = state if isinstance(state, Machine) and applier.guarded_apply else None
         self.is_active = self._machine is not None
         methods = {} if self._machine is None else methods_of(type(self._machine))
-        self._signatures = {name: method.encoded_signature for name, method in methods.items()}
+        self._signatures = {name: signatures_of(name, method) for name, method in methods.items()}
         self._queue: deque[Submission] = deque()
         self._queued_bytes = 0
         self._number = host.first_number
@@ -101,7 +101,8 @@ class DeployGate:
             with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
                 names[_split_call(data)[0]] = None
         own = self._signatures
-        signatures = msgspec.msgpack.encode({name: own[name] for name in names if name in own})
+        items = {key: data for name in names if name in own for key, data in own[name]}
+        signatures = msgspec.msgpack.encode(items)
         return signatures if len(group.body) + len(signatures) <= self._max_bytes else b""
 
     # -- a voter's side

@@ -1,0 +1,152 @@
+"""Gives the omitted fields of a call the defaults of the version that received it.
+
+A record treats a given value unlike a default: it converts and validates it, and a model marks it
+as set. So such a record is built here and then corrected. If it could still differ from the record
+of the other version, the call is refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from copy import deepcopy
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.codec.canonical import force_setattr
+from clusterconsensus.codec.models import convert
+from clusterconsensus.codec.records import has_hook, is_model, omits_defaults
+from clusterconsensus.machine.calls.recorded_defaults import Default, Defaults, default_of, rebuild
+from clusterconsensus.machine.calls.sameness import attributes, is_close, is_same
+from clusterconsensus.machine.fields import Field
+from clusterconsensus.machine.snapshots.evolution import Adapter, as_array, changed_default
+from clusterconsensus.machine.snapshots.slots import Record, Slot
+from clusterconsensus.machine.snapshots.writer import Writer
+
+_decode = msgspec.msgpack.Decoder().decode
+
+Data = dict[Any, Any]
+"""The plain data of a record."""
+
+
+class CallAdapter(Adapter):
+    """An adapter that builds the records of one call whose omitted fields had other defaults.
+
+    Arguments:
+        written: The defaults that the other version recorded beside its signature.
+        own: All defaults of this version.
+    """
+
+    def __init__(self, writer: Writer, written: Defaults, own: Defaults, *annotations: Any) -> None:
+        super().__init__(writer, *annotations)
+        self._written, self._own = written, own
+        self._changes: dict[tuple[Any, str], Default | None] = {}
+        self._complete: Callable[[Record, Data, dict[str, bytes]], Any] = _build
+        self._is_equal = is_same
+        self.refusal: TypeError | None = None
+        """The error that names a changed default, if the call relies on one."""
+
+    def adapt_part(self, data: Any, slot: Slot) -> Any:
+        """See ``Adapter``. A named tuple cannot get another default."""
+        for record in slot.named_tuples if isinstance(data, list) else ():
+            for key in list(record.fields)[len(data) :]:
+                if self._change(record, key):
+                    raise changed_default(record, key)
+        return super().adapt_part(data, slot)
+
+    def omitted(self, record: Record, key: str) -> Data:
+        """Leave the field to ``adapt_record``."""
+        return {}
+
+    def adapt_record(self, data: Data, records: list[Record], slot: Slot) -> Any:
+        """See ``Adapter``."""
+        data, record = super().adapt_record(data, records, slot), records[0]
+        changed = {}
+        for key in record.fields:
+            if key not in data and (default := self._change(record, key)):
+                self.refusal = changed_default(record, key)
+                if omits_defaults(record.kind) and default.data and not default.options:
+                    data = data | {key: _decode(default.data)}  # the caller may have given it
+                elif default.is_exact:
+                    changed[key] = default.data
+                else:
+                    raise self.refusal
+        try:
+            return self._complete(record, data, changed) if changed else data
+        except (TypeError, ValueError, msgspec.ValidationError) as error:
+            raise changed_default(record, min(changed)) from error
+
+    def is_unnoticed(self, bind: Callable[[], Any]) -> bool:
+        """Return whether validators treat the built records like plain data that omits the fields.
+
+        Only this version's defaults can be tried in both ways. ``bind`` must use this adapter.
+        """
+        results: list[Any] = [None, None]
+        for index, complete in enumerate([self._with_own_defaults, self._without_own_defaults]):
+            self._complete = complete
+            with suppress(Exception):  # the call may be invalid with these defaults
+                results[index] = bind()
+        return self._is_equal(*results)
+
+    def _with_own_defaults(self, record: Record, data: Data, changed: dict[str, bytes]) -> Any:
+        own = {key: default_of(record.fields[key]) for key in changed}
+        exact = {key: each.data for key, each in own.items() if each.is_exact}
+        return _build(record, data, changed | exact)
+
+    def _without_own_defaults(self, record: Record, data: Data, changed: dict[str, bytes]) -> Data:
+        for key, default in changed.items():
+            if not default_of(record.fields[key]).is_exact:
+                data, self._is_equal = data | {key: _decode(default)}, is_close
+        return data
+
+    def _change(self, record: Record, key: str) -> Default | None:
+        """Return the other version's default of a field, or None if it has not changed."""
+        if (record.kind, key) not in self._changes:
+            find = self._recorded_change if key in self._written else self._change_in_signature
+            self._changes[record.kind, key] = find(record, record.fields[key])
+        return self._changes[record.kind, key]
+
+    def _recorded_change(self, record: Record, field: Field) -> Default | None:
+        before, now = self._written[field.key], self._own.get(field.key, [])
+        common = dict(before).keys() & dict(now).keys()
+
+        def candidates(defaults: list[tuple[str, Default]]) -> list[Default]:
+            if record.name in common:
+                return [each for name, each in defaults if name == record.name]
+            return [each for name, each in defaults if name not in common]  # it may be renamed
+
+        old, new = candidates(before), candidates(now)
+        own = default_of(field)
+        if old == new or all((each.data, each.options) == (own.data, own.options) for each in old):
+            return None
+        return old[0] if len(set(old)) == 1 else Default()
+
+    def _change_in_signature(self, record: Record, field: Field) -> Default | None:
+        writer = self._writer
+        if not (found := writer.changed_defaults(record, field)):
+            return None
+        is_only = len(writer.fields.get(field.key, ())) == 1 and not writer.surplus(field.key)
+        is_certain = is_only or record.name in writer.records
+        # Releases up to 0.9.0 did not record whether a default is exact, so judge by the new one.
+        own = default_of(field)
+        is_exact = is_certain and (own.is_exact or not own.data)
+        return Default(found[0], is_exact) if len(found) == 1 else Default()
+
+
+def _build(record: Record, data: Data, defaults: dict[str, bytes]) -> Any:
+    """Build a record as if it had other defaults, or raise ``TypeError``."""
+    given = deepcopy(data) | {key: _decode(each) for key, each in defaults.items()}
+    made = convert(as_array(record, given) if record.is_array else given, record.full_type)
+    for key, default in defaults.items():
+        field = record.fields[key]
+        if is_model(record.kind):
+            arrived = attributes(made)[field.name]
+            made.model_fields_set.discard(field.name)
+        else:
+            arrived = convert(_decode(default), field.annotation)  # as ``__post_init__`` got it
+        if not is_same(arrived, wanted := rebuild(field, default)):
+            if arrived != wanted or has_hook(record.kind):
+                raise TypeError(f"{field.name} would not arrive unchanged")
+            force_setattr(made, field.name, wanted)
+    return made

@@ -1,0 +1,109 @@
+"""Decides whether the default of an omitted field is logged with its call, or recorded.
+
+A value that can differ between members is logged (``must_log``). Every other default is recorded
+for the version that received the call: in its ``Signature`` if that describes it fully, and
+otherwise in its ``Defaults``. A default that is neither logged nor known is recorded as unknown.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import date, datetime, time
+from typing import Any, get_origin
+from uuid import UUID
+
+import msgspec
+
+from clusterconsensus.codec.containers import COLLECTIONS, any_collection, option_of
+from clusterconsensus.codec.models import convert
+from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.records import is_model
+from clusterconsensus.machine.calls.sameness import encode_value, is_same, parts
+from clusterconsensus.machine.fields import NO_DEFAULT, Field, fields_in, record_fields, types_in
+
+TIMES_AND_IDS = (float, bytes, UUID, date, datetime, time)
+"""The types of plain defaults that an import may compute, as in ``started: float = time()``."""
+
+_EMPTY_FACTORIES = (bool, list, dict, set, frozenset, tuple, *COLLECTIONS)
+
+
+class Default(msgspec.Struct, frozen=True, array_like=True):
+    """The default of a field in one version of a class."""
+
+    data: bytes = NO_DEFAULT
+    is_exact: bool = False
+    """Whether ``rebuild`` returns exactly the default."""
+    options: tuple[str, ...] = ()
+    """The ``maxlen`` or the factory of each collection in it, which ``data`` lacks."""
+
+
+Defaults = dict[str, list[tuple[str, Default]]]
+"""For some field names, the name of each record type that has such a field, and its default."""
+
+decode_defaults = msgspec.msgpack.Decoder(Defaults).decode
+
+
+def must_log(kind: Any, field: Field, value: Any) -> bool:
+    """Return whether another member could give an omitted field of a record type another value."""
+    if _stays_omitted(value):
+        return False
+    if encode_value(value) != constant_of(field):
+        return True
+    if is_model(kind) and type(value) in SIMPLE:
+        return False  # a partial update relies on ``model_fields_set``
+    is_time_or_id = type(value) in TIMES_AND_IDS and bool(value)
+    return is_time_or_id and type(value) in types_in(field.annotation)
+
+
+def default_of(field: Field) -> Default:
+    """Describe the value that a field has if it was omitted, and ``must_log`` left it so."""
+    is_constant = not callable(field.factory) or constant_of(field)
+    if not field.is_required and (is_constant or any_collection(types_in(field.annotation))):
+        with suppress(Exception):  # a factory may need arguments, or the value has no encoding
+            value = field.factory() if callable(field.factory) else field.plain_default
+            if is_constant or (_stays_omitted(value) and is_same(value, field.factory())):
+                data, options = encode_value(value), options_in(value)
+                return Default(data, not options and is_same(rebuild(field, data), value), options)
+    return Default()
+
+
+def defaults_in(*annotations: Any) -> tuple[Defaults, Defaults]:
+    """Return all defaults of the records in annotations, and those that ``Fields`` cannot give."""
+    found: Defaults = {}
+    fields, incomplete = fields_in(*annotations), set()
+    for kind in dict.fromkeys(filter(record_fields, types_in(*annotations))):
+        for field in record_fields(kind) or ():
+            default = default_of(field)
+            found.setdefault(field.key, []).append((kind.__name__, default))
+            is_described = default.is_exact and fields[field.key] == [default.data]
+            if not (field.is_required or is_described):
+                incomplete.add(field.key)
+    return found, {key: each for key, each in found.items() if key in incomplete}
+
+
+def rebuild(field: Field, data: bytes) -> Any:
+    """Decode a default. It stays plain if its annotation would change it, as in ``float = 0``."""
+    with suppress(Exception):  # validators may raise anything
+        value = convert(msgspec.msgpack.decode(data), field.annotation)
+        if encode_value(value) == data:
+            return value
+    return msgspec.msgpack.decode(data)
+
+
+def constant_of(field: Field) -> bytes:
+    """Return the encoded default of a field, or nothing if a factory may compute it."""
+    is_empty = (get_origin(field.factory) or field.factory) in _EMPTY_FACTORIES
+    return encode_value(field.factory()) if is_empty else field.full_default
+
+
+def options_in(value: Any) -> tuple[str, ...]:
+    """Name each ``maxlen`` and factory that logging a value would lose."""
+    found: tuple[str, ...] = ()
+    if (option := option_of(value)) is not None:
+        found = (getattr(option, "__name__", "") if callable(option) else str(option),)
+    return sum(map(options_in, parts(value)), found)
+
+
+def _stays_omitted(value: Any) -> bool:
+    # 0.7.0 accepts a collection only as an omitted field.
+    return bool(options_in(value)) or (type(value) in COLLECTIONS and not value)

@@ -1,0 +1,255 @@
+"""A call gets the defaults of the version that received it, or else it is refused."""
+
+import sys
+from asyncio import run
+from itertools import count
+from types import ModuleType
+
+import msgspec
+import pytest
+
+from clusterconsensus import ReplayError
+from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.machine import base, screen
+from clusterconsensus.machine.calls.guard import Guard, signatures_of
+from clusterconsensus.state import Context
+from tests.machine.defaults import CODEC
+from tests.machine.deploys import LOG_ONLY, deploy, form_cluster
+from tests.participant.helpers import cluster
+
+STEPS = "docs/versions.md#changing-a-default"
+
+PROGRAM = """
+import attrs, dataclasses, enum, msgspec
+from collections import Counter, defaultdict, deque
+from collections.abc import Sequence
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, NamedTuple
+from pydantic import BaseModel, Field, field_validator, model_validator
+from clusterconsensus import Machine
+
+Size = enum.Enum("Size", "S L")
+made = lambda factory: {factory}
+
+{header}:
+    name: str
+    value: {value}
+{more}
+
+class Shop(Machine, version={version}):
+    orders: list[Order] = []
+
+    def show(self, given: {taken}) -> str:
+        return repr([given, isinstance(given, BaseModel) and given.model_dump(exclude_unset=True)])
+
+    def place(self, order: Order) -> Order:
+        self.orders.append(order)
+        return order
+"""
+STRUCT_FIELD = "msgspec.field(default_factory=factory)"
+KINDS = {
+    "dataclass": (
+        "@dataclasses.dataclass\nclass Order",
+        "dataclasses.field(default_factory=factory)",
+    ),
+    "struct": ("class Order(msgspec.Struct, frozen=True, tag=True)", STRUCT_FIELD),
+    "array": ("class Order(msgspec.Struct, array_like=True)", STRUCT_FIELD),
+    "attrs": ("@attrs.frozen\nclass Order", "attrs.Factory(factory)"),
+    "model": ("class Order(BaseModel)", "Field(default_factory=factory)"),
+    "tuple": ("class Order(NamedTuple)", "None"),
+}
+RECORDS = [kind for kind in KINDS if kind != "tuple"]
+ORDER = {"name": "x"}
+CHANGED = ("int = 5", "int = 3")
+
+
+@pytest.fixture
+def define(monkeypatch):
+    """Return a function that defines the next version of the program."""
+
+    def define(kind, value, more="", taken="Order", name="Order"):
+        (header, factory), version = KINDS[kind], next(versions)
+        module = ModuleType(f"shop_{version}")
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+        parts = {"header": header, "factory": factory, "value": value, "more": more, "taken": taken}
+        exec(PROGRAM.format(version=version, **parts).replace("Order", name), vars(module))
+        return module
+
+    versions = count(1)
+    return define
+
+
+def order_of(kind):
+    return ["x"] if kind in ("array", "tuple") else ORDER
+
+
+def guard_of(app):
+    return Guard(app.Shop(), lambda session: False)
+
+
+def applied(receiver, member, given):
+    """Return the result on a member of a call that another has received."""
+    data = screen(receiver.Shop(), CODEC, CODEC.encode_change(["show", [given], {}]))
+    method = base.method_of(receiver.Shop, "show")
+    signatures = msgspec.msgpack.encode(dict(signatures_of("show", method)))
+    guard = guard_of(member)
+    guard.check_call(CODEC.decode_change(data), signatures, FEATURE_LEVEL, 1, False)
+    return guard.apply(CODEC.decode_change(data), Context(1, 0, 5.0, 1), signatures, verify=True)
+
+
+def assert_agree(old, new, given):
+    assert applied(old, new, given) == applied(old, old, given)
+    assert applied(new, old, given) == applied(new, new, given) != applied(old, old, given)
+
+
+@pytest.mark.parametrize("kind", RECORDS)
+@pytest.mark.parametrize(
+    ("annotation", "before", "after"),
+    [
+        ("int", "5", "3"),
+        ("str | None", "None", "'eu'"),
+        ("float", "0", "0.5"),
+        ("Size", "Size.S", "Size.L"),
+        ("Decimal", "Decimal('1.50')", "Decimal(2)"),
+        ("Path", "Path('a')", "Path('b')"),
+        ("tuple[int, ...]", "()", "(1,)"),
+        ("bool", "made(bool)", "True"),
+        ("list[str]", "made(list)", "made(lambda: ['eu'])"),
+        ("list[str]", "made(list[str])", "made(lambda: ['eu'])"),
+        ("list[str]", "made(list[str])", "made(lambda: sorted('eu'))"),
+        ("deque[str]", "made(deque)", "made(lambda: deque('eu'))"),
+        ("Counter[str]", "made(lambda: Counter())", "made(lambda: Counter('eu'))"),
+    ],
+)
+def test_both_versions_use_the_default_of_the_receiver(define, kind, annotation, before, after):
+    old, new = (define(kind, f"{annotation} = {each}") for each in (before, after))
+    assert_agree(old, new, order_of(kind))
+
+
+@pytest.mark.parametrize("kind", ["dataclass", "struct", "array", "model"])
+@pytest.mark.parametrize("before", ["list[int] = made(list[int])", "int = 5"])
+def test_default_survives_in_a_renamed_record_that_requires_the_field(define, kind, before):
+    old, new = define(kind, before), define(kind, before.partition("=")[0], name="Sale")
+    given = order_of(kind)
+    assert applied(old, new, given) == applied(old, old, given).replace("Order", "Sale")
+
+
+@pytest.mark.parametrize(
+    ("kind", "parent"),
+    [
+        *((kind, "msgspec.Struct") for kind in RECORDS),
+        ("model", "BaseModel"),
+        ("dataclass", "BaseModel"),
+    ],
+)
+def test_nested_records_can_swap_the_defaults_of_one_field_name(define, kind, parent):
+    cart = f"class Cart({parent}):\n    orders: dict[str, list[Order | None]]\n    value: "
+    old, new = (define(kind, own, cart + other, "Cart") for own, other in (CHANGED, CHANGED[::-1]))
+    assert_agree(old, new, {"orders": {"a": [order_of(kind), None]}})
+
+
+DERIVES = """
+    def __post_init__(self):
+        self.name += str(self.value)
+"""
+CHECKS = """
+    @model_validator(mode="after")
+    def check(self):
+        assert self.value >= len(self.name)
+        return self
+"""
+DOUBLES = """
+    double = field_validator("value")(lambda value: 2 * value)
+"""
+NOTICES = """
+    @model_validator(mode="after")
+    def check(self):
+        self.name = str("value" in self.model_fields_set)
+        return self
+"""
+PARENT_FILLS = """
+class Cart(BaseModel):
+    order: Order
+    fill = field_validator("order", mode="before")(
+        lambda data: {"value": 9} | data if isinstance(data, dict) else data
+    )
+"""
+
+
+@pytest.mark.parametrize(("kind", "hook"), [("dataclass", DERIVES), ("model", CHECKS)])
+def test_hook_sees_the_default_of_the_receiver(define, kind, hook):
+    old, new = (define(kind, each, hook) for each in CHANGED)
+    assert_agree(old, new, ORDER)
+    assert applied(old, new, {"name": "four"}) == applied(old, old, {"name": "four"})
+
+
+@pytest.mark.parametrize(
+    ("kind", "before", "after", "hook"),
+    [
+        ("model", *CHANGED, DOUBLES),
+        ("model", "int = 5", "int = 0", DOUBLES),
+        ("model", *CHANGED, NOTICES),
+        ("tuple", *CHANGED, ""),
+        ("dataclass", "float = 0", "float = 1", DERIVES),
+        ("dataclass", "int = None", "int = 1", ""),
+        ("dataclass", "Sequence[int] = ()", "Sequence[int] = made(lambda: [1])", ""),
+        ("struct", "Any = msgspec.UNSET", "Any = None", ""),
+        ("struct", *(f"deque = made(lambda: deque([1], {n}))" for n in (2, 3)), ""),
+        ("struct", *(f"defaultdict = made(lambda: defaultdict({f}))" for f in ("int", "list")), ""),
+    ],
+)
+def test_default_that_cannot_be_reproduced_is_refused_only_if_it_changes(
+    define, kind, before, after, hook
+):
+    old, given = define(kind, before, hook), order_of(kind)
+    with pytest.raises(ReplayError, match=rf"Order\.value has changed.*{STEPS}"):
+        applied(old, define(kind, after, hook), given)
+    extended = define(kind, before, hook, taken="Order, count: int = 1")
+    assert applied(old, extended, given) == applied(old, old, given)
+
+
+def test_call_is_refused_if_a_parent_would_treat_the_built_record_differently(define):
+    old, new = (define("model", each, PARENT_FILLS, "Cart") for each in CHANGED)
+    with pytest.raises(ReplayError, match=STEPS):
+        applied(old, new, {"order": ORDER})
+
+
+@pytest.mark.parametrize(
+    "values", [CHANGED, ("list = made(list[int])", "list = made(lambda: [1])")]
+)
+def test_call_without_a_signature_refuses_the_start_with_another_default(define, values):
+    old, new = (guard_of(define("struct", each)) for each in values)
+    old.previous = new.previous = old.description
+    logged = ["show", [ORDER], {}], b"", FEATURE_LEVEL, 1, False
+    old.check_call(*logged)
+    with pytest.raises(ReplayError, match=STEPS):
+        new.check_call(*logged)
+
+
+@pytest.mark.slow_with(kind=["dataclass", "struct", "array", "attrs"])
+@pytest.mark.parametrize("kind", RECORDS)
+def test_deploy_and_replay_fail_no_call_and_keep_each_value(define, tmp_path, kind):
+    more = "    regions: list[str] = made({})"
+    old = define(kind, "int = 5", more.format("list[str]"))
+    new = define(kind, "int = 3", more.format("lambda: ['eu']"))
+    apps, expected = dict.fromkeys("abc", old), []
+
+    def values(shop):
+        return [(order.value, list(order.regions)) for order in shop.orders]
+
+    async def main():
+        async with cluster(tmp_path, settings=LOG_ONLY) as members:
+            await form_cluster(members, old)
+            for updated in "cba":
+                await deploy(members, updated, new.Shop())
+                apps[updated] = new
+                for name, app in apps.items():
+                    order = await members[name].call(app.Shop.place, order_of(kind))
+                    expected.append((5, []) if app is old else (3, ["eu"]))
+                    assert (order.value, order.regions) == expected[-1]
+                for name in apps:
+                    assert await members[name].read(values) == expected
+                    assert members[name].status().divergences == 0
+
+    run(main())
