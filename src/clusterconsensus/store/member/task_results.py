@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from itertools import islice
 
+from clusterconsensus.store.model.keys import prefix_end
 from clusterconsensus.store.model.layout import end_of_directory
 from clusterconsensus.store.model.operations import KeyValue
+from clusterconsensus.store.model.tickets import TASK_KEYS
 from clusterconsensus.store.replicated.cache_index import quota_bytes
 from clusterconsensus.store.replicated.sorted_map import SortedMap
 
@@ -17,10 +19,12 @@ MAX_OWNERS = 20
 
 def result_bytes(keys: SortedMap[KeyValue]) -> int:
     """Return the approximate quota that finished tasks use, of ``Jobs`` and Django's backends."""
-    owners, start, total = [b"jobs-tasks/"], b"django-tasks:", 0
-    while len(owners) < MAX_OWNERS and (kv := next(keys.values(start, b"django-tasks;"), None)):
-        owners.append(kv.key.partition(b"/")[0] + b"/")
-        start = end_of_directory(owners[-1])
+    owners, total = list[bytes](), 0
+    for prefix in TASK_KEYS:
+        start, end = prefix, prefix_end(prefix)
+        while len(owners) < MAX_OWNERS and (kv := next(keys.values(start, end), None)):
+            owners.append(kv.key.partition(b"/")[0] + b"/")
+            start = end_of_directory(owners[-1])
     for owner in owners:
         bounds = owner + b"results/", end_of_directory(owner + b"results/")
         if sample := list(islice(keys.values(*bounds), SAMPLE)):

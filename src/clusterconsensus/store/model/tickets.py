@@ -10,6 +10,9 @@ JOBS_QUEUES = b"queue/jobs-tasks:"
 TASK_QUEUES = (JOBS_QUEUES, b"queue/django-tasks:")
 """The start of the keys of the queues that hold tasks."""
 
+TASK_KEYS = (b"jobs-tasks/", b"django-tasks:")
+"""The start of the other keys of tasks."""
+
 MAX_TICKET_BYTES = 4096
 
 _UUID = re.compile("[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
