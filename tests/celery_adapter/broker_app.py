@@ -10,6 +10,7 @@ from celery.exceptions import Reject
 
 from clusterconsensus.celery import claims, exchanges
 from clusterconsensus.celery import transport as broker
+from clusterconsensus.celery.beat import Scheduler
 
 HOME = Path(os.environ["APP_HOME"])
 
@@ -35,10 +36,10 @@ def on_revoked(request, **_):
     write(f"revoked-{request.id}")
 
 
-@signals.before_task_publish.connect
-def on_publish(sender, headers, **_):
-    if sender == "tick":
-        write(f"tick-{headers['id']}")
+class NotingScheduler(Scheduler):
+    def apply_entry(self, entry, producer=None):
+        write(f"tick-{entry.total_run_count}")
+        super().apply_entry(entry, producer)
 
 
 @app.task(name="tick", ignore_result=True)
@@ -50,6 +51,11 @@ def tick():
 def note(text):
     write(text)
     return text
+
+
+@app.task(name="nap")
+def nap(seconds):
+    time.sleep(seconds)
 
 
 @app.task(name="count")

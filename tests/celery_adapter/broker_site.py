@@ -3,6 +3,8 @@
 import contextlib
 import itertools
 import json
+import os
+import re
 import sys
 from unittest.mock import patch
 
@@ -10,8 +12,9 @@ from celery import Celery
 from kombu import pools
 
 from clusterconsensus.celery import stores
-from clusterconsensus.sync import StoreClient
+from clusterconsensus.sync import Store
 from tests.cluster_lifecycle.served import Served
+from tests.harness.members import stop_member
 from tests.harness.processes import ROOT, Process, read_text
 from tests.harness.waiting import until
 from tests.patience import PATIENCE
@@ -35,17 +38,23 @@ def application(**settings):
 
 
 class Site(contextlib.ExitStack):
-    """Members, and the Celery processes that are their clients."""
+    """Members, and the Celery processes that are their clients or, without any, share a member."""
 
-    def __init__(self, home, members="a", lease_seconds="", **settings):
+    def __init__(self, home, members="a", lease_seconds="", options=None, **settings):
         super().__init__()
         self.home, self._numbers = home, itertools.count()
         self.callback(lambda: print(self.log()[-6000:]))
-        self.served = self.enter_context(Served(home, members))
-        self.store = self.enter_context(StoreClient(list(self.served.clients.values())))
+        if members:
+            self.served = self.enter_context(Served(home, members, options=options))
+            environment = self.served.environment
+        else:
+            self.callback(stop_member, home / "data")
+            environment = os.environ | {"CLUSTERCONSENSUS_DIRECTORY": str(home / "data")}
+        with patch.dict(os.environ, environment):
+            self.store = self.enter_context(Store.from_env())
         self.enter_context(patch.object(stores, "_store", self.store))
         self.app = self.enter_context(application(**settings))
-        self.environment = self.served.environment | {
+        self.environment = environment | {
             "APP_HOME": str(home),
             "APP_SETTINGS": json.dumps(BROKER | settings),
             "APP_LEASE_SECONDS": str(lease_seconds),
@@ -80,6 +89,15 @@ class Site(contextlib.ExitStack):
 
     def wait_until_empty(self):
         self.until(lambda: not self.store.queue("celery:celery").size())
+
+    def metric(self, name):
+        values = re.findall(rf"^\w*_{name}(?:{{.*}})? (\S+)", self.served.metrics()[0], re.M)
+        assert values, name
+        return sum(map(float, values))
+
+    def master(self):
+        pairs = zip(self.served.names, self.served.metrics(), strict=True)
+        return next((name for name, text in pairs if re.search(r"is_leader\S* 1", text)), None)
 
     def log(self):
         return read_text(self.home / "log")

@@ -1,10 +1,14 @@
 """Real workers on the broker: pools, revocations, kills and outages."""
 
 import re
+import shutil
 
 import pytest
+from kombu.exceptions import OperationalError
 
-from tests.celery_adapter.broker_site import Site
+from clusterconsensus.store import QuotaExceededError
+from tests.celery_adapter.broker_site import BACKEND, Site
+from tests.harness.web import fetch
 
 pytestmark = pytest.mark.slow
 
@@ -24,3 +28,95 @@ def test_pool_runs_each_task_once_beside_another_backend_and_stops_cleanly(tmp_p
         worker.terminate()
         assert worker.wait(60) == 0
         assert not re.search("ERROR|CRITICAL|No hostname", site.log())
+
+
+def test_tasks_that_were_revoked_without_a_worker_or_a_backend_do_not_run(tmp_path):
+    with Site(tmp_path) as site:
+        site.send("note", "no", task_id="delayed", countdown=0.5).revoke()
+        site.store.delete_range("celery/revoked/")  # as after three hours
+        site.send("note", "no", task_id="waiting").revoke()
+        site.send("note", "yes", countdown=0.5)
+        site.worker()
+        site.wait_for("yes", "revoked-delayed", "revoked-waiting")
+        assert "no" not in site.notes()
+
+
+def test_long_task_runs_once_while_its_worker_lives_and_again_after_its_kill(tmp_path):
+    with Site(tmp_path, lease_seconds=4, task_acks_late=True) as site:
+        first = site.worker("--max-tasks-per-child=1", pool="prefork")
+        site.send("hold", "long")
+        site.send("note", "forks")
+        site.wait_for("long", "forks")
+        site.worker()
+        site.send("note", "two-leases-later", countdown=8)
+        site.wait_for("two-leases-later")
+        assert site.notes().count("long") == 1
+        first.end()
+        site.until(lambda: site.notes().count("long") == 2)
+
+
+def test_worker_outlasts_an_outage_and_exits_if_its_store_is_created_again(tmp_path):
+    with Site(tmp_path, lease_seconds=3, task_acks_late=True, **BACKEND) as site:
+        worker = site.worker("-E", pool="prefork")
+        result = site.send("hold", "a", link=site.app.signature("note", ["link"], immutable=True))
+        site.wait_for("a")
+        site.served.kill("a")
+        (tmp_path / "go").touch()
+        site.until(lambda: "a task is waiting for the store" in site.log())
+        site.served.start("a")
+        assert result.get(timeout=60) == "a"
+        site.wait_until_empty()
+        assert site.notes() == ["a", "ended-a", "link"]
+        site.until(lambda: site.app.control.ping(limit=1))
+
+        site.served.kill("a")
+        shutil.rmtree(site.served.directories["a"])
+        site.served.start("a")
+        assert worker.wait(120) == 1
+        assert "created again" in site.log()
+
+
+def test_time_limit_is_enforced_during_an_outage(tmp_path):
+    with Site(tmp_path) as site:
+        site.worker("-E", pool="prefork")
+        site.send("hold", "a", time_limit=3)
+        site.wait_for("a")
+        site.served.kill("a")
+        site.until(lambda: "Hard time limit" in site.log())
+        assert "waiting for the store" not in site.log()  # no request has timed out yet
+
+
+def test_operators_see_a_full_queue_and_a_new_worker_drains_it_past_bad_messages(tmp_path):
+    with Site(tmp_path, options={"a": {"quota": "1MiB"}}) as site:
+        with site.app.producer_or_acquire() as producer:
+            for body in ["5", "{", "[]"]:
+                options = {"content_type": "application/json", "content_encoding": "utf-8"}
+                producer.publish(body, "celery", headers={"task": "note"}, **options)
+        for size in (100_000, 5000, 1):
+            with pytest.raises(OperationalError, match="quota"):
+                [site.send("count", "x" * size, "size") for _ in range(100)]
+        with pytest.raises(QuotaExceededError):
+            [site.store.put(str(number), "") for number in range(100)]
+        size = site.store.queue("celery:celery").size()
+
+        assert "celery:celery" in site.served.command("store", "queues").stdout
+        assert b"celery:celery" in fetch(f"http://{site.served.clients['a']}/store/queues")
+        site.until(lambda: 'queue="celery:celery"' in site.served.metrics()[0])
+        assert site.metric("store_queue_ready_entries") == size
+
+        site.worker()
+        site.until(lambda: len(site.notes()) == size - 3)
+        site.wait_until_empty()
+        site.until(lambda: site.app.control.ping(limit=1))
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_worker_starts_its_own_member_and_exits_if_the_directory_is_removed(tmp_path, pool):
+    with Site(tmp_path, members="", **BACKEND) as site:
+        worker = site.worker("--max-tasks-per-child=2", pool=pool)
+        results = [site.send("note", number) for number in range(6)]
+        assert [result.get(timeout=60) for result in results] == [*range(6)]
+        site.store.close()
+        (tmp_path / "data").rename(tmp_path / "lost")
+        assert worker.wait(120) == 1
+        assert "created again" in site.log()

@@ -5,18 +5,14 @@ An unacknowledged message is a claim whose lease the store object renews. The cl
 to find the cause. A Celery worker has only prefetched most of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
-from clusterconsensus.celery import messages
-from clusterconsensus.celery.messages import Payload
+from clusterconsensus.celery.messages import Payload, decode, queue_name
 from clusterconsensus.celery.outages import logger, outlast
 from clusterconsensus.store import BaseStore, Delete, Range
 from clusterconsensus.store.caller.acquisition import Acquisition
@@ -46,7 +42,7 @@ class Feed:
 
     queue: str
     arrived: deque[Payload] = field(default_factory=deque)
-    takers: set[asyncio.Task[Any]] = field(default_factory=set)
+    takers: set[asyncio.Task[None]] = field(default_factory=set)
     has_backlog: bool = False
 
 
@@ -71,8 +67,9 @@ class Claims:
         self._limit = DEFAULT_PREFETCH
         self._feeds: list[Feed] = []
         """The feed whose last claim is the oldest comes first."""
-        self._held: dict[str, _Claim] = {}
-        self._endings: set[asyncio.Task[None]] = set()
+        self.held: dict[str, _Claim] = {}
+        self._done: deque[str] = deque(maxlen=DEFAULT_PREFETCH)
+        """The latest acknowledged tags. A new claim can overtake the removal of a lost one."""
         self._timer: asyncio.TimerHandle | None = None
 
     async def set_limit(self, store: BaseStore, count: int) -> None:
@@ -90,16 +87,12 @@ class Claims:
         self._feeds = [each for each in self._feeds if each is not feed]
         for taker in feed.takers:
             taker.cancel()
-        while feed.arrived:
-            tag = feed.arrived.pop()["properties"]["delivery_tag"]
-            await self.settle(store, tag, Verdict.UNSEEN)
+        tags = [payload["properties"]["delivery_tag"] for payload in feed.arrived]
+        await asyncio.gather(*(self.settle(store, tag, Verdict.UNSEEN) for tag in tags))
 
     async def requeue_all(self, store: BaseStore) -> None:
-        """Return all messages to their queues, and wait for earlier acknowledgements too."""
-        for tag in list(self._held):
-            await self.settle(store, tag, Verdict.FAILED)
-        if self._endings:
-            await asyncio.wait(self._endings, timeout=CONFIRM_SECONDS)
+        """Return all messages to their queues."""
+        await asyncio.gather(*(self.settle(store, tag, Verdict.FAILED) for tag in self.held))
 
     async def get(self, store: BaseStore, queue: str) -> Payload | None:
         """Claim a message if one is available, regardless of the prefetch count."""
@@ -113,7 +106,7 @@ class Claims:
 
     @property
     def _room(self) -> int:
-        return max(0, self._limit - len(self._held))
+        return max(0, self._limit - len(self.held))
 
     def _starved(self) -> list[Feed]:
         return [feed for feed in self._feeds if not feed.takers] if self._room else []
@@ -124,9 +117,7 @@ class Claims:
         return feed in rivals and len(feed.takers) < self._room // len(rivals)
 
     def _refill(self, store: BaseStore) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._timer = None
         for feed in self._starved()[: self._room]:
             self._start(store, feed)
         self._refill_soon(store)
@@ -137,35 +128,32 @@ class Claims:
 
     def _start(self, store: BaseStore, feed: Feed, after: Acquisition | None = None) -> None:
         async def take() -> None:
-            try:
-                if after is not None:
-                    await after.end()
-                await outlast(partial(self._claim, store, feed))
-            except Exception as error:
-                self._notify(error)
-                return
+            if after is not None:
+                await after.end()
+            await self._claim(store, feed)
             feed.takers.discard(taker)
             for _ in range(2):  # the takers double with each commit
                 if self._wants_more(feed):
                     self._start(store, feed)
             self._refill_soon(store)
 
-        taker = store.spawn(take())
+        taker = store.spawn(outlast(take, self._notify))
         feed.takers.add(taker)
 
     async def _claim(self, store: BaseStore, feed: Feed, timeout: float | None = None) -> None:
         """Claim an entry, and add its message to the feed unless it must not be delivered."""
-        queue = messages.queue_name(feed.queue).encode()
+        queue = queue_name(feed.queue).encode()
         consumer = Consumer.resume(store, Terms(queue, feed.queue, LEASE_SECONDS, MAX_COUNT))
         lease, entry = await consumer.take(Deadline(timeout))
         feed.has_backlog, tag = entry.more, f"{feed.queue}/{entry.name.hex()}"
-        if tag in self._held:  # its claim has expired in an outage, but Celery still has the task
-            self._held[tag].lease.stop()
-            self._held[tag].lease = lease
+        if tag in self.held:  # its claim has expired in an outage, but Celery still has the task
+            self.held[tag].lease = lease
             return
         claim = _Claim(feed, queue, entry.name, consumer, lease)
         try:
-            payload = messages.decode(entry.value)
+            if entry.tries > 1 and tag in self._done:
+                return
+            payload = decode(entry.value)
             if payload.get("ticket"):
                 claim.ticket = str(payload["ticket"]).encode()
                 keys = (claim.ticket, QueueKeys(queue).entries + entry.name)
@@ -178,56 +166,48 @@ class Claims:
                 payload["properties"]["delivery_tag"] = tag
                 payload["properties"]["delivery_info"]["redelivered"] = entry.tries > 1
                 lease.undo = Settle(queue, entry.name, lease.id, Verdict.FAILED)
-                self._held[tag] = claim
+                self.held[tag] = claim
                 self._feeds.sort(key=lambda each: each is feed)
                 feed.arrived.append(payload)
                 self._notify(None)
         except ValueError as error:
-            _make_dead_letter(store, claim, error)
+            self.held[tag] = claim
+            await self.settle(store, tag, error)
         finally:
-            if tag not in self._held:
+            if tag not in self.held:
                 lease.end_soon()
 
     # -- settling
 
-    async def settle(
-        self, store: BaseStore, tag: str, verdict: Verdict | Exception, wait: bool = False
-    ) -> None:
+    async def settle(self, store: BaseStore, tag: str, verdict: Verdict | Exception) -> None:
         """End the claim of a message. An exception as the verdict makes it a dead letter."""
-        if (claim := self._held.pop(tag, None)) is None:
+        if (claim := self.held.pop(tag, None)) is None:
             return
         feed, lease, starved = claim.feed, claim.lease, self._starved()
         is_next = starved[0] is feed if starved else self._wants_more(feed)
         if isinstance(verdict, Exception):
-            _make_dead_letter(store, claim, verdict)
+            why = describe(verdict, "failed to decode the message: ")
+            logger.error("a message of queue %r is now a dead letter: %r", feed.queue, why)
+            lease.undo = Reject(claim.queue, claim.name, lease.id, why, store.internals.owner_name)
         else:
             lease.undo = Settle(claim.queue, claim.name, lease.id, verdict)
             if is_next and verdict is Verdict.DONE and not claim.ticket:
                 claim.consumer.acknowledge(lease, lease.undo, claim_ahead=True)
                 self._start(store, feed, after=lease)
-        ending = store.spawn(self._end(store, claim, verdict is Verdict.DONE))
-        self._endings.add(ending)
-        ending.add_done_callback(self._endings.discard)
+        if is_done := verdict is Verdict.DONE:
+            self._done.append(tag)
+        end = partial(_remove_entry, store, claim) if is_done else lease.end_soon
+        ending = store.spawn(outlast(end, self._notify))
         if starved and not starved[0].takers:
             self._start(store, starved[0])
         self._refill_soon(store)
-        if wait:
-            await asyncio.wait([ending], timeout=CONFIRM_SECONDS)
-
-    async def _end(self, store: BaseStore, claim: _Claim, is_done: bool) -> None:
-        try:
-            # Unlike ``Settle``, a transaction also removes a ticket, and works after a lost claim.
-            if is_done and (claim.ticket or await claim.lease.end_soon() is not True):
-                keys = QueueKeys(claim.queue)
-                names = [prefix + claim.name for prefix in (keys.entries, keys.claims, keys.tries)]
-                deletes = [Delete(key) for key in (*names, claim.ticket) if key]
-                await outlast(partial(store.transaction, [], deletes))
-            await claim.lease.end_soon()
-        except Exception as error:
-            self._notify(error)
+        await asyncio.wait([ending], timeout=CONFIRM_SECONDS)
 
 
-def _make_dead_letter(store: BaseStore, claim: _Claim, error: Exception) -> None:
-    reason, owner = describe(error, "failed to decode the message: "), store.internals.owner_name
-    logger.error("a message of queue %r is now a dead letter: %r", claim.feed.queue, reason)
-    claim.lease.undo = Reject(claim.queue, claim.name, claim.lease.id, reason, owner)
+async def _remove_entry(store: BaseStore, claim: _Claim) -> None:
+    # Unlike ``Settle``, a transaction also removes a ticket, and works after the loss of the claim.
+    if claim.ticket or await claim.lease.end_soon() is not True:
+        keys = QueueKeys(claim.queue)
+        names = [prefix + claim.name for prefix in (keys.entries, keys.claims, keys.tries)]
+        await store.transaction([], [Delete(key) for key in (*names, claim.ticket) if key])
+        claim.lease.end_soon()

@@ -5,28 +5,27 @@ exist only in the memory of a *listener*, which watches one key per exchange. Ea
 that key's value, so a dead listener leaves nothing behind that could grow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-import hashlib
 import re
+import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import AsyncIterator
 from functools import partial
-from typing import Any
 from urllib.parse import quote
 
 import msgspec
+from celery import current_app
 
-from clusterconsensus.celery import messages, revocations
-from clusterconsensus.celery.messages import Payload
-from clusterconsensus.celery.outages import logger, request
+from clusterconsensus.celery import revocations
+from clusterconsensus.celery.messages import Payload, decode, encode, queue_name, seconds_until_due
+from clusterconsensus.celery.outages import in_loop, logger, request
 from clusterconsensus.celery.stores import get_store
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store import BaseStore, CompactedError
-from clusterconsensus.store.model.layout import QueueKeys
-from clusterconsensus.sync.wrapper import bridge_of, wrapped
+from clusterconsensus.store.model.layout import QueueKeys, entry_name
+
+BROADCASTS = "celery/broadcasts/"
 
 BROADCAST_SECONDS = 60
 """How long the last message to an exchange's listeners stays in the store."""
@@ -56,8 +55,7 @@ class Binding(msgspec.Struct, frozen=True):
     @property
     def key(self) -> str:
         """The key under which the binding is stored."""
-        digest = hashlib.sha256(msgspec.json.encode([self.queue, self.pattern])).hexdigest()
-        return _bindings_key(self.exchange) + digest[:32]
+        return f"{_bindings_key(self.exchange)}{quote(self.queue, safe='')}/{quote(self.pattern)}"
 
     def matches(self, routing_key: str) -> bool:
         """Return whether the queue gets the messages with this routing key."""
@@ -68,41 +66,31 @@ def _bindings_key(exchange: str) -> str:
     return f"celery/bindings/{quote(exchange, safe='')}/"
 
 
-def _broadcast_key(exchange: str) -> str:
-    return f"celery/broadcasts/{exchange}"
-
-
 async def _bindings(store: BaseStore, exchange: str) -> list[Binding]:
     found = await store.range(_bindings_key(exchange))
     return [msgspec.json.decode(kv.value, type=Binding) for kv in found.kvs]
 
 
 async def _broadcast(store: BaseStore, exchange: str, batch: Batch) -> None:
-    await store.put(_broadcast_key(exchange), msgspec.msgpack.encode(batch), ttl=BROADCAST_SECONDS)
-
-
-def in_loop(function: Callable[..., Any], *arguments: object, is_idempotent: bool = True) -> Any:
-    """Await ``function(store, *arguments)`` in the store's event loop, as a ``request``."""
-    store = get_store()
-    work = partial(function, wrapped(store), *arguments)
-    return request(partial(bridge_of(store).call, work), is_idempotent=is_idempotent)
+    await store.put(BROADCASTS + exchange, msgspec.msgpack.encode(batch), ttl=BROADCAST_SECONDS)
 
 
 def enqueue(queue: str, payload: Payload, priority: int) -> None:
     """Add a message to a queue, and return when a majority has it."""
-    store, name = get_store(), messages.queue_name(queue)
+    name, delay = queue_name(queue), seconds_until_due(payload)
     headers, properties = payload["headers"], payload["properties"]
-    delay, target = messages.seconds_until_due(payload), store.queue(name)
     ticket = None if delay is None else revocations.new_ticket(headers.get("id"), name)
-    value = messages.encode(payload | {"ticket": ticket})
-    put = partial(target.put, value, priority=priority, delay=delay or 0, id_key=ticket)
-    id = request(put, is_idempotent=False)
+    value = encode(payload | {"ticket": ticket})
     if not headers and "correlation_id" in properties and properties.get("delivery_mode") == 1:
-        # A transient reply. After a resent request, ``id`` is the store's own result.
-        key = QueueKeys(name.encode()).entries + (id.encode() if isinstance(id, str) else id.name)
-        if entry := request(partial(store.entry, key)):
-            revision = entry.mod_revision
-            request(partial(store.put_if, key, value, revision=revision, ttl=REPLY_SECONDS))
+        # A transient reply must expire, which only an entry that is written as a key can.
+        entry = entry_name(priority, time.time_ns(), BaseStore.chance.getrandbits(64))
+        key = QueueKeys(name.encode()).entries + entry
+        request(partial(get_store().put, key, value, ttl=REPLY_SECONDS))
+    else:
+        put = partial(get_store().queue(name).put, value, priority=priority, id_key=ticket)
+        request(partial(put, delay=delay or 0), is_idempotent=False)
+        if ticket and current_app.current_worker_task:
+            in_loop(revocations.apply_earlier_revocation, headers.get("id"))
 
 
 def route(exchange: str, routing_key: str, payload: Payload, priority: int) -> None:
@@ -111,17 +99,14 @@ def route(exchange: str, routing_key: str, payload: Payload, priority: int) -> N
     for queue in {each.queue for each in bindings if not each.is_listener}:
         enqueue(queue, payload, priority)
     if any(each.is_listener for each in bindings):
-        batch = [(routing_key, messages.encode(payload))]
-        in_loop(_broadcast, exchange, batch, is_idempotent=False)
+        in_loop(_broadcast, exchange, [(routing_key, encode(payload))], is_idempotent=False)
     if not bindings and "task" in payload["headers"]:
         logger.warning("dropped a task: no queue is bound to %r with %r", exchange, routing_key)
 
 
-async def listen(
-    store: BaseStore, binding: Binding, after: int, deliver: Callable[[Payload], None]
-) -> None:
-    """Deliver the messages for a listener that are sent after a revision, until cancelled."""
-    key, revision = _broadcast_key(binding.exchange), after + 1
+async def listen(store: BaseStore, binding: Binding, after: int) -> AsyncIterator[Payload]:
+    """Yield the messages for a listener that are sent after a revision."""
+    key, revision = BROADCASTS + binding.exchange, after + 1
     while True:
         with contextlib.suppress(CompactedError):
             async with store.watch(key, revision=revision) as watch:
@@ -129,40 +114,34 @@ async def listen(
                     with contextlib.suppress(ValueError, msgspec.DecodeError):  # as at its expiry
                         for sent_to, value in msgspec.msgpack.decode(event.kv.value, type=Batch):
                             if binding.matches(sent_to):
-                                deliver(messages.decode(value))
+                                yield decode(value)
         revision = 0
 
 
-class EventSender:
-    """The events of a process, which are sent in order and in the background.
+class _UnsentEvents(dict[str, deque[tuple[str, bytes]]]):
+    """The events that a store object is sending, by exchange."""
+
+
+async def send_event(store: BaseStore, exchange: str, routing_key: str, value: bytes) -> None:
+    """Send an event in the background, after the earlier ones, if its exchange has a binding.
 
     A worker sends events from the thread that enforces time limits, which an outage must not block.
     """
+    unsent = store.internals.singleton(_UnsentEvents)
 
-    def __init__(self) -> None:
-        self._pending: dict[str, deque[tuple[str, bytes]]] = {}
-
-    @staticmethod
-    async def add(store: BaseStore, exchange: str, routing_key: str, value: bytes) -> None:
-        """Queue an event. Closing the store waits briefly until it has been sent."""
-        sender = store.internals.singleton(EventSender)
-        if exchange not in sender._pending:
-            sender._pending[exchange] = deque(maxlen=MAX_EVENTS)
-            store.spawn(sender._send(store, exchange))
-        sender._pending[exchange].append((routing_key, value))
-
-    async def _send(self, store: BaseStore, exchange: str) -> None:
-        pending = self._pending[exchange]
-        try:
-            while pending:
+    async def send_all() -> None:
+        with contextlib.suppress(ConsensusError):  # the events would be stale after an outage
+            while events := unsent[exchange]:
                 batch, size = [], 0
-                while pending and size < BATCH_BYTES:
-                    batch.append(pending.popleft())
+                while events and size < BATCH_BYTES:
+                    batch.append(events.popleft())
                     size += len(batch[-1][1])
                 if await _bindings(store, exchange):
                     await _broadcast(store, exchange, batch)
                 await asyncio.sleep(BATCH_SECONDS)
-        except ConsensusError as error:
-            logger.warning("dropped events, because the store failed: %s", error)
-        finally:
-            del self._pending[exchange]
+        del unsent[exchange]
+
+    if exchange not in unsent:
+        unsent[exchange] = deque(maxlen=MAX_EVENTS)
+        store.spawn(send_all())
+    unsent[exchange].append((routing_key, value))

@@ -1,7 +1,5 @@
 """How the broker stores a message: a line of JSON with its metadata, followed by its body."""
 
-from __future__ import annotations
-
 import time
 from datetime import datetime, timedelta, timezone
 from typing import Any

@@ -1,13 +1,11 @@
 """What the broker does when the store fails: wait, or raise an error that Celery knows."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from celery import current_app
 from kombu.exceptions import OperationalError
@@ -16,10 +14,9 @@ from clusterconsensus.celery.stores import get_store
 from clusterconsensus.errors import ConsensusError, OutcomeUnknownError
 from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS, is_transient, may_pass
 from clusterconsensus.sync.base_store import call_blocking
+from clusterconsensus.sync.wrapper import bridge_of, wrapped
 
 logger = logging.getLogger("clusterconsensus.celery")
-
-ValueT = TypeVar("ValueT")
 
 
 class UnavailableError(OperationalError):
@@ -50,15 +47,21 @@ def request(call: Callable[[], Any], *, is_idempotent: bool = True) -> Any:
         time.sleep(OUTAGE_RETRY_SECONDS)
 
 
-async def outlast(attempt: Callable[[], Awaitable[ValueT]]) -> ValueT:
-    """Repeat an attempt until it succeeds or fails permanently. Log only the first failure."""
+def in_loop(function: Callable[..., Any], *arguments: object, is_idempotent: bool = True) -> Any:
+    """Await ``function(store, *arguments)`` in the store's event loop, as a ``request``."""
+    work = partial(function, wrapped(get_store()), *arguments)
+    return request(partial(bridge_of(get_store()).call, work), is_idempotent=is_idempotent)
+
+
+async def outlast(attempt: Callable[[], Awaitable[Any]], fail: Callable[[Exception], None]) -> Any:
+    """Repeat background work until it succeeds, or pass its permanent error to ``fail``."""
     level = logging.WARNING
     while True:
         try:
             return await attempt()
-        except ConsensusError as error:
-            if not may_pass(error):
-                raise
+        except Exception as error:
+            if not (isinstance(error, ConsensusError) and may_pass(error)):
+                return fail(error)
             logger.log(level, "the broker is waiting for the store: %s", error)
             level = logging.DEBUG
         await asyncio.sleep(OUTAGE_RETRY_SECONDS)

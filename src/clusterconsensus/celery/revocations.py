@@ -5,23 +5,16 @@ task deletes the ticket, which holds for any delay. For other tasks, a record of
 lasts as long as a worker would remember it, and workers read these records when they connect.
 """
 
-from __future__ import annotations
-
-import json
-from functools import partial
 from urllib.parse import quote, unquote
 from uuid import uuid4
 
 from celery.worker import state
-from kombu.serialization import loads
 from kombu.utils.functional import maybe_list
 
-from clusterconsensus.celery.messages import Payload
-from clusterconsensus.celery.outages import request
-from clusterconsensus.celery.stores import get_store
-from clusterconsensus.store import BaseStore, Delete, Range
+from clusterconsensus.store import BaseStore, Delete, Put, Range
 from clusterconsensus.store.model.layout import QueueKeys, end_of_directory
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
+from clusterconsensus.store.model.operations import GrantLease
 
 TICKETS = "celery/delayed/"
 RECORDS = "celery/revoked/"
@@ -36,23 +29,31 @@ def new_ticket(task_id: object, queue: str) -> str:
     return f"{_tickets_of(task_id)}{uuid4().hex}/{quote(queue)}"
 
 
-def record_revocation(payload: Payload) -> None:
+async def record_revocation(store: BaseStore, command: object) -> None:
     """Store the effect of a control command, if it revokes tasks."""
-    store, kind = get_store(), payload["content-type"]
-    match loads(payload["body"], kind, payload["content-encoding"], accept=[kind]):
-        case {"method": "revoke" | "terminate", "arguments": {"task_id": given}}:
-            ids = [str(id) for id in maybe_list(given) or ()]
-            prefixes = [_tickets_of(id).encode() for id in ids]
-            deletes = [Delete(prefix, end_of_directory(prefix)) for prefix in prefixes]
-            for start in range(0, len(deletes), MAX_OPERATIONS):
-                request(partial(store.transaction, [], deletes[start : start + MAX_OPERATIONS]))
-            ttl = max(1, round(state.REVOKE_EXPIRES))
-            request(partial(store.put, RECORDS + uuid4().hex, json.dumps(ids), ttl=ttl))
+    match command:
+        case {"method": "revoke" | "terminate", "arguments": {"task_id": ids}}:
+            lease = store.chance.getrandbits(63) or 1
+            await store.change(GrantLease(lease, max(1, round(state.REVOKE_EXPIRES))))
+            writes: list[Put | Delete] = []
+            for id in set(maybe_list(ids) or ()):
+                prefix = _tickets_of(id).encode()
+                writes.append(Put(f"{RECORDS}{id}".encode(), b"", lease))
+                writes.append(Delete(prefix, end_of_directory(prefix)))
+            for start in range(0, len(writes), MAX_OPERATIONS):
+                await store.transaction([], writes[start : start + MAX_OPERATIONS])
+
+
+async def apply_earlier_revocation(store: BaseStore, task_id: object) -> None:
+    """Delete the ticket of a retry or a chain's next step that was revoked before it was sent."""
+    if await store.entry(f"{RECORDS}{task_id}"):
+        await store.delete_range(_tickets_of(task_id))
 
 
 async def recent_revocations(store: BaseStore) -> list[str]:
     """Return the ids of the tasks that a running worker would remember as revoked."""
-    return [id for kv in (await store.range(RECORDS)).kvs for id in json.loads(kv.value)]
+    found = await store.range(RECORDS, limit=state.REVOKES_MAX)
+    return [kv.key.decode().removeprefix(RECORDS) for kv in found.kvs]
 
 
 async def remove_unused_tickets(store: BaseStore) -> None:

@@ -1,7 +1,5 @@
 """The store that the broker, the result backend and the schedulers share."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from clusterconsensus import sync

@@ -4,8 +4,6 @@ The store's event loop claims and receives messages, and appends them to feeds. 
 drains the connection passes them to Kombu, so no consumer or message needs a thread of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -21,14 +19,15 @@ import msgspec
 from celery.exceptions import ImproperlyConfigured
 from celery.worker import state
 from kombu.exceptions import OperationalError
+from kombu.serialization import loads
 from kombu.transport import virtual
 from kombu.utils.compat import detect_environment
 
-from clusterconsensus.celery import exchanges, messages, revocations
+from clusterconsensus.celery import exchanges, revocations
 from clusterconsensus.celery.claims import LEASE_SECONDS, Claims, Feed
-from clusterconsensus.celery.exchanges import Binding, in_loop
-from clusterconsensus.celery.messages import Payload
-from clusterconsensus.celery.outages import UnavailableError, outlast, request
+from clusterconsensus.celery.exchanges import Binding
+from clusterconsensus.celery.messages import Payload, encode, queue_name
+from clusterconsensus.celery.outages import UnavailableError, in_loop, outlast, request
 from clusterconsensus.celery.stores import get_store
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.model.atomic_operations import Applied, PutExpiring, Verdict
@@ -44,11 +43,10 @@ CONTROL_SUFFIX = ".pidbox"
 class Channel(virtual.Channel):
     """A channel, which has consumers, a prefetch count and unacknowledged messages."""
 
-    def __init__(self, connection: Transport, **options: Any) -> None:
+    def __init__(self, connection: "Transport", **options: Any) -> None:
         super().__init__(connection, **options)
         self._pid = os.getpid()
         self._claims = Claims(connection.notify)
-        self.has_claims = False
         self._consuming: dict[str, tuple[Feed, bool, Callable[[Any], object]]] = {}
         self._temporary: dict[str, dict[str, Any]] = {}
         """The options of the queues that end with the channel."""
@@ -63,10 +61,10 @@ class Channel(virtual.Channel):
             self._temporary[queue] = options
 
     def _size(self, queue: str) -> int:
-        return int(request(get_store().queue(messages.queue_name(queue)).size))
+        return int(request(get_store().queue(queue_name(queue)).size))
 
     def _purge(self, queue: str) -> int:
-        count = int(request(get_store().queue(messages.queue_name(queue)).clear))
+        count = int(request(get_store().queue(queue_name(queue)).clear))
         in_loop(revocations.remove_unused_tickets)
         return count
 
@@ -99,10 +97,10 @@ class Channel(virtual.Channel):
     async def _keep(self, binding: Binding, tried: Latch) -> None:
         """Keep a temporary binding on a lease, and receive its messages if it has a listener."""
         store, transport = wrapped(get_store()), self.connection
-        feed = self._listeners.get(binding.queue)
+        feed = self._listeners.get(binding.queue, Feed(binding.queue))
 
         async def attempt(lease: Acquisition) -> None:
-            key, value = f"{binding.key}-{lease.requested_id:x}", msgspec.json.encode(binding)
+            key, value = f"{binding.key}#{lease.requested_id:x}", msgspec.json.encode(binding)
             put = PutExpiring(key.encode(), value, lease.requested_id, lease.ttl)
             try:
                 written = await lease.request(put, Applied, None)
@@ -110,19 +108,13 @@ class Channel(virtual.Channel):
                     transport.revoked.extend(await revocations.recent_revocations(store))
             finally:
                 tried.set()  # a worker must start even if the store is full, to drain it
-            if feed is None:
+            if not binding.is_listener:
                 await asyncio.Future()
-            else:
-                await exchanges.listen(store, binding, written.revision, partial(arrive, feed))
+            async for payload in exchanges.listen(store, binding, written.revision):
+                feed.arrived.append(payload)
+                transport.notify(None)
 
-        def arrive(feed: Feed, payload: Payload) -> None:
-            feed.arrived.append(payload)
-            transport.notify(None)
-
-        try:
-            await outlast(partial(obtain, store, LEASE_SECONDS, attempt))
-        except Exception as error:
-            transport.notify(error)
+        await outlast(partial(obtain, store, LEASE_SECONDS, attempt), transport.notify)
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
         self._unbind(self._binding(queue, exchange, routing_key or ""))
@@ -150,11 +142,13 @@ class Channel(virtual.Channel):
         priority, kind = self._get_message_priority(message), self.typeof(exchange).type
         if not exchange:
             exchanges.enqueue(routing_key, message, priority)
-        elif kind == "topic" and _is_event(message):
-            in_loop(exchanges.EventSender.add, exchange, routing_key, messages.encode(message))
+        elif kind == "topic" and message["headers"].keys() == {"hostname"}:  # Celery's events
+            in_loop(exchanges.send_event, exchange, routing_key, encode(message))
         else:
             if kind == "fanout" and exchange.endswith(CONTROL_SUFFIX):
-                revocations.record_revocation(message)
+                mime = message["content-type"]
+                command = loads(message["body"], mime, message["content-encoding"], accept=[mime])
+                in_loop(revocations.record_revocation, command)
             exchanges.route(exchange, routing_key, message, priority)
 
     # -- consuming
@@ -168,20 +162,15 @@ class Channel(virtual.Channel):
         self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **_: Any
     ) -> None:
         if (feed := self._listeners.get(queue)) is None:
-            feed, self.has_claims = Feed(queue), True
-            in_loop(self._claims.add, feed)
+            in_loop(self._claims.add, feed := Feed(queue))
         self._consuming[consumer_tag] = feed, no_ack, callback
-        self.connection.wake_hub()
 
     def basic_cancel(self, consumer_tag: str) -> None:
-        if (consumer := self._consuming.pop(consumer_tag, None)) and self.has_claims:
+        if consumer := self._consuming.pop(consumer_tag, None):
             self._release(self._claims.remove, consumer[0])
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
-        if feed := self._listeners.get(queue):
-            payload = feed.arrived.popleft() if feed.arrived else None
-        else:
-            payload, self.has_claims = in_loop(self._claims.get, queue), True
+        payload = in_loop(self._claims.get, queue)
         return payload and self._receive(payload, no_ack)
 
     def _receive(self, payload: Payload, no_ack: bool) -> Any:
@@ -219,11 +208,10 @@ class Channel(virtual.Channel):
     def _settle(self, tag: str | None, verdict: Verdict | Exception) -> None:
         if tag is None or self.closed:
             return
-        if self.connection.hub is None:
-            in_loop(self._claims.settle, tag, verdict, True)
-        else:  # the worker's event loop must not block, and no task waits for it anyway
-            store = get_store()
-            bridge_of(store).begin(Call(partial(self._claims.settle, wrapped(store), tag, verdict)))
+        call = Call(partial(self._claims.settle, wrapped(get_store()), tag, verdict))
+        request(partial(bridge_of(get_store()).begin, call))
+        if self.connection.hub is None:  # a hub must not block, and it starts tasks without waiting
+            request(call.wait)
 
     def _release(self, function: Callable[..., Any], *arguments: object) -> None:
         if self._pid == os.getpid():  # a forked child must leave its parent's claims alone
@@ -235,15 +223,9 @@ class Channel(virtual.Channel):
             self.basic_cancel(tag)
         for call in filter(None, self._bindings.values()):
             call.cancel()
-        if self.has_claims and not self.closed:
+        if self._claims.held:
             self._release(self._claims.requeue_all)
         super().close()
-
-
-def _is_event(message: Payload) -> bool:
-    """Return whether a message is from Celery's event dispatcher, whose exchange can be renamed."""
-    is_transient = message["properties"].get("delivery_mode") == 1
-    return bool(is_transient and message["headers"].keys() == {"hostname"})
 
 
 class Transport(virtual.Transport):
@@ -269,18 +251,14 @@ class Transport(virtual.Transport):
 
     def establish_connection(self) -> Any:
         if detect_environment() == "eventlet":
-            raise ImproperlyConfigured(
-                "the eventlet pool is not supported, because the store needs an operating system "
-                "thread: use the gevent pool"
-            )
+            raise ImproperlyConfigured("eventlet patches the store's thread: use the gevent pool")
         in_loop(lambda store: asyncio.sleep(0))  # starts the store, and so checks its variables
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
         super().close_connection(connection)
-        if self._sockets:
-            self.hub.remove(self._sockets[0])
         for each in self._sockets:
+            self.hub.remove(each)
             each.close()
         self._sockets = ()
 
@@ -288,10 +266,9 @@ class Transport(virtual.Transport):
         """From the store's event loop, wake the draining thread, which raises ``error``."""
         self._error = self._error or error
         self._arrival.set()
-        self.wake_hub()
+        self._wake_hub()
 
-    def wake_hub(self) -> None:
-        """Make the worker's event loop look for messages."""
+    def _wake_hub(self) -> None:
         with contextlib.suppress(IndexError, OSError):  # there is no hub, or it will wake anyway
             self._sockets[1].send(b".")
 
@@ -300,17 +277,15 @@ class Transport(virtual.Transport):
             raise OperationalError(f"the broker has stopped: {self._error}") from self._error
         while self.revoked:
             state.revoked.add(self.revoked.popleft())
-        channels = sorted(self.channels, key=lambda each: each.has_claims)  # control commands first
+        channels = sorted(self.channels, key=lambda each: not each._listeners)  # commands first
         return any(channel.deliver_one() for channel in channels)
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         began = time.monotonic()
-        while True:
-            self._arrival = arrival = Latch()
-            if self._deliver_one():
-                return
-            if not arrival.wait(timeout and max(0.0, began + timeout - time.monotonic())):
+        while not self._deliver_one():
+            if not self._arrival.wait(timeout and max(0.0, began + timeout - time.monotonic())):
                 raise TimeoutError("no message has arrived")
+            self._arrival = Latch()
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         self.hub, self._sockets = loop, self._sockets or socket.socketpair()
@@ -320,4 +295,4 @@ class Transport(virtual.Transport):
     def _on_readable(self) -> None:
         self._sockets[0].recv(4096)
         if self._deliver_one():  # only one, because the solo pool acknowledges between the calls
-            self.wake_hub()
+            self._wake_hub()
