@@ -21,6 +21,7 @@ ROOT = Path(__file__).resolve().parents[1]
 TOOLS = [
     "aiohttp",
     "coverage",
+    "gevent",
     "sentry-sdk",
     "pytest",
     "h2",
@@ -34,6 +35,11 @@ TOOLS = [
 
 TESTS = [
     "tests/admin/test_event_streams.py",
+    "tests/celery_adapter/test_backend.py",
+    "tests/celery_adapter/test_beat.py",
+    "tests/celery_adapter/test_chords.py",
+    "tests/celery_adapter/test_transport.py",
+    "tests/celery_adapter/test_workers.py::test_pool_runs_each_task_once_and_stops_cleanly",
     "tests/cli/test_certs.py",
     "tests/codec/test_msgpack.py",
     "tests/etcd/test_http2.py",

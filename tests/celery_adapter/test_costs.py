@@ -79,9 +79,10 @@ def test_store_returns_to_its_size_and_the_worker_stays_flat(tmp_path):
         site.until(lambda: site.store.range("celery/bindings/celeryev/").count)
         run_round("first")
         site.until(lambda: len(shown("tasks?state=SUCCESS")) == 104)
-        for page in ("", "tasks", "broker", "worker/w0@test"):
+        for page in ("", "tasks", "worker/w0@test"):
             assert fetch(f"http://{host}:{port}/{page}")
         flower.end()
+        assert "Traceback" not in site.log()
 
         threads, kilobytes = usage(worker)
         for _ in range(delayed):

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
-def test_pool_runs_each_task_once_beside_another_backend_and_stops_cleanly(tmp_path, pool):
+def test_pool_runs_each_task_once_and_stops_cleanly(tmp_path, pool):
     with Site(tmp_path, result_backend="rpc://") as site:
         worker = site.worker("--max-tasks-per-child=5", "-E", pool=pool)
         texts = [f"n{number}" for number in range(20)]
@@ -62,7 +62,7 @@ def test_worker_outlasts_an_outage_and_exits_if_its_store_is_created_again(tmp_p
         site.wait_for("a")
         site.served.kill("a")
         (tmp_path / "go").touch()
-        site.until(lambda: "a task is waiting for the store" in site.log())
+        site.until(lambda: "a request is waiting for the store" in site.log())
         site.served.start("a")
         assert result.get(timeout=60) == "a"
         site.wait_until_empty()

@@ -23,11 +23,11 @@ class UnavailableError(OperationalError):
     """An outage in which nothing was sent, so that Kombu may reconnect and try again."""
 
 
-def request(call: Callable[[], Any], *, is_idempotent: bool = True) -> Any:
+def request(call: Callable[[], Any], is_idempotent: bool = True, is_patient: bool = False) -> Any:
     """Make a blocking call on the store, and raise its errors as ``OperationalError``.
 
-    In a worker's task, wait for the end of an outage instead. Celery would otherwise drop the
-    task's retry, or fail a successful task whose successor it could not send.
+    With ``is_patient`` or in a worker's task, wait for the end of an outage instead. Celery would
+    otherwise drop the task's retry, or fail a successful task whose successor it could not send.
     """
     store, attempt = get_store(), call
     while True:
@@ -36,14 +36,14 @@ def request(call: Callable[[], Any], *, is_idempotent: bool = True) -> Any:
         except ConsensusError as error:
             if not is_transient(error):
                 raise OperationalError(str(error)) from error
-            if isinstance(error, OutcomeUnknownError) and not is_idempotent:
-                if current_app.current_worker_task is None:
+            unknown = error if isinstance(error, OutcomeUnknownError) else None
+            if not (is_patient or current_app.current_worker_task):
+                if unknown and not is_idempotent:
                     raise OperationalError(f"the message may have been sent: {error}") from error
-                can_resend = error.retryable and error.request is not None
-                attempt = partial(store.retry, error) if can_resend else call
-            elif current_app.current_worker_task is None:
                 raise UnavailableError(str(error)) from error
-            logger.warning("a task is waiting for the store: %s", error)
+            resends = not is_idempotent and error.retryable  # in its session, so at most once
+            attempt = partial(store.retry, unknown) if unknown and resends else call
+            logger.warning("a request is waiting for the store: %s", error)
         time.sleep(OUTAGE_RETRY_SECONDS)
 
 

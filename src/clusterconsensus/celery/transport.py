@@ -20,7 +20,7 @@ from celery.exceptions import ImproperlyConfigured
 from celery.worker import state
 from kombu.exceptions import OperationalError
 from kombu.serialization import loads
-from kombu.transport import virtual
+from kombu.transport import TRANSPORT_ALIASES, virtual
 from kombu.utils.compat import detect_environment
 
 from clusterconsensus.celery import exchanges, revocations
@@ -35,6 +35,9 @@ from clusterconsensus.store.recipes.lease_guard import obtain
 from clusterconsensus.sync.call_queue import Call
 from clusterconsensus.sync.threads import Latch
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
+
+# ``inspect conf`` and ``celery report`` resolve ``broker_url`` without ``broker_transport``.
+TRANSPORT_ALIASES.setdefault("clusterconsensus", "clusterconsensus.celery:Transport")
 
 CONTROL_SUFFIX = ".pidbox"
 """The end of the names of the exchanges for control commands and their replies."""
