@@ -18,6 +18,7 @@ from clusterconsensus.etcd.http2 import PREFACE, frame
 from clusterconsensus.etcd.methods import methods
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
+from tests.fuzz.mutating import NO_SNAPSHOTS
 from tests.participant.helpers import Ports
 
 PUT = messages.PutRequest(key=b"a", value=b"1", lease=7, prev_kv=True)
@@ -83,7 +84,9 @@ async def grpc_feed(make_transport):
         assert not logged.buffer
 
     with TemporaryDirectory() as directory:
-        async with Store("a", members={"a": ports.take()}, directory=directory) as store:
+        async with Store(
+            "a", members={"a": ports.take()}, directory=directory, settings=NO_SNAPSHOTS
+        ) as store:
             await store.put("a", "0")
             backend = Backend(store)
             dispatcher = Dispatcher(backend, methods(backend, 5.0))

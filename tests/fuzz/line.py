@@ -12,6 +12,7 @@ from clusterconsensus.store.caller.remote.line_connections import LoopLine
 from clusterconsensus.store.member.line_server import LineServer
 from clusterconsensus.store.model.atomic_operations import Add
 from clusterconsensus.store.model.operations import Delete, Put, PutResult, Range, Transaction
+from tests.fuzz.mutating import NO_SNAPSHOTS
 from tests.participant.helpers import Ports
 
 OUTCOMES = (outcomes.RESULT + line.encode(PutResult(3)), outcomes.named_failure("StoreError", "no"))
@@ -42,7 +43,9 @@ class Recorder(asyncio.Transport):
 async def member():
     """Yield a function that feeds a running member's line, and valid requests."""
     with TemporaryDirectory() as directory, closing(Ports()) as ports:
-        async with Store("a", members={"a": ports.take()}, directory=directory) as store:
+        async with Store(
+            "a", members={"a": ports.take()}, directory=directory, settings=NO_SNAPSHOTS
+        ) as store:
             await store.put("k", "v")
             access = store.participant.client_access
             head = access.info().cluster_id, 1.0

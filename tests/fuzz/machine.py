@@ -2,7 +2,7 @@
 
 import io
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from http import HTTPStatus
 from typing import Any, Literal
@@ -11,7 +11,7 @@ import msgspec
 
 from clusterconsensus import Machine, MsgpackCodec, ReplayError
 from clusterconsensus.machine.base import method_of
-from clusterconsensus.machine.calls.guard import Guard, objection
+from clusterconsensus.machine.calls.guard import Guard, objection, signatures_of
 from clusterconsensus.machine.snapshots.attributes import DECODE_ERRORS
 from clusterconsensus.runtime.versions.replay import records
 from clusterconsensus.simulation.world.disk import Disk
@@ -24,6 +24,7 @@ class Node:
     children: list["Node | None"]
     labels: dict[str, tuple[int, Literal["a", "b"]]]
     weight: float = 0
+    tags: list[str] = field(default_factory=list[str])
 
 
 class Forest(Machine):
@@ -39,7 +40,7 @@ TREE = {"children": [None, {"children": [], "labels": {}}], "labels": {"x": [1, 
 
 
 def signature_samples():
-    return [encode({"plant": method_of(Forest, "plant").encoded_signature})]
+    return [encode(dict(signatures_of("plant", method_of(Forest, "plant"))))]
 
 
 async def feed_signatures(data):

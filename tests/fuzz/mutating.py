@@ -5,9 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from random import Random
 
+from clusterconsensus import Settings
+
 MOST_EDITS = 4
 MOST_BYTES = 4_000
 """The maximum size of a mutated input."""
+
+NO_SNAPSHOTS = Settings(snapshot_replay_seconds=3600)
+"""The settings of a target's store. Its snapshot thread would verify each snapshot with a buffer of
+1 MiB, which counts towards the memory of whichever input runs at that time."""
 
 HARD = (
     b"\x00",

@@ -24,6 +24,8 @@ def test_corrupt_input_causes_no_crash_or_excessive_memory_use(name: str) -> Non
     with asyncio.Runner() as runner:
         opening = TARGETS[name]()
         target = runner.run(opening.__aenter__())
+        for sample in target.samples:  # modules that a decoder imports on first use do not count
+            runner.run(target.feed(sample))
 
         def peak_bytes(data: bytes) -> int:
             tracemalloc.start()
@@ -39,8 +41,7 @@ def test_corrupt_input_causes_no_crash_or_excessive_memory_use(name: str) -> Non
         )
         def check(random: Random) -> None:
             data = mutated(target.samples, random)
-            # A table of the interpreter can grow during any input, but not twice in a row.
-            assert peak_bytes(data) < ROOM_BYTES or peak_bytes(data) < ROOM_BYTES
+            assert peak_bytes(data) < ROOM_BYTES
 
         check()
         runner.run(opening.__aexit__(None, None, None))
