@@ -14,7 +14,7 @@ from clusterconsensus.job_hooks import StopHooks
 from clusterconsensus.jobs.attempts import STAY_SECONDS, RunningJob, current_attempt
 from clusterconsensus.jobs.thread_stop import ThreadStop
 from clusterconsensus.store.model.errors import LeaseLostError
-from clusterconsensus.store.running.executor import await_job, limit_reason
+from clusterconsensus.store.running.executor import call_async_job, limit_reason
 from clusterconsensus.util.clock import steady_seconds
 
 HELD_CHECK_SECONDS = 0.25
@@ -177,7 +177,7 @@ def limited_async(job: Job, attempt_of: Callable[[Any], RunningJob], seconds: fl
                 attempt.limit(steady_seconds() + seconds, limit_reason(seconds))
                 timer = asyncio.get_running_loop().call_later(seconds + STAY_SECONDS, report_hang)
                 timers.callback(timer.cancel)
-            await (running := await_job(job, work))
+            await (running := call_async_job(job, work))
 
     return run
 

@@ -40,6 +40,7 @@ from clusterconsensus.store.model.atomic_operations import (
 )
 from clusterconsensus.store.model.errors import LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.model.operations import GrantLease, RevokeLease
+from clusterconsensus.util.job_task import acts_for
 
 ValueT = TypeVar("ValueT")
 
@@ -203,7 +204,7 @@ class Acquisition(LeaseState):
     ) -> list[asyncio.Future[None]]:
         """Return a future for the end of each marked block, except for those of one task."""
         blocks = self._blocks.items()
-        return [end for end, task in blocks if task is not ignored and not task.done()]
+        return [end for end, task in blocks if not acts_for(ignored, task) and not task.done()]
 
     # -- ending
 

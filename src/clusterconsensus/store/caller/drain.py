@@ -7,6 +7,8 @@ import contextlib
 import logging
 from typing import Any, Protocol
 
+from clusterconsensus.util.job_task import acts_for
+
 logger = logging.getLogger("clusterconsensus.store")
 
 GRACE_SECONDS = 20.0
@@ -65,7 +67,7 @@ class Drain(LoopGroup):
     def own_loop(self) -> Stoppable | None:
         """Return the loop of the running task, if it has one."""
         task = asyncio.current_task()
-        return next((loop for loop in self.loops if loop.task is task), None)
+        return next((loop for loop in self.loops if acts_for(task, loop.task)), None)
 
     @property
     def refuses_work(self) -> bool:

@@ -20,6 +20,7 @@ from clusterconsensus.store.caller.waiting import (
 )
 from clusterconsensus.store.model.errors import KeyNotFoundError, LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.model.operations import Range
+from clusterconsensus.util.job_task import acts_for
 
 logger = logging.getLogger("clusterconsensus.store")
 
@@ -55,7 +56,7 @@ class LeaseGuard:
 
     def _cancel(self) -> None:
         # A block that closes the store itself must be able to finish closing it.
-        if self._task is not None and self._task is not asyncio.current_task():
+        if self._task is not None and not acts_for(asyncio.current_task(), self._task):
             self._has_cancelled = self._task.cancel()
 
     def __exit__(

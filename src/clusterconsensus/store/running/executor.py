@@ -10,11 +10,12 @@ import itertools
 import logging
 import os
 import signal
+import sys
 import threading
 import traceback
-import types
-from collections.abc import Callable, Coroutine, Generator, Iterator
-from typing import Any, TypeVar
+from collections.abc import Callable, Iterator
+from contextvars import Context
+from typing import Any, ClassVar, TypeVar
 
 from clusterconsensus import job_hooks
 from clusterconsensus.store.caller.arguments import Duration
@@ -22,6 +23,7 @@ from clusterconsensus.store.caller.background import background
 from clusterconsensus.store.caller.drain import CANCEL_SECONDS
 from clusterconsensus.store.caller.keeper import LeaseState
 from clusterconsensus.store.running.job_checks import checked_time_limit
+from clusterconsensus.util.job_task import JobTask
 
 ArgumentT = TypeVar("ArgumentT")
 
@@ -32,12 +34,15 @@ def limit_reason(time_limit: float) -> str:
 
 
 class Executor:
-    """Runs the jobs of one loop, one at a time, in the loop's own task.
+    """Runs the jobs of one loop, one at a time, each in an asyncio task of its own.
 
     Arguments:
         job: Receives the entry or tick.
         time_limit: Seconds after which a job has failed, or None.
     """
+
+    flushes_output: ClassVar[bool] = False
+    """Whether each job ends with a flush of the standard streams, as in a worker's process."""
 
     def __init__(self, job: Callable[[Any], object], time_limit: Duration | None) -> None:
         self.job = job
@@ -57,7 +62,7 @@ class Executor:
 
     async def call(self, argument: Any) -> None:
         """Run one job, without a time limit."""
-        await _in_own_context(await_job(self.job, argument))
+        await await_job(self.job, argument, job_hooks.new_job_context())
 
     def close(self) -> None:
         """Run no more jobs."""
@@ -94,40 +99,47 @@ class Executor:
         return ""
 
 
-@types.coroutine
-def _in_own_context(work: Coroutine[Any, Any, None]) -> Generator[Any, None, None]:
-    """Await a coroutine in a copy of the context, so that the variables it sets end with it.
+async def await_job(
+    job: Callable[[ArgumentT], object], argument: ArgumentT, context: Context | None = None
+) -> None:
+    """Run a job in a task of its own, by default in a copy of the context.
 
-    A new task would do that too, but a stop or a close recognizes a job by the task of its loop.
+    Only a cancellation of the caller is raised as one. The job's own timeouts and cancel scopes
+    reach only the job's task, also if they outlive the job.
     """
-    context = job_hooks.new_job_context()
-    with contextlib.suppress(StopIteration):
-        awaited = context.run(work.send, None)
-        while True:
-            try:
-                yield awaited
-            except BaseException as error:
-                step = functools.partial(work.throw, error)
-            else:
-                step = functools.partial(work.send, None)
-            awaited = context.run(step)
 
+    async def run() -> None:
+        try:
+            with _around_job(), job_hooks.around_async_job():
+                await call_async_job(job, argument)
+        except BaseException as error:  # asyncio would raise a signal's exception twice
+            outcome.append(error)
+        else:
+            outcome.append(None)
 
-async def await_job(job: Callable[[ArgumentT], object], argument: ArgumentT) -> None:
-    """Call a job and await its result. Only a cancellation of this task is raised as one."""
-    task = asyncio.current_task()
-    assert task is not None
-    cancelling = task.cancelling()
+    outcome: list[BaseException | None] = []
+    task = JobTask(run(), context)
+    cancelling = task.caller.cancelling()
     try:
-        with _exits_as_failures(), job_hooks.around_async_job():
-            if inspect.isawaitable(result := job(argument)):
-                await result
-            else:
-                _check_finished(result)
-    except asyncio.CancelledError as error:
-        if task.cancelling() > cancelling:
-            raise
-        raise RuntimeError("the job awaited a task or future that was cancelled") from error
+        await task
+    except asyncio.CancelledError as error:  # it came before the job's start, or after its end
+        if not outcome or task.caller.cancelling() > cancelling:
+            outcome.append(error)
+    failure = outcome.pop()
+    if isinstance(failure, asyncio.CancelledError) and task.caller.cancelling() <= cancelling:
+        raise RuntimeError(
+            "the job was cancelled, or awaited a task or future that was cancelled"
+        ) from failure
+    if failure is not None:
+        raise failure
+
+
+async def call_async_job(job: Callable[[ArgumentT], object], argument: ArgumentT) -> None:
+    """Call a job in the running task, and await its result."""
+    if inspect.isawaitable(result := job(argument)):
+        await result
+    else:
+        _check_finished(result)
 
 
 def call_job(job: Callable[[ArgumentT], object], argument: ArgumentT) -> None:
@@ -136,7 +148,7 @@ def call_job(job: Callable[[ArgumentT], object], argument: ArgumentT) -> None:
         _warn_about_preload()
     job_hooks.between_jobs()
     try:
-        with job_hooks.reporting_scope(), _exits_as_failures():
+        with job_hooks.reporting_scope(), _around_job():
             _check_finished(job(argument))
     except asyncio.CancelledError as error:  # from the job's own ``asyncio.run``
         raise RuntimeError("the job was cancelled") from error
@@ -146,8 +158,8 @@ def call_job(job: Callable[[ArgumentT], object], argument: ArgumentT) -> None:
 
 
 @contextlib.contextmanager
-def _exits_as_failures() -> Iterator[None]:
-    """Turn what would end the loop, such as ``sys.exit()``, into a failure of the job alone."""
+def _around_job() -> Iterator[None]:
+    """Turn what would end the loop, such as ``sys.exit()``, into a failure; flush the output."""
     pid = os.getpid()
     try:
         yield
@@ -157,6 +169,10 @@ def _exits_as_failures() -> Iterator[None]:
         if pid != os.getpid() or _comes_from_outside(error):
             raise
         raise RuntimeError(f"the job raised {error!r:.200}") from error
+    finally:
+        for stream in (sys.stdout, sys.stderr) if Executor.flushes_output else ():
+            with contextlib.suppress(Exception):  # it is closed, or the program has replaced it
+                stream.flush()
 
 
 def _comes_from_outside(error: BaseException) -> bool:

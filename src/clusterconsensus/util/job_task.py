@@ -1,0 +1,26 @@
+"""The asyncio task of one job, which acts for the task of its loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from contextvars import Context
+from typing import Any
+
+
+class JobTask(asyncio.Task[None]):
+    """A task that its creator awaits at once, so that the job can cancel only itself.
+
+    It bypasses the task factory, with which Sentry would separate a job's scope from its failure.
+    """
+
+    def __init__(self, work: Coroutine[Any, Any, None], context: Context | None) -> None:
+        caller = asyncio.current_task()
+        assert caller is not None
+        super().__init__(work, name=caller.get_name(), context=context)
+        self.caller = caller
+
+
+def acts_for(task: asyncio.Task[Any] | None, other: asyncio.Task[Any] | None) -> bool:
+    """Return whether a task is ``other``, or runs a job that ``other`` awaits."""
+    return task is other or (isinstance(task, JobTask) and acts_for(task.caller, other))
