@@ -8,12 +8,17 @@ From Python 3.12 on, the thread raises it itself, in a callback of ``sys.monitor
 functions on its stack are monitored, and only while the stop is pending. Global events would slow
 all threads down, and a process can change them only 2**24 times.
 
+Other threads that run those functions also pay for the callback. So each instruction has a budget
+of such calls, after which it is not monitored for the rest of ``BUDGET_SECONDS``. The instructions
+next to the stopped thread's position have a larger budget, because the thread reaches them first.
+
 Python 3.11 can only be asked to raise it soon, and may then choose the start of an ``__exit__``.
 It waits for a cleanup only for ``PATIENCE_SECONDS``.
 """
 
 from __future__ import annotations
 
+import bisect
 import functools
 import gc
 import math
@@ -21,7 +26,9 @@ import os
 import sys
 import threading
 import traceback
+from collections import Counter
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from types import CodeType, FrameType
 from typing import Any
 
@@ -33,6 +40,12 @@ from clusterconsensus.util.frames import frame_of, no_collection
 PATIENCE_SECONDS = 1.0
 """How long a stop waits for the end of an ``except`` clause, or of a call that precedes a guard,
 such as ``__enter__``. Either may also contain the job's whole work."""
+
+BUDGET_SECONDS = 0.25
+
+FAR_CALLS, WAITING_CALLS, MOVING_CALLS = 50, 2_000, 100_000
+"""The budget of most instructions; of those next to a thread that has not moved for
+``PATIENCE_SECONDS``; and of those next to one that may only lack the interpreter lock."""
 
 _TOOL_IDS = (4, 3)
 """Those that Python has not assigned to debuggers, coverage, profilers or optimizers."""
@@ -50,10 +63,21 @@ _STORE_WAITS = {"Latch.wait", "ThreadLine.ask"}
 
 _monitoring: Any = getattr(sys, "monitoring", None)
 _lock = threading.Lock()
-"""Orders changes of the following. The callback only reads them."""
+"""Orders changes of the following. The callback only reads them, and counts its calls."""
 _pending: dict[int, ThreadStop] = {}
-_monitored: dict[int, tuple[CodeType, set[int]]] = {}
-"""By id, the monitored functions and their safe offsets. Code objects of two files can be equal."""
+_monitored: dict[int, _Monitored] = {}
+"""The monitored functions by id. Code objects of two files can be equal."""
+
+
+@dataclass
+class _Monitored:
+    """A function with its safe offsets, and for each the budget and the calls of other threads."""
+
+    code: CodeType
+    safe: set[int]
+    since: float
+    budgets: dict[int, int] = field(default_factory=dict)
+    calls: Counter[int] = field(default_factory=Counter)
 
 
 class JobStopped(BaseException):
@@ -69,6 +93,9 @@ class ThreadStop:
         self._ident = threading.get_ident()
         self._codes: list[CodeType] = []
         self._patient_until = math.inf
+        self._position: tuple[int, int] | None = None
+        """The id of the innermost monitored function, and the thread's offset in it."""
+        self._moved_at = 0.0
 
     def frames(self) -> list[FrameType]:
         """Return the frames of the limited function, from the innermost one."""
@@ -89,6 +116,9 @@ class ThreadStop:
                 if _is_in_cleanup(frame) or (self._is_patient() and _is_entering(frame)):
                     self._codes = []  # the functions that it has called run at full speed
                 self._codes.append(frame.f_code)
+            position = (id(self._codes[0]), frames[-len(self._codes)].f_lasti) if frames else None
+            if position != self._position:
+                self._position, self._moved_at = position, steady_seconds()
             _pending[self._ident] = self
             _update_events(tool)
         return bool(frames) and not is_in_cleanup and self._is_allowed()
@@ -145,22 +175,41 @@ def _tool() -> int | None:
 def _update_events(tool: int | None) -> None:
     """Monitor exactly the functions that a pending stop needs."""
     wanted = {id(code): code for stop in _pending.values() for code in stop._codes}
-    for key in _monitored.keys() - wanted.keys():
-        _monitoring.set_local_events(tool, _monitored.pop(key)[0], 0)
-    for key in wanted.keys() - _monitored.keys():
-        _monitored[key] = wanted[key], stop_points(wanted[key]).safe
-        _monitoring.set_local_events(tool, wanted[key], _monitoring.events.INSTRUCTION)
+    now = steady_seconds()
+    for key, entry in list(_monitored.items()):
+        # Only a new start of the monitoring enables the instructions that have used their budget.
+        if key not in wanted or (entry.calls and now - entry.since >= BUDGET_SECONDS):
+            _monitoring.set_local_events(tool, _monitored.pop(key).code, 0)
+    for key, code in wanted.items():
+        entry = _monitored.get(key) or _Monitored(code, stop_points(code).safe, now)
+        entry.budgets = dict(_near_budgets(entry, now))
+        if key not in _monitored:
+            _monitored[key] = entry
+            _monitoring.set_local_events(tool, code, _monitoring.events.INSTRUCTION)
+
+
+def _near_budgets(entry: _Monitored, now: float) -> Iterator[tuple[int, int]]:
+    """Yield the safe offsets before and after each stopped thread, with ascending budgets."""
+    safe = sorted(entry.safe)
+    for stop in sorted(_pending.values(), key=lambda each: each._moved_at):
+        if stop._position is not None and stop._position[0] == id(entry.code):
+            budget = MOVING_CALLS if now - stop._moved_at < PATIENCE_SECONDS else WAITING_CALLS
+            after = bisect.bisect(safe, stop._position[1])
+            yield from ((offset, budget) for offset in safe[max(0, after - 1) : after + 1])
 
 
 def _on_instruction(code: CodeType, offset: int) -> object:
     if (entry := _monitored.get(id(code))) is None:
         return None
-    if offset not in entry[1]:
+    if offset not in entry.safe:
         return _monitoring.DISABLE
     stop = _pending.get(threading.get_ident())
     if stop is not None and not stop.was_raised:
         stop._raise_if_safe(list(_outwards(sys._getframe(1))))
-    return None
+        return None
+    entry.calls[offset] += 1
+    is_spent = entry.calls[offset] > entry.budgets.get(offset, FAR_CALLS)
+    return _monitoring.DISABLE if is_spent else None
 
 
 def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
