@@ -463,6 +463,29 @@ def test_crash_with_processes_uses_one_try_of_its_task_in_a_discovered_queue(sit
     assert process.wait(PATIENCE) == 0
 
 
+@pytest.mark.slow
+def test_discovered_queue_gets_its_turn_although_each_process_runs_one_task(site):
+    configure(site, queues=[])
+    site.write("shop.py", TASKS + "@task\ndef name(text): note(f'{text} {os.getpid()}')")
+    run(site, "for x in ('default', 'default', 'later'): name.using(queue_name=x).enqueue(x)")
+    process = worker(site, "--processes", "1", "--max-jobs", "1")
+    until(lambda: statuses(site) == ["SUCCESSFUL"] * 3)
+    names, pids = zip(*map(str.split, site.lines("began")), strict=True)
+    assert (names, len(set(pids))) == (("default", "later", "default"), 3)
+    process.terminate()
+    assert process.wait(PATIENCE) == 0
+    assert site.store.range("schedule/").kvs  # the sweep has run, without a process of its own
+    assert site.logged("running schedule") == site.logged("ERROR") == 0
+
+
+@pytest.mark.slow
+def test_worker_under_gevent_is_refused(site):
+    patch = "from gevent import monkey\nmonkey.patch_all()"
+    site.write("settings.py", "\n".join([patch, *site.lines("settings.py")]))
+    assert worker(site, "--processes", "2").wait(PATIENCE) == 1
+    assert site.logged("skip patch_all() in the worker") == 1
+
+
 NO_SWEEP = """
 from clusterconsensus.django.tasks.execution import Execution
 Execution.sweep = lambda self: None  # it would hide a late outcome

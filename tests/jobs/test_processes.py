@@ -12,6 +12,8 @@ import pytest
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.jobs.worker.pool_keeper import MEMBER_SCRIPT
 from clusterconsensus.store.shared.process.spawn import BOOTSTRAP
+from tests.cluster_lifecycle.children import SOURCE
+from tests.cluster_lifecycle.releases import RELEASES, unpacked
 from tests.harness.members import member_pid, stop_member
 from tests.harness.ports import free_ports
 from tests.harness.processes import Process, is_alive
@@ -115,12 +117,14 @@ def site(tmp_path):
         yield site
 
 
-def start(site, count, *arguments, more="", is_async=False, prefix=(), **changes):
+def start(
+    site, count, *arguments, more="", is_async=False, prefix=(), option="--processes", **changes
+):
     store = f"{'store' if is_async else 'sync'}.StoreClient([{site.address!r}])"
     values = {"store": store, "limit": 0.5, "stops": True, "tries": 2, "ttl": 600}
     values |= {"kind": "async " * is_async, "awaiting": AWAITING * is_async}
     site.write("shop.py", PROGRAM.format(**values | changes) + more)
-    worker = ["-m", "clusterconsensus", "worker", "shop", "--processes", count, *arguments]
+    worker = ["-m", "clusterconsensus", "worker", "shop", option, count, *arguments]
     options = {"cwd": site.directory, "env": site.environment, "is_group": True}
     command = [*prefix, sys.executable, *worker]
     return site.enter_context(Process(command, site.directory / "log", **options))
@@ -375,7 +379,72 @@ def test_task_that_dies_in_its_last_try_is_named_and_is_a_dead_letter(site, how,
             assert re.match(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} [A-Z]+ clusterconsensus", line)
 
 
+def test_crash_uses_one_try_keeps_earlier_output_and_passes_the_turn_on(site):
+    more = """
+@jobs.queue("prints")
+def prints(_):
+    print("no line end", end="")
+    note("bad", 0)
+"""
+    site.environment.pop("PYTHONUNBUFFERED", None)
+    site.bad.put("exit")
+    site.store.queue("prints").put_many([b"", b""])
+    start(site, 1, more=more, limit=600)
+    until(lambda: len(site.lines("bad")) == 4)
+    assert [each[0] for each in noted(site, "bad")] == [1, 0, 2, 0]
+    [letter] = site.bad.dead_letters()
+    assert letter.error == "ChildProcessError: its process exited with status 0"
+    until(lambda: "".join(site.lines("log")).count("no line end") == 2)
+
+
 # -- sharing the work
+
+
+def test_process_runs_one_job_at_a_time_and_the_sweep_gets_no_process(site):
+    worker = start(site, 1, more="jobs.task(name='idle')(lambda: None)")
+    hold(site)
+    id = site.first.put("next")
+    until(lambda: site.store.range("schedule/").kvs)
+    assert site.first.status(id) == "waiting"
+    check_held_job_finishes_once(site)
+    until(lambda: site.lines("quick"))
+    if sys.platform == "linux":
+        assert len(Path(f"/proc/{worker.pid}/task/{worker.pid}/children").read_text().split()) == 1
+    assert len(site.lines("imports")) == 1
+
+
+@slow
+@pytest.mark.parametrize("is_async", [False, True])
+def test_max_jobs_replaces_a_process_without_a_try_an_error_or_a_pause(site, is_async):
+    site.write("release", "")
+    site.held.put_many([b""] * 2)
+    task = Jobs(site.store).task(name="leak")(lambda: None)
+    results = task.enqueue_many([()] * 5)
+    more = "jobs.task(name='leak', max_tries=1)(lambda: note('done', 1))"
+    worker = start(site, 1, "--max-jobs", "3", more=more, is_async=is_async)
+    for each in results:
+        each.wait(timeout=PATIENCE)
+    a, b, c = pids(site, "imports")
+    assert noted(site, "done") == [(1, pid) for pid in (a, a, a, b, b, b, c)]
+    worker.terminate()
+    assert worker.wait(PATIENCE) == 0
+    assert [line for line in site.lines("log") if " INFO " not in line] == []
+
+
+@slow
+def test_schedule_whose_ticks_crash_starves_no_other(site):
+    more = """
+def crash(number):
+    note("ticks", number)
+    time.sleep(0.2)
+    os._exit(3)
+
+jobs.schedule("a", every=0.1)(lambda: crash(0))
+jobs.schedule("b", every=0.1)(lambda: crash(1))
+jobs.schedule("c", every=0.1)(lambda: crash(2))
+"""
+    start(site, 1, more=more)
+    until(lambda: {each[0] for each in noted(site, "ticks")} == {0, 1, 2})
 
 
 @slow
@@ -406,7 +475,6 @@ def test_idle_processes_write_nothing_and_make_one_claim_for_one_job(site):
     assert site.store.participant.status().applied_sequence - before < 10 * 4 + 4
 
 
-@slow
 def test_concurrency_of_a_queue_limits_the_processes_that_run_it(site):
     more = """
 @jobs.queue("serial", concurrency=1)
@@ -448,8 +516,6 @@ def test_tick_that_is_stopped_or_crashes_disturbs_no_other_job(site, how):
     until(lambda: len(site.lines("other")) >= 2)
     assert noted(site, "other")[1][0] == 0  # no survivors
     assert site.logged("killed by SIGSEGV" if how == "SIGSEGV" else "exceeded its time limit")
-    if how == "loop":  # a spare process is ready for the next long tick
-        until(lambda: site.logged("running schedule 'ticks'") >= 3)
     check_held_job_finishes_once(site)
 
 
@@ -469,6 +535,40 @@ def crashing(tick):
 
 
 # -- the life of the worker
+
+
+@slow
+def test_program_that_only_one_process_can_import_ends_the_worker(site):
+    worker = start(site, 1, more=SCHEDULES + "os.mkdir('only once')")
+    assert worker.wait(PATIENCE) == 1
+    assert site.logged("the import must not take a port or a lock") == 1
+
+
+@slow
+@pytest.mark.parametrize("option", ["--processes", "--threads"])
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_worker_replaces_its_process_after_its_installation_has_changed(
+    site, tmp_path_factory, option, is_rollback
+):
+    versions = [unpacked(RELEASES[max(RELEASES)], tmp_path_factory), SOURCE]
+    before, after = reversed(versions) if is_rollback else versions
+    (installed := site.directory / "installed").symlink_to(before)
+    site.environment["PYTHONPATH"] += f"{os.pathsep}{installed}"
+    more = "note('sources', os.path.realpath(store.__file__))"
+    worker = start(site, 1, more=more, tries=1, option=option)
+    site.first.put("before")
+    until(lambda: site.first.size() == 0)
+    installed.unlink()
+    installed.symlink_to(after)
+    site.bad.put("sleep")
+    until_started(site, 2)
+    assert "time limit" in until(site.bad.dead_letters)[0].error
+    site.first.put("after")
+    until(lambda: site.first.size() == 0)
+    assert site.lines("sources")[0].startswith(os.path.realpath(before))
+    assert site.lines("sources")[-1].startswith(os.path.realpath(after))
+    worker.terminate()
+    assert worker.wait(PATIENCE) == 0
 
 
 @slow

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from clusterconsensus.cli import main
+from clusterconsensus.cli.commands.worker import _load
 from tests.jobs.processes import Site
 from tests.patience import BUSY, PATIENCE
 from tests.searches import how_many
@@ -143,6 +144,69 @@ def test_wrong_module_is_explained(source, target, status, message, tmp_path, mo
     finally:
         sys.modules.pop("program", None)
     assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "app = Application()",
+        "def app(environ, start_response): ...",
+        "app = Application(); app.extensions = {'jobs': jobs}; del jobs",
+    ],
+)
+def test_name_of_a_web_application_selects_its_jobs(source, tmp_path, monkeypatch):
+    application = "class Application:\n    def __call__(self, *arguments): ...\n"
+    program = PROGRAM.format(store="sync.StoreClient('127.0.0.1:1')", kind="", sleep="", ttl=60)
+    (tmp_path / "program.py").write_text(program + application + source)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    try:
+        assert "queue 'numbers'" in _load("program:app").internals.registrations
+    finally:
+        sys.modules.pop("program", None)
+
+
+def test_max_jobs_without_processes_is_refused(capsys):
+    assert main(["worker", "shop", "--max-jobs", "5"]) == 2
+    assert "needs --processes" in capsys.readouterr().err
+
+
+def under_gevent(site, is_async, option, arguments=""):
+    install(site, is_async)
+    patch = f"from gevent import monkey\nmonkey.patch_all({arguments})\n"
+    site.write("patched.py", patch + "from shop import jobs")
+    return site.worker("patched", option, "1")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("is_async", "option"), [(False, "--threads"), (False, "--processes"), (True, "--processes")]
+)
+def test_gevent_is_refused_where_it_cannot_work(site, is_async, option):
+    assert under_gevent(site, is_async, option).wait(PATIENCE) == 2
+    assert site.logged("patch_all(thread=False, queue=False)") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "case", [(True, "--threads"), (False, "--processes", "thread=False, queue=False")]
+)
+def test_worker_runs_and_stops_where_gevent_can_work(site, case):
+    site.numbers.put(0)
+    worker = under_gevent(site, *case)
+    until(lambda: site.numbers.size() == 0)
+    worker.terminate()
+    assert worker.wait(PATIENCE) == 0
+
+
+@pytest.mark.slow
+def test_sighup_ends_a_worker_without_a_grace_period(site):
+    install(site)
+    default = "import signal\nsignal.signal(signal.SIGHUP, signal.SIG_DFL)\n"  # also under nohup
+    site.write("plain.py", default + "from shop import jobs")
+    worker = holding(site, site.worker("plain", "--grace", "1h"))
+    worker.send_signal(signal.SIGHUP)
+    assert (worker.wait(PATIENCE), site.numbers.size()) == (-signal.SIGHUP, 2)
 
 
 def restart_under_load(site, signal_number, restarts, count):

@@ -54,6 +54,8 @@ class ProcessJob:
     ) -> None:
         self.permit = permit
         self.runs_schedules = runs_schedules
+        self.jobs_left = math.inf
+        """How many more jobs the process may start."""
         self.attempt: RunningJob | None = None
         self.ends_at = math.inf
         """When the parent must kill the process, in ``steady_seconds``."""
@@ -64,6 +66,13 @@ class ProcessJob:
         self.release_after: float | None = None
         """The job's time limit if that does not stop it. The grace period follows it."""
         self._report, self._has_descendants = report, has_descendants
+
+    def begin(self, label: str, release_after: float | None) -> None:
+        """Count the start of a job of a queue or schedule."""
+        self.release_after = release_after
+        self.jobs_left -= 1
+        self.permit.is_closed = self.jobs_left <= 0
+        self.permit.note_turn(label)
 
     def on_change(self, attempt: RunningJob) -> None:
         """Report the start of the job, and the start and the timely end of its limit."""
@@ -125,10 +134,15 @@ class ProcessExecutor(Executor):
     """
 
     def __init__(
-        self, inner: Executor, job: ProcessJob, release_after: Callable[[Any], float | None]
+        self,
+        inner: Executor,
+        job: ProcessJob,
+        label: str,
+        release_after: Callable[[Any], float | None],
     ) -> None:
         super().__init__(inner.job, None)
         self._inner, self._job, self._release_after = inner, job, release_after
+        self._label = label
 
     @property
     def is_running(self) -> bool:
@@ -146,7 +160,7 @@ class ProcessExecutor(Executor):
 
     async def perform(self, argument: Any, lease: Any) -> None:
         inner, job, began = self._inner, self._job, steady_seconds()
-        job.release_after = self._release_after(argument)
+        job.begin(self._label, self._release_after(argument))
         lease.on_stop(lambda: job.on_lease_end(lease))
         has_expired = False
         try:

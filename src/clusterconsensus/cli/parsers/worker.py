@@ -7,6 +7,8 @@ from clusterconsensus.cli.parsers.common import Commands, add_command
 
 MAX_PROCESSES = 256
 
+MAX_JOBS = 10**9
+
 
 def add_to(commands: Commands) -> None:
     """Add ``worker``."""
@@ -40,6 +42,13 @@ def add_to(commands: Commands) -> None:
         type=values.whole_number(1, 1000),
         metavar="COUNT",
         help="jobs of each queue that run at once (default: the concurrency of the Jobs object)",
+    )
+    worker.add_argument(
+        "--max-jobs",
+        type=values.whole_number(1, MAX_JOBS),
+        metavar="COUNT",
+        help="jobs after which a process is replaced, if the program leaks memory; needs "
+        "--processes",
     )
     worker.add_argument(
         "--grace",

@@ -154,6 +154,7 @@ class Tasks:
             time_limit=None,
             concurrency=1,
             stops_at_limit=False,
+            is_sweep=True,
         )
 
     def queue(self, name: str) -> Any:

@@ -59,9 +59,16 @@ class Pool:
         def on_start(runner: Runner) -> None:
             self._runner, (queues, schedules) = runner, runner.counts()
             self.report(
-                started={"queues": queues, "schedules": schedules, "stop_seconds": stop_seconds}
+                started={"queues": queues, "schedules": schedules, "stop_seconds": stop_seconds},
+                can_retire=True,
             )
 
+        def on_retired() -> None:
+            self.report(is_retiring=True)
+            assert plan.on_end is not None
+            plan.on_end(None)
+
+        self.job.permit.on_closed = on_retired
         plan, listen = jobs.internals, partial(self._listen, on_stop)
         plan.claims, plan.process_job, plan.on_start = self._claims, self.job, on_start
         threading.Thread(target=listen, name="clusterconsensus parent", daemon=True).start()
@@ -79,10 +86,13 @@ class Pool:
     def _listen(self, on_stop: Callable[[], None]) -> None:
         with contextlib.suppress(ConnectionError):
             for line in self._lines:
-                if (claims := msgspec.json.decode(line, type=list[JobReport] | None)) is None:
+                message = msgspec.json.decode(line, type=list[JobReport] | str | None)
+                if message is None:
                     on_stop()
-                else:  # only after ``started``
-                    self._runner.settle(claims)
+                elif message == pool_parent.RETIRE:  # like the claims, only after ``started``
+                    self._runner.retire()
+                elif isinstance(message, list):
+                    self._runner.settle(message)
         os.kill(os.getpid(), signal.SIGKILL)
 
     async def _beat(self) -> None:

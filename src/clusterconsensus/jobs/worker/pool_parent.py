@@ -5,8 +5,8 @@ child. A child runs either the queues or the schedules, one job at a time, below
 When a child has died with a job, another one settles that job's claim.
 
 ``pool_child`` sends lines of JSON: ``run`` describes its job, ``started`` its program,
-``is_exiting`` precedes its exit, and ``has_failed`` stops the worker. The parent sends lines with
-claims, and ``null`` for each stop.
+``is_exiting`` precedes its exit, ``is_retiring`` says that this exit is planned, and ``has_failed``
+stops the worker. The parent sends lines with claims, ``null`` for each stop, and ``RETIRE``.
 """
 
 from __future__ import annotations
@@ -31,7 +31,20 @@ VARIABLE = "_CLUSTERCONSENSUS_POOL"
 
 QUEUES, SCHEDULES = "queues", "schedules"
 
+RETIRE = "retire"
+"""Asks a child to exit. Unlike a stop, it sets no deadline for a job that has just begun."""
+
 BEAT_SECONDS = 0.25
+
+LONG_TICK_SECONDS = 3.0
+"""When a tick has run for this long, the other schedules get a further process."""
+
+SPARE_SECONDS = 300.0
+"""Such a process ends when no long tick has needed it for this long."""
+
+START_ROUNDS = 3
+"""A pool that was never complete gives up after this many failed starts without progress. One is
+too few, because first imports can collide, as when each creates the same tables."""
 
 SILENT_SECONDS = 1.0
 """A child that is silent for this long is blocked, and cannot log where its job hangs."""
@@ -70,6 +83,9 @@ class _Child:
         self.is_ready = False
         """Whether it has loaded the program."""
         self.is_exiting = False
+        self.is_retiring = False
+        self.can_retire = False
+        """Whether it knows ``RETIRE``, unlike a child of 0.9.0 after a rollback."""
         self.signals: set[int] = set()
         """The forwarded signals that wait for the program's handlers."""
         self.started_at = math.inf
@@ -94,7 +110,7 @@ class _Child:
 
     @property
     def is_idle(self) -> bool:
-        is_leaving = self.is_stopping or self.is_exiting
+        is_leaving = self.is_stopping or self.is_exiting or self.is_retiring
         return self.started_at < math.inf and self.run is None and not is_leaving
 
     def unsettled(self) -> dict[float, list[Any]]:
@@ -175,8 +191,11 @@ class _Pool:
         self._status: int | None = None
         """The exit status so far, once the worker is stopping."""
         self._start_at, self._backoff = 0.0, BACKOFF_SECONDS
-        self._most_ticks = 0
-        """The most long ticks that have run at once."""
+        self._long_ticks: dict[int, float] = {}
+        """For each number of long ticks, when that many last ran at once."""
+        self._was_complete = False
+        """Whether all children have once had the program loaded together."""
+        self._most_ready = self._failed_rounds = 0
 
     def run(self) -> int:
         """Run the children until a stop, and return the exit status, or minus a signal."""
@@ -239,6 +258,8 @@ class _Pool:
         if "started" in fields:
             self._program, child.started_at = fields["started"], steady_seconds()
         child.is_exiting |= "is_exiting" in fields
+        child.is_retiring |= "is_retiring" in fields
+        child.can_retire |= "can_retire" in fields
         if "has_failed" in fields:
             self._stop(1)
 
@@ -269,8 +290,22 @@ class _Pool:
         elif self._status is not None:
             is_excused = child.culprit or not child.is_ready or -status in self._forwarded
             self._stop(1 if status and not is_excused else 0)
-        elif child.run is None and not child.is_stopping:
+        elif not (child.is_ready or self._was_complete or -status in self._forwarded):
+            self._on_failed_start(status)
+        elif child.run is None and not child.is_stopping and (status or not child.is_retiring):
             self._on_idle_exit(status, now - child.started_at >= STABLE_SECONDS)
+
+    def _on_failed_start(self, status: int) -> None:
+        self._failed_rounds += steady_seconds() >= self._start_at
+        if self._failed_rounds < START_ROUNDS:
+            self._on_idle_exit(status, was_stable=False)
+            return
+        log(
+            f"a further worker process {_explain(status)} at each start; stopping the worker. "
+            "Every process imports the program, so the import must not take a port or a lock: "
+            "move that out of the import, or use --threads"
+        )
+        self._stop(1)
 
     def _on_idle_exit(self, status: int, was_stable: bool) -> None:
         now = steady_seconds()
@@ -292,23 +327,36 @@ class _Pool:
                 self._claims = []
 
     def _resize(self) -> None:
-        """Start the missing children. For schedules, one stays spare, unless each has its own."""
+        """Start the missing children, and end those that are no longer needed."""
         if self._program is None:
             return
-        now = steady_seconds()
+        now, total, ready = steady_seconds(), 0, 0
         for role in (QUEUES, SCHEDULES):
             children = [each for each in self._children if each.role == role]
             if role == SCHEDULES:
-                busy = sum(now - each.busy_since >= BEAT_SECONDS for each in children)
-                self._most_ticks = max(self._most_ticks, busy)
-                wanted = min(self._program[role], self._most_ticks + 1)
+                wanted = min(self._program[role], self._recent_long_ticks(children) + 1)
             else:
                 wanted = self._size if self._program[role] else 0
             for _ in range(wanted - len(children) if now >= self._start_at else 0):
                 self._start(role)
-            for child in children:
-                if child.is_idle and not wanted:
+            surplus = sum(not each.is_retiring for each in children) - wanted
+            for child in [each for each in children if each.is_idle][: max(0, surplus)]:
+                if child.can_retire:
+                    child.is_retiring = True
+                    child.send(RETIRE)
+                elif not wanted:
                     child.stop()
+            total += wanted
+            ready += min(wanted, sum(each.is_ready for each in children))
+        self._was_complete |= ready == total
+        if ready > self._most_ready:
+            self._most_ready, self._failed_rounds = ready, 0
+
+    def _recent_long_ticks(self, children: list[_Child]) -> int:
+        """Return the most long ticks that have run at once within ``SPARE_SECONDS``."""
+        now = steady_seconds()
+        self._long_ticks[sum(now - each.busy_since >= LONG_TICK_SECONDS for each in children)] = now
+        return max(count for count, time in self._long_ticks.items() if now - time < SPARE_SECONDS)
 
     def _start(self, role: str) -> None:
         try:

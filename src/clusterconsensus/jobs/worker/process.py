@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import faulthandler
+import io
 import logging
 import os
+import queue
 import signal
+import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -20,6 +23,8 @@ from clusterconsensus.jobs.worker.reloading import Reloader
 from clusterconsensus.jobs.worker.threads_child import Parent, start_parent
 from clusterconsensus.runtime.exit_deadline import ExitDeadline
 from clusterconsensus.store.recipes.queue import EXIT_SECONDS
+from clusterconsensus.store.running.executor import Executor
+from clusterconsensus.sync.threads import uses_gevent
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.util.clock import steady_seconds
 from clusterconsensus.util.loggers import enable_loggers
@@ -39,19 +44,25 @@ REPLACE_SECONDS = EXIT_SECONDS - 1
 SIGNALS = (getattr(signal, "SIGBREAK", signal.SIGTERM), signal.SIGINT)
 """Windows delivers no SIGTERM. Process managers send Ctrl-Break there."""
 
+_BEGAN_UNDER_GEVENT = uses_gevent()  # before the program is imported
+
+_GEVENT_REMEDY = "skip patch_all() in the worker, or call patch_all(thread=False, queue=False)"
+
 _log = logging.getLogger("clusterconsensus.jobs")
 
 
 class OptionError(Exception):
-    """An option of the worker cannot work on this system, or with this store."""
+    """An option of the worker cannot work on this system, or with this store or program."""
 
 
-def join_parent(processes: int | None, reloads: bool) -> Parent | Pool | None:
+def join_parent(processes: int | None, max_jobs: int | None, reloads: bool) -> Parent | Pool | None:
     """Connect to the parent process, if there is one. With ``processes``, become the parent.
 
     Raises:
-        OptionError: an option does not work on Windows.
+        OptionError: an option does not work on Windows, or needs another one.
     """
+    if max_jobs and not processes:
+        raise OptionError("--max-jobs replaces processes, so it needs --processes")
     if IS_WINDOWS and reloads:
         raise OptionError("--reload does not work on Windows: omit it, or use WSL")
     if IS_WINDOWS and processes:
@@ -59,6 +70,8 @@ def join_parent(processes: int | None, reloads: bool) -> Parent | Pool | None:
     parent = threads_child.find_parent() or pool_child.find_pool()
     if processes and parent is None and not reloading.is_check():
         pool_child.start_pool(processes)
+    if max_jobs and isinstance(parent, Pool):
+        parent.job.jobs_left = max_jobs
     return parent
 
 
@@ -69,6 +82,15 @@ def check_shareable(jobs: Jobs[Any]) -> None:
             "--processes needs a store whose member runs outside the worker: create it with "
             'shared="process", as Store.from_env() does, or use a StoreClient, or use --threads'
         )
+
+
+def _check_gevent(jobs: Jobs[Any], parent: Parent | Pool | None) -> None:
+    """Refuse greenlets that would call a blocking store, or wait on a parent's unpatched socket."""
+    is_blocking = jobs.internals.is_blocking
+    if uses_gevent() and (is_blocking or (parent is not None and not _BEGAN_UNDER_GEVENT)):
+        raise OptionError(f"gevent has replaced the threads that a worker needs: {_GEVENT_REMEDY}")
+    if is_blocking and queue.SimpleQueue.__module__.startswith("gevent"):
+        _log.warning("gevent has patched 'queue', so a stop can time out: %s", _GEVENT_REMEDY)
 
 
 def serve(
@@ -85,7 +107,9 @@ def serve(
 
     Raises:
         ConsensusError: the store failed to open.
+        OptionError: gevent has patched what the worker needs.
     """
+    _check_gevent(jobs, parent)
     if parent is None and jobs.internals.stops_at_limit and not IS_WINDOWS:
         if jobs.internals.is_blocking:
             jobs.store.close()  # the import may have started it
@@ -93,6 +117,9 @@ def serve(
     # After the import, so that the program's own configuration takes precedence.
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
     enable_loggers()
+    Executor.flushes_output = True  # a killed process loses its buffers
+    if isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.closed:
+        sys.stdout.reconfigure(line_buffering=True)
     with contextlib.suppress(AttributeError, OSError, RuntimeError):  # stderr may not be a file
         if not faulthandler.is_enabled():
             faulthandler.enable()  # a job that crashes the process leaves its traceback
@@ -136,6 +163,9 @@ class _Worker:
         self._loop = asyncio.get_running_loop()
         self._plan.on_end = self._on_end
         for number in SIGNALS:
+            if uses_gevent() and not IS_WINDOWS:  # a handler in its hub could start no thread
+                self._loop.add_signal_handler(number, self._on_signal, "own")
+                continue
             # The first makes a signal wake the event loop. The second acts even if a job blocks it.
             if not IS_WINDOWS:
                 self._loop.add_signal_handler(number, lambda: None)

@@ -7,6 +7,9 @@ The processes of one worker share a file, in which each queue has a range of byt
 one byte as a *seat* while it runs a job of a queue that limits its concurrency. It locks another as
 a *claim slot* while it claims, and there are only as many slots as entries. The system releases the
 locks of a process that dies.
+
+The file's content has the time of the latest job of each queue and schedule. A new process starts
+with the one that has waited longest, so that jobs that end their processes starve no others.
 """
 
 from __future__ import annotations
@@ -14,8 +17,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import os
 import zlib
+from collections.abc import Callable
 
+from clusterconsensus.util.clock import steady_seconds
 from clusterconsensus.util.platforms import IS_WINDOWS
 
 if not IS_WINDOWS:
@@ -23,6 +29,9 @@ if not IS_WINDOWS:
 
 RANGE_BYTES = 1024
 """The most seats of one queue, and the most claim slots."""
+
+TURN_BYTES, TURN_SLOTS = 8, 2**20
+"""The layout of the sparse hash table of those times."""
 
 RETRY_SECONDS = 0.025
 """The pause of a loop that has got no seat or no claim slot."""
@@ -40,6 +49,10 @@ class Permit:
     def __init__(self, locks: int) -> None:
         self.seats: dict[bytes, int] = {}
         """How many processes may run each queue at once, if that is limited."""
+        self.is_closed = False
+        """Whether the permit's next release is its last."""
+        self.on_closed: Callable[[], None] = lambda: None
+        """Called after that release, when the process neither runs nor claims anything."""
         self._locks = locks
         self._lock = asyncio.Lock()
         self._owner: bytes | None = None
@@ -48,8 +61,8 @@ class Permit:
 
     @property
     def is_wanted(self) -> bool:
-        """Whether another loop has seen work, and waits."""
-        return self._waiting > 0
+        """Whether the owner must claim no more: another loop has seen work, or the process ends."""
+        return self._waiting > 0 or self.is_closed
 
     async def acquire(self, name: bytes) -> None:
         """Wait for the permit, and for a seat."""
@@ -76,12 +89,31 @@ class Permit:
         if self._owner == name:
             self._owner = None
             fcntl.lockf(self._locks, fcntl.LOCK_UN)
-            self._lock.release()
+            if self.is_closed:
+                self.on_closed()
+            else:
+                self._lock.release()
 
     async def until_free(self) -> None:
         """Wait until the running job has ended."""
         await self.acquire(b"")
         self.release(b"")
+
+    async def close_when_free(self) -> None:
+        """Let the running job end, however long it takes, and then admit no other."""
+        await self.acquire(b"")
+        self.is_closed = True
+        self.release(b"")
+
+    def note_turn(self, label: str) -> None:
+        """Record that a job of a queue or schedule starts."""
+        microseconds = int(steady_seconds() * 1e6)
+        with contextlib.suppress(OSError):  # a full disk must not fail the job
+            os.pwrite(self._locks, microseconds.to_bytes(TURN_BYTES), _turn_offset(label))
+
+    def latest_turn(self, label: str) -> int:
+        """Return when any process of the worker last started such a job; 0 if none has."""
+        return int.from_bytes(os.pread(self._locks, TURN_BYTES, _turn_offset(label)))
 
     def take_claim_slot(self, name: bytes, entries: int) -> bool:
         """Return whether one of a queue's available entries is left for this process."""
@@ -111,3 +143,7 @@ class Permit:
 
 def _start_of(name: bytes) -> int:
     return zlib.crc32(name) * 2 * RANGE_BYTES
+
+
+def _turn_offset(label: str) -> int:
+    return zlib.crc32(label.encode()) % TURN_SLOTS * TURN_BYTES
