@@ -26,7 +26,7 @@ SHARED = {
     "results.py": {"jobs.tasks.records"},
     "records.py": {"jobs.tasks", "jobs.tasks.execution", "jobs.tasks.records", "jobs.tasks.steps"},
     "execution.py": {
-        "jobs.attempts",  # to name the thread of an async task
+        "jobs.running_job",  # to name the thread of an async task
         "jobs.orphaned_claims",  # to fail the task of a process that has died
         "jobs.tasks",
         "jobs.tasks.execution",
@@ -35,7 +35,7 @@ SHARED = {
         "store.recipes.queue",  # the tasks of a queue have their own backoff
     },
     # They also have their own time limit, and fail when their process has died.
-    "limits.py": {"jobs.attempts", "jobs.orphaned_claims", "jobs.runner", "jobs.tasks.records"},
+    "limits.py": {"jobs.running_job", "jobs.orphaned_claims", "jobs.runner", "jobs.tasks.records"},
     "schedules.py": {
         "jobs.delegated_ticks",  # to find a tick whose runner has died
         "store.recipes.timetable",  # to check a cron rule without a store

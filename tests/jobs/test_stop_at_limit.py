@@ -14,7 +14,7 @@ import pytest
 import sentry_sdk
 
 from clusterconsensus.jobs import Jobs, runner, thread_stop, time_limit
-from clusterconsensus.jobs.attempts import current_attempt
+from clusterconsensus.jobs.running_job import current_job
 from clusterconsensus.jobs.thread_stop import JobStopped
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
 from tests.jobs.blocking_call import BlockingCall
@@ -196,7 +196,7 @@ def test_context_is_left_wherever_the_limit_passes(store, monkeypatch, slow, is_
     def step(name):
         events.append(name)
         if name == slow:
-            attempt = current_attempt.get()
+            attempt = current_job.get()
             until(lambda: attempt.hangs)
 
     class Context:
@@ -237,7 +237,7 @@ def test_finally_clause_that_runs_at_the_limit_is_completed(store, soon_hanging,
     @jobs.queue("x", max_tries=1, **STOP)
     def job(value):
         try:
-            attempt = current_attempt.get()
+            attempt = current_job.get()
         finally:
             has_begun.set()
             until(lambda: attempt.hangs)
@@ -315,7 +315,7 @@ def test_hang_after_the_store_has_closed_is_only_logged(caplog):
     with BlockingTemporaryStore() as store:
         jobs = Jobs(store)
         register = jobs.queue("x", time_limit=3600, stop_at_limit=True)
-        register(lambda value: attempts.append(current_attempt.get())).put("a")
+        register(lambda value: attempts.append(current_job.get())).put("a")
         with jobs:
             until(lambda: attempts)
     attempts[0].report_hang(TimeoutError())

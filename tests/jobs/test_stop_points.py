@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from clusterconsensus.jobs import thread_stop
-from clusterconsensus.jobs.attempts import RunningJob, current_attempt
+from clusterconsensus.jobs.running_job import RunningJob, current_job
 from clusterconsensus.jobs.stop_points import stop_points
 from clusterconsensus.jobs.time_limit import TimeLimit
 from tests.jobs import stoppable
@@ -48,7 +48,7 @@ class Block:
         self._entries = itertools.count()
 
     def __enter__(self):
-        self.attempt = current_attempt.get()
+        self.attempt = current_job.get()
         if next(self._entries) % 2:
             self.attempt.is_shielded = False
 
@@ -128,7 +128,7 @@ def test_block_that_is_being_entered_is_left(pool, monkeypatch):
 
     class Slow(Block):
         def __enter__(self):
-            current_attempt.get().is_shielded = False
+            current_job.get().is_shielded = False
             until(lambda: thread_stop._pending)
             for _ in range(10):
                 time.sleep(0.005)
@@ -180,7 +180,7 @@ def test_tracer_sees_the_job_before_and_after_its_stop(pool):
 
 def test_job_is_stopped_even_if_other_tools_have_all_ids(pool, monkeypatch):
     def job():
-        current_attempt.get().is_shielded = False
+        current_job.get().is_shielded = False
         while True:
             time.sleep(0.002)
 

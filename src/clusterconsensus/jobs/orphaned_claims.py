@@ -14,7 +14,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from clusterconsensus.jobs.attempts import RunningJob, logger
+from clusterconsensus.jobs.running_job import RunningJob, logger
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.model.atomic_operations import Applied, Reject, Settle, Verdict
 from clusterconsensus.store.model.errors import LeaseNotFoundError

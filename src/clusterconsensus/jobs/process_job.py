@@ -14,8 +14,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from clusterconsensus.jobs.attempts import STAY_SECONDS, RunningJob, logger
 from clusterconsensus.jobs.orphaned_claims import JobReport, report_of
+from clusterconsensus.jobs.running_job import STAY_SECONDS, RunningJob, logger
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.running.executor import Executor, limit_reason
 from clusterconsensus.store.running.permit import Permit

@@ -11,7 +11,7 @@ from types import FrameType, TracebackType
 from typing import Any, TypeVar
 
 from clusterconsensus.job_hooks import StopHooks
-from clusterconsensus.jobs.attempts import STAY_SECONDS, RunningJob, current_attempt
+from clusterconsensus.jobs.running_job import STAY_SECONDS, RunningJob, current_job
 from clusterconsensus.jobs.thread_stop import ThreadStop
 from clusterconsensus.store.model.errors import LeaseLostError
 from clusterconsensus.store.running.executor import call_async_job, limit_reason
@@ -52,7 +52,7 @@ class TimeLimit:
         self._deadline = steady_seconds() + seconds
         self._reason = reason
         self._on_expiry = on_expiry
-        self._attempt = current_attempt.get() if stops else None
+        self._attempt = current_job.get() if stops else None
         self._head_start = STAY_SECONDS / 2 if is_async else 0.0  # of the cancellation
         self._raise_at = self._deadline + self._head_start
         self._is_stopping = False

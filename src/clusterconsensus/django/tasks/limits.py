@@ -11,9 +11,9 @@ from django.core.exceptions import ImproperlyConfigured
 from clusterconsensus.django.tasks import results
 from clusterconsensus.django.tasks.options import Limits, options_of, task_limits
 from clusterconsensus.jobs import Jobs
-from clusterconsensus.jobs.attempts import RunningJob
 from clusterconsensus.jobs.orphaned_claims import OnTimeout
 from clusterconsensus.jobs.runner import OwnLimits
+from clusterconsensus.jobs.running_job import RunningJob
 from clusterconsensus.jobs.tasks.records import Ticket
 from clusterconsensus.store import Entry
 

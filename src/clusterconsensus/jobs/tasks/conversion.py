@@ -16,7 +16,7 @@ from msgspec.inspect import AnyType, CustomType, type_info
 from clusterconsensus.codec.nesting import SETS, SIMPLE, parts_of
 from clusterconsensus.codec.records import is_model, is_record, origin_of, values_of
 from clusterconsensus.codec.round_trip import differences
-from clusterconsensus.jobs.attempts import logger
+from clusterconsensus.jobs.running_job import logger
 from clusterconsensus.jobs.tasks.records import MAX_JSON_BYTES, checked_json
 from clusterconsensus.store.recipes.json_values import JsonValues, decode_other
 

@@ -24,9 +24,9 @@ import msgspec
 from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError, InvalidChangeError, OutcomeUnknownError
-from clusterconsensus.jobs.attempts import STAY_SECONDS, RunningJob, current_attempt
 from clusterconsensus.jobs.orphaned_claims import JobReport, acknowledge
 from clusterconsensus.jobs.process_job import ProcessJob
+from clusterconsensus.jobs.running_job import STAY_SECONDS, RunningJob, current_job
 from clusterconsensus.jobs.tasks.records import Record, Records, Revisions, Ticket
 from clusterconsensus.jobs.tasks.steps import Work, drive
 from clusterconsensus.jobs.time_limit import TimeLimit
@@ -167,7 +167,7 @@ class Execution(ABC):
             return
         run.delivered = delivered
         call, is_async = self.begin(run)
-        if (attempt := current_attempt.get()) is not None:
+        if (attempt := current_job.get()) is not None:
             attempt.announce()  # the task's own backoff also follows a crash
         try:
             value = await self._await(run, call) if in_loop else self._call(run, call, is_async)
@@ -210,7 +210,7 @@ class Execution(ABC):
             values.append(await call())
 
         (seconds, reason, stops), values = self._remaining_limit(run), list[object]()
-        attempt, limit = current_attempt.get() if stops else None, asyncio.timeout(seconds)
+        attempt, limit = current_job.get() if stops else None, asyncio.timeout(seconds)
         if attempt is not None and seconds is not None:
             attempt.limit(steady_seconds() + seconds, reason)
             report = partial(attempt.report_hang, TimeoutError(reason))

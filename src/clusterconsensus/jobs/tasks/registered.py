@@ -19,8 +19,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from clusterconsensus.jobs import functions
-from clusterconsensus.jobs.attempts import logger
 from clusterconsensus.jobs.runner import OwnLimits, Plan, Registration
+from clusterconsensus.jobs.running_job import logger
 from clusterconsensus.jobs.tasks.execution import Execution, Limits, TaskTry
 from clusterconsensus.jobs.tasks.records import Record, Records, Ticket
 from clusterconsensus.jobs.tasks.running import (

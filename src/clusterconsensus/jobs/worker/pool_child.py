@@ -18,10 +18,10 @@ from typing import Any, NoReturn
 import msgspec
 
 from clusterconsensus.jobs import Jobs
-from clusterconsensus.jobs.attempts import RunningJob
 from clusterconsensus.jobs.orphaned_claims import JobReport, report_of
 from clusterconsensus.jobs.process_job import ProcessJob
 from clusterconsensus.jobs.runner import Runner
+from clusterconsensus.jobs.running_job import RunningJob
 from clusterconsensus.jobs.worker import threads_child
 from clusterconsensus.store.running.permit import Permit
 from clusterconsensus.util.platforms import IS_WINDOWS

@@ -14,8 +14,8 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from clusterconsensus.jobs.attempts import STAY_SECONDS, Observer, RunningJob
 from clusterconsensus.jobs.orphaned_claims import JobReport, report_of
+from clusterconsensus.jobs.running_job import STAY_SECONDS, Observer, RunningJob
 from clusterconsensus.util.platforms import IS_WINDOWS
 
 if not IS_WINDOWS:

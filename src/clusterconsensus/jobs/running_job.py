@@ -18,7 +18,7 @@ logger = logging.getLogger("clusterconsensus.jobs")
 STAY_SECONDS = 2.0
 """A job that still runs this long after its limit hangs."""
 
-current_attempt = ContextVar["RunningJob | None"]("clusterconsensus.attempt", default=None)
+current_job = ContextVar["RunningJob | None"]("clusterconsensus.attempt", default=None)
 
 
 class Observer(Protocol):
@@ -63,7 +63,7 @@ class RunningJob:
     @contextlib.contextmanager
     def running(self) -> Iterator[RunningJob]:
         """Enclose the job, in its own context."""
-        current_attempt.set(self)
+        current_job.set(self)
         self.announce()
         try:
             yield self
