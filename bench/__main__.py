@@ -25,6 +25,7 @@ from bench.report import build_report, console, print_table
 from bench.slow_disk import SlowDisk, slow_disk
 from bench.store import scenarios
 from bench.store.deployments import VARIANTS
+from bench.tasks import scenarios as tasks
 from bench.web import scenarios as web
 from clusterconsensus.errors import ConsensusError
 
@@ -40,6 +41,7 @@ STAGES = (
     "store",
     "web",
     "django",
+    "tasks",
     "workers",
     "limits",
     "pysyncobj",
@@ -104,6 +106,8 @@ class Benchmark:
                 self._attempt("web", partial(self._web, path))
             if "django" in self._stages:
                 self._attempt("django", partial(self._django, path))
+            if "tasks" in self._stages:
+                self._attempt("tasks", partial(self._tasks, path))
             if "workers" in self._stages:
                 self._attempt("workers", partial(self._workers, path))
             if "limits" in self._stages:
@@ -143,6 +147,9 @@ class Benchmark:
 
     def _django(self, path: Path) -> None:
         django.measure(self.figures, path / "django", self._plan.load_seconds / 12, self._disk)
+
+    def _tasks(self, path: Path) -> None:
+        tasks.measure(self.figures, path / "tasks", quick=self._plan.rounds == 1)
 
     def _workers(self, path: Path) -> None:
         workers.measure(self.figures, path / "workers", quick=self._plan.rounds == 1)

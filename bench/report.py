@@ -20,6 +20,7 @@ from bench.figures import Figures, Summary, readable
 from bench.growth import GROWTH
 from bench.ours import ROLES, TRANSPORTS
 from bench.store.table import add_ratios, comparison_table
+from bench.tasks import scenarios as tasks
 from bench.web import table as web
 from bench.workload import KEYS, OUTSTANDING, VALUE_BYTES
 from tests.harness.commands import run_process
@@ -42,6 +43,15 @@ RATIOS: list[tuple[str, list[str], list[str]]] = [
             [f"workers.{jobs}.{other}"],
         )
         for jobs, other in (("cpu_jobs", "threads"), ("empty_jobs", "rq"))
+    ),
+    *(
+        (
+            f"ratio.tasks.{row}.{variant}_vs_{tasks.BASELINE}",
+            [f"tasks.{row}.{variant}"],
+            [f"tasks.{row}.{tasks.BASELINE}"],
+        )
+        for row in tasks.UNITS
+        for variant in tasks.URLS
     ),
     ("ratio.throughput_512.vs_futures", ["submit.master.512.per_second"], ["limit.futures"]),
     (
