@@ -2,7 +2,8 @@
 
 A worker on a follower's host makes one operation at a time. Each sample lasts until all processes
 sleep, so it includes later work such as commit notices. A job is one ``put`` into a queue, and its
-way through one of two waiting consumers. A task is the same for ``django.tasks``.
+way through one of two waiting consumers. A task is the same for ``django.tasks``, and a
+``jobs-task`` for ``@jobs.task``.
 
 The calls of a ``Machine`` follow each other without a pause; see ``stream``.
 """
@@ -20,7 +21,7 @@ from tests.harness.processes import ROOT
 
 STREAMS = ("call", "concurrent-call", "records", "omitted-fields")
 """The operations on a ``Machine``."""
-OPERATIONS = ("get", "put", "increment", "lock", "job", "task", *STREAMS)
+OPERATIONS = ("get", "put", "increment", "lock", "job", "task", "jobs-task", *STREAMS)
 WARM_UPS = 3
 SAMPLES = 25
 
@@ -51,7 +52,7 @@ def _measure_store(operations):
         follower = min(set(NAMES) - {master})
         worker, calls = cluster.add_worker(follower, "caller"), {}
         for operation in sorted(operations, key=OPERATIONS.index):
-            if operation in ("job", "task"):
+            if operation in ("job", "task", "jobs-task"):
                 for _ in range(2):
                     consumer = cluster.add_worker(follower, f"consumers of a {operation}")
                     cluster.ask(consumer, f"consume {operation}")

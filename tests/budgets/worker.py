@@ -7,6 +7,7 @@ import sys
 import threading
 
 from clusterconsensus import Settings, sync
+from clusterconsensus.jobs import Jobs
 from tests.budgets import probe
 from tests.patience import PATIENCE
 
@@ -22,12 +23,18 @@ def django_task(store):
     return project.nothing
 
 
+def add(first: int, second: int) -> int:
+    return first + second
+
+
 def main(options, counters, interpreter):
     if counters:
         probe.install(counters)
     sys.executable = interpreter  # the store starts the member's process with it
     store = sync.Store(**options, shared="process", settings=SETTINGS)
     queue, task = store.queue("jobs", ttl=3600), None
+    jobs = Jobs(store)
+    registered = jobs.task(ttl=3600)(add)
     for line in sys.stdin:
         answer = None
         match line.strip():
@@ -44,12 +51,17 @@ def main(options, counters, interpreter):
                 queue.put(VALUE)
             case "task":
                 (task := task or django_task(store)).enqueue()
+            case "jobs-task":
+                registered.enqueue(1, 2)
+            case "consume jobs-task":
+                jobs.start()
             case "consume task":
                 django_task(store).get_backend().jobs(["default"]).start()
             case "consume job":
                 threading.Thread(target=queue.run, args=[id], daemon=True).start()
             case "waiting jobs":
                 answer = queue.size() + store.queue("django-tasks:default:default").size()
+                answer += registered.queue.size()
             case "master":
                 address = f"unix:{options['directory']}/workers/socket"
                 with sync.Client([address], "store", timeout=PATIENCE) as client:
