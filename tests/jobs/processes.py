@@ -1,9 +1,12 @@
 """Worker processes for tests."""
 
 import contextlib
+import json
 import sys
+from http.client import HTTPConnection
 
 from tests.harness.processes import Process, at_home, read_text
+from tests.patience import PATIENCE
 
 
 class Site(contextlib.ExitStack):
@@ -32,3 +35,11 @@ class Site(contextlib.ExitStack):
 
     def worker(self, *arguments):
         return self.python("-m", "clusterconsensus", "worker", *arguments)
+
+
+def request(address, method, path):
+    """Return the JSON of a response, or its status if that is not 200."""
+    with contextlib.closing(HTTPConnection(address, timeout=PATIENCE)) as web:
+        web.request(method, path)
+        response = web.getresponse()
+        return json.load(response) if response.status == 200 else response.status

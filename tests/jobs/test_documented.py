@@ -1,11 +1,8 @@
 """The examples of jobs.md run in real processes, and the calls in its table work."""
 
-import contextlib
-import json
 import re
 import shlex
 import signal
-from http.client import HTTPConnection
 
 import pytest
 
@@ -13,7 +10,7 @@ from clusterconsensus.jobs import Jobs, current_task
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.documents import DOCS, FENCE, read
 from tests.harness.ports import Ports, is_listening
-from tests.jobs.processes import Site
+from tests.jobs.processes import Site, request
 from tests.manual.pages import tabs
 from tests.patience import PATIENCE
 from tests.sync.helpers import served, until
@@ -56,13 +53,6 @@ def site(tmp_path):
         site.environment["PYTHONUNBUFFERED"] = "1"
         site.store = store
         yield site
-
-
-def request(address, method, path):
-    with contextlib.closing(HTTPConnection(address, timeout=PATIENCE)) as web:
-        web.request(method, path)
-        response = web.getresponse()
-        return json.load(response) if response.status == 200 else response.status
 
 
 @pytest.mark.sample(1)
@@ -128,3 +118,32 @@ def test_defaults_in_the_table_are_those_of_a_task():
     assert (defaults["time_limit"], defaults["result_ttl"]) == (None, 86400)
     assert "| none: `time_limit` |" in PAGE
     assert "| a day: `result_ttl` |" in PAGE
+
+
+def example(text):
+    return next(source for _, source in FENCE.findall(PAGE) if text in source)
+
+
+@pytest.mark.slow
+def test_async_application_enqueues_from_both_kinds_of_endpoint_and_runs_nothing(site):
+    source = FASTAPI.replace("app = FastAPI(lifespan=jobs.lifespan)", example("from_thread"))
+    site.write("app.py", "import os\n" + source.replace("{user}.{format}", "{os.getpid()}"))
+    address = site.enter_context(Ports()).take()
+    site.python("-m", "uvicorn", "app:app", "--port", address.split(":")[1])
+    until(lambda: is_listening(address))
+    ids = [request(address, "POST", path)["id"] for path in (PATH, "/plain-exports/7") * 3]
+    worker = site.worker("app")
+    assert {Jobs(site.store).get_result(id).wait(PATIENCE) for id in ids} == {str(worker.pid)}
+
+
+def test_examples_of_options_and_listing_work(capsys):
+    with BlockingTemporaryStore() as store:
+        jobs = Jobs(store)
+        names = {"jobs": jobs, "export": jobs.task(name="export")(lambda user: f"{user}.csv")}
+        with jobs:
+            exec(example("priority="), names)
+            until(lambda: not names["export"].queue.size())
+        assert names["value"] == "7.csv"
+        waiting = names["export"].enqueue(9)
+        exec(example("jobs.results("), names)
+    assert capsys.readouterr().out == f"{waiting.id} {waiting.enqueued_at} (9,) {{}}\n"
