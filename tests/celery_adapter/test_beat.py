@@ -1,6 +1,7 @@
 """Any number of beats send each tick at most once."""
 
 import random
+import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -11,6 +12,8 @@ from clusterconsensus.errors import OutcomeUnknownError, SettingsError
 from clusterconsensus.store import QuotaExceededError
 from tests.celery_adapter.backend_support import application, fail_next
 from tests.error_table import example
+from tests.harness.commands import run_process
+from tests.harness.processes import ROOT
 
 START = datetime(2030, 1, 1, 23, 57, 30, tzinfo=UTC)
 DAY = 24 * 3600
@@ -138,3 +141,10 @@ def test_key_expires_only_if_its_entry_was_removed(hosts, store):
 def test_backend_without_expiry_gets_its_cleanup(hosts, monkeypatch):
     monkeypatch.setattr("clusterconsensus.celery.backend.Backend.supports_autoexpire", False)
     assert "celery.backend_cleanup" in hosts.start().schedule
+
+
+@pytest.mark.slow
+def test_database_schedulers_send_periodic_and_one_off_tasks_once():
+    command = [sys.executable, "-m", "tests.celery_adapter.django_beats"]
+    done = run_process(command, cwd=ROOT, capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")

@@ -40,6 +40,7 @@ from tests.store.documented import RECIPES
 from tests.sync.helpers import until
 
 RUN_ELSEWHERE = {
+    "celery.md": "celery_adapter/test_guide.py",
     "django.md": "django_backends/test_without_redis.py",
     "django-cache.md": "django_backends/test_cache_processes.py",
     "django-tasks.md": "django_backends/test_task_worker.py",

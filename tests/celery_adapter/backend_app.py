@@ -1,0 +1,29 @@
+"""Further tasks for ``broker_app``, for the result backend's tests with real workers."""
+
+import os
+import signal
+
+from celery import signals
+
+from clusterconsensus.celery import chords
+from tests.celery_adapter.broker_app import HOME, app
+
+chords.TAKEOVER_SECONDS = 0
+
+
+@app.task(name="echo", bind=True)
+def echo(self, value):
+    self.update_state(state="PROGRESS", meta={"done": 1})
+    return value
+
+
+@app.task(name="repeat")
+def repeat(text, count):
+    return text * count
+
+
+@signals.before_task_publish.connect
+def die_at_the_first_callback(sender, **_):
+    if sender == "count" and not (HOME / "killed").exists():
+        (HOME / "killed").touch()
+        os.kill(os.getpid(), signal.SIGKILL)

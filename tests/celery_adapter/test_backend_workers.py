@@ -1,0 +1,64 @@
+"""The result backend with real workers and a real member."""
+
+import pytest
+from celery import chord, exceptions
+
+from tests.celery_adapter.broker_site import Site
+from tests.patience import PATIENCE
+
+pytestmark = pytest.mark.slow
+
+SETTINGS = {
+    "result_backend": "clusterconsensus://",
+    "task_acks_late": True,
+    "imports": ["tests.celery_adapter.backend_app"],
+}
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
+def test_nested_chords_end_and_leave_no_keys(tmp_path, pool):
+    with Site(tmp_path, worker_max_tasks_per_child=4, **SETTINGS) as site:
+
+        def task(name, *arguments):
+            return site.app.signature(name, arguments)
+
+        def collect(*parts):
+            return chord(parts, task("echo"), app=site.app)
+
+        site.worker(pool=pool)
+        nested = collect(task("echo", 1), collect(task("echo", 2), task("echo", 3)))
+        assert nested.delay().get(PATIENCE) == [1, [2, 3]]
+        with pytest.raises(TypeError):
+            collect(task("echo", 1), collect(task("repeat", "x", "y"))).delay().get(PATIENCE)
+        with pytest.raises(exceptions.BackendStoreError, match="limit"):
+            collect(task("repeat", "x", 2**21)).delay().get(PATIENCE)
+        with pytest.raises(exceptions.ChordError, match="limit"):
+            collect(task("repeat", "x", 2**20), task("repeat", "y", 2**20)).delay().get(PATIENCE)
+        site.until(lambda: not site.store.range("celery/chords/", limit=1).kvs)
+
+
+@pytest.mark.parametrize("rejects", [False, True])
+def test_callback_is_sent_although_its_first_sender_is_killed(tmp_path, rejects):
+    with Site(tmp_path, task_reject_on_worker_lost=rejects, **SETTINGS) as site:
+        site.worker(pool="prefork", concurrency=1)
+        parts = [site.app.signature("echo", [number]) for number in range(2)]
+        chord(parts, site.app.signature("count", ["end"]), app=site.app).delay()
+        site.wait_for("end-2")
+        site.wait_until_empty()
+        assert (tmp_path / "killed").exists()
+        assert site.notes() == ["end-2"]
+
+
+def test_task_that_returns_in_an_outage_succeeds_despite_its_time_limits(tmp_path):
+    with Site(tmp_path, **SETTINGS | {"task_acks_late": False}) as site:
+        site.worker(pool="prefork", concurrency=1)
+        result = site.send("hold", "a", soft_time_limit=8, time_limit=9)
+        site.wait_for("a")
+        site.wait_until_empty()
+        site.served.kill("a")
+        (tmp_path / "go").touch()
+        site.until(lambda: site.log().count("waiting for the store") >= 2)
+        site.served.start("a")
+        assert result.get(PATIENCE) == "a"
+        site.until(lambda: "Hard time limit" in site.log())
+        assert site.app.AsyncResult(result.id).successful()
