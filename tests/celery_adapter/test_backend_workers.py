@@ -28,7 +28,7 @@ def test_nested_chords_end_and_leave_no_keys(tmp_path, pool):
         site.worker(pool=pool)
         nested = collect(task("echo", 1), collect(task("echo", 2), task("echo", 3)))
         assert nested.delay().get(PATIENCE) == [1, [2, 3]]
-        with pytest.raises(TypeError):
+        with pytest.raises(exceptions.ChordError, match="TypeError"):
             collect(task("echo", 1), collect(task("repeat", "x", "y"))).delay().get(PATIENCE)
         with pytest.raises(exceptions.BackendStoreError, match="limit"):
             collect(task("repeat", "x", 2**21)).delay().get(PATIENCE)

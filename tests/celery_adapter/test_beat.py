@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from celery.beat import Service
+from celery.exceptions import OperationalError
 from celery.schedules import crontab
 
 from clusterconsensus.errors import OutcomeUnknownError, SettingsError
@@ -123,8 +124,8 @@ def test_error_of_one_entry_is_logged_and_retried(hosts, monkeypatch, caplog):
 
 
 def test_wrong_variable_ends_the_beat(hosts, monkeypatch):
-    fail_next(monkeypatch, "entry", SettingsError())
-    with pytest.raises(SettingsError):
+    fail_next(monkeypatch, "entry", SettingsError("the variable"))
+    with pytest.raises(OperationalError, match="the variable"):
         hosts.start()
 
 

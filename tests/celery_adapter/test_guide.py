@@ -36,10 +36,7 @@ celery.add_periodic_task(1, add.s(3, 4), task_id="tick")
 """
 SHOPS = {
     "flask": (FLASK, "id = web.test_client().post('/sum').json['id']"),
-    "fastapi": (
-        FASTAPI,
-        "from fastapi.testclient import TestClient; id = TestClient(web).post('/sum').json()['id']",
-    ),
+    "fastapi": (FASTAPI, "id = web.routes[-1].endpoint()['id']"),
     "django": (DJANGO_SHOP, "id = add.delay(2, 3).id"),
 }
 
@@ -68,4 +65,4 @@ def test_shop_runs_a_task_and_a_tick(tmp_path, framework):
 def test_small_result_has_the_stated_size(store):
     stated = int(re.search(r"takes about (\d+) bytes", GUIDE)[1])
     application().backend.mark_as_done(str(uuid.uuid4()), "reports/2030-01.pdf")
-    assert store.status().store.size_bytes == pytest.approx(stated, rel=0.03)
+    assert store.participant.status().store.size_bytes == pytest.approx(stated, rel=0.03)

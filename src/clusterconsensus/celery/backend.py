@@ -1,16 +1,13 @@
 """Celery's result backend."""
 
-from __future__ import annotations
-
 import json
-import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from celery import current_task, exceptions, states
 from celery.app.task import Context
@@ -18,19 +15,16 @@ from celery.backends.base import KeyValueStoreBackend
 from celery.result import ResultSet
 
 from clusterconsensus.celery.chords import Chord
+from clusterconsensus.celery.outages import logger, request
 from clusterconsensus.celery.result_watch import watch_values
-from clusterconsensus.celery.retries import outlast_outage
 from clusterconsensus.celery.stores import get_store
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store.caller.arguments import ATTEMPT_SECONDS
 from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS, is_transient
 from clusterconsensus.store.model.keys import Text, encoded
 from clusterconsensus.store.model.limits import MAX_TTL_SECONDS
-from clusterconsensus.sync.base_store import call_blocking
 from clusterconsensus.sync.stream import Stream
 from clusterconsensus.sync.wrapper import any_bridge_of, wrapped
-
-ValueT = TypeVar("ValueT")
 
 PREFIX = b"celery/"
 
@@ -42,8 +36,6 @@ LATE_RESULT_SECONDS = 3.0
 
 _storing: ContextVar[str | None] = ContextVar("storing", default=None)
 """The state that ``store_result`` is writing, which Celery does not pass to ``set``."""
-
-_log = logging.getLogger("clusterconsensus.celery")
 
 
 class Backend(KeyValueStoreBackend):
@@ -59,15 +51,11 @@ class Backend(KeyValueStoreBackend):
 
     # -- keys
 
-    def get(self, key: Text) -> bytes | None:
+    def get(self, key: Text) -> Any:
         """Return the value of a key."""
         if _storing.get():  # Celery looks for an earlier success, which ``set`` does atomically
             return None
-        return _call(lambda: get_store().get(PREFIX + encoded(key)), exceptions.BackendGetMetaError)
-
-    def mget(self, keys: Iterable[Text]) -> list[bytes | None]:
-        """Return the values of several keys."""
-        return [self.get(key) for key in keys]
+        return _call(lambda: get_store().get(PREFIX + encoded(key)), is_read=True)
 
     def set(self, key: Text, value: Text) -> None:
         """Write a key that expires. A task's success is never overwritten."""
@@ -75,14 +63,14 @@ class Backend(KeyValueStoreBackend):
         expires = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
         ttl = self.prepare_expires(self.expires if expires is None else expires, float) or None
 
-        def put_state() -> None:
+        def put() -> None:
             found = None if state == states.SUCCESS else store.entry(key)  # usually the only state
             while found is None or self.decode(found.value)["status"] != states.SUCCESS:
                 if store.put_if(key, value, revision=found.mod_revision if found else 0, ttl=ttl):
                     return
                 found = store.entry(key)
 
-        _call(lambda: outlast_outage(put_state) if state else store.put(key, value, ttl=ttl))
+        _call(put if state else partial(store.put, key, value, ttl=ttl), is_patient=bool(state))
 
     def delete(self, key: Text) -> None:
         """Delete a key."""
@@ -125,7 +113,7 @@ class Backend(KeyValueStoreBackend):
         """Record a failure, unless only storing a success has exceeded the hard time limit."""
         if isinstance(exc, exceptions.TimeLimitExceeded):
             began, key = time.monotonic(), PREFIX + self.get_key_for_task(task_id)
-            read = partial(_call, lambda: outlast_outage(lambda: get_store().get(key)))
+            read = partial(_call, lambda: get_store().get(key), is_patient=True)
             read()
             if time.monotonic() - began > OUTAGE_RETRY_SECONDS:
                 time.sleep(LATE_RESULT_SECONDS)  # Celery kills the process only after this call
@@ -137,39 +125,31 @@ class Backend(KeyValueStoreBackend):
     # -- waiting
 
     def get_many(
-        self,
-        task_ids: Iterable[str],
-        timeout: float | None = None,
-        interval: float | None = 0.5,
-        *,
-        on_message: Callable[[Any], object] | None = None,
-        on_interval: Callable[[], object] | None = None,
-        max_iterations: int | None = None,
-        **options: Any,
+        self, task_ids: Iterable[str], timeout: Any = None, interval: Any = None, **options: Any
     ) -> Iterator[tuple[str, Any]]:
-        """Yield the id and the record of each task when it ends."""
+        """Yield the id and the record of each task when it ends. ``interval`` paces callbacks."""
         store, pending = get_store(), {PREFIX + self.get_key_for_task(id): id for id in task_ids}
         stream = Stream(any_bridge_of(store), lambda: watch_values(wrapped(store), list(pending)))
-        now, interval, iterations = time.monotonic(), interval or 0.5, max_iterations or math.inf
+        now, interval, intervals = time.monotonic(), interval or 0.5, 0
         deadline, next_interval = now + (math.inf if timeout is None else timeout), now + interval
         wait = ATTEMPT_SECONDS  # the first read has this long, even with a timeout of 0
         with closing(stream):
-            while pending and iterations:
+            while pending and intervals < (options.get("max_iterations") or math.inf):
                 kvs = []
                 with suppress(TimeoutError):
-                    kvs = _call(partial(stream.next, wait), exceptions.BackendGetMetaError)
+                    kvs = _call(partial(stream.next, wait), is_read=True)
                 for kv in (kv for kv in kvs if kv.key in pending):
                     meta = self.decode_result(kv.value)
-                    if on_message:
+                    if on_message := options.get("on_message"):
                         on_message(meta)
                     if meta["status"] in options.get("READY_STATES", states.READY_STATES):
                         yield pending.pop(kv.key), meta
                 if pending and time.monotonic() >= deadline:
                     raise exceptions.TimeoutError("The operation timed out.")
                 if time.monotonic() >= next_interval:
-                    if on_interval:
+                    if on_interval := options.get("on_interval"):
                         on_interval()
-                    next_interval, iterations = time.monotonic() + interval, iterations - 1
+                    next_interval, intervals = time.monotonic() + interval, intervals + 1
                 wait = max(0, min(deadline, next_interval) - time.monotonic())
 
     def wait_for(self, task_id: str, *args: Any, on_interval: Any = None, **options: Any) -> Any:
@@ -213,7 +193,7 @@ class Backend(KeyValueStoreBackend):
             chord = self._chord(request.group)
             part = self.encode([request.group_index, state, self.encode_result(result, state)])
             record = partial(chord.record, f"parts/{request.id}", encoded(part))
-            if head := _call(lambda: outlast_outage(record)):
+            if head := _call(record, is_patient=True):
                 send = partial(self._end_chord, self.app.signature(request.chord))
                 chord.finish(head, send, options.get("on_sent", lambda: None))
 
@@ -227,10 +207,9 @@ class Backend(KeyValueStoreBackend):
         except exceptions.SoftTimeLimitExceeded:
             raise
         except Exception as error:
-            _log.exception("the chord of the callback %s failed", callback.id)
-            failure = error
-            if not isinstance(error, exceptions.ChordError):
-                failure = exceptions.ChordError(f"failed to send the callback: {error!r}")
+            logger.exception("the chord of the callback %s failed", callback.id)
+            is_of_part = isinstance(error, exceptions.ChordError)
+            failure = error if is_of_part else exceptions.ChordError(f"failed to send: {error!r}")
             self.chord_error_from_stack(callback, failure)
             if (options := callback.options).get("chord"):  # it is a part of an outer chord
                 part = Context(options, id=callback.id, group=options.get("group_id"))
@@ -264,7 +243,7 @@ class Backend(KeyValueStoreBackend):
             except Exception as error:
                 if not self.exception_safe_to_retry(error):
                     raise
-                _log.warning("failed to send the callback %s, retrying: %s", callback.id, error)
+                logger.warning("failed to send the callback %s, retrying: %s", callback.id, error)
             time.sleep(OUTAGE_RETRY_SECONDS)
 
 
@@ -272,11 +251,10 @@ def _nested_ids(results: Iterable[Any]) -> list[Any]:
     return [_nested_ids(each) if isinstance(each, ResultSet) else each.id for each in results]
 
 
-def _call(request: Callable[[], ValueT], error_class: Any = exceptions.BackendStoreError) -> ValueT:
-    """Make an idempotent request with Celery's errors. Within a task, outlast an outage."""
-    if current_task and not current_task.request.called_directly:
-        request = partial(outlast_outage, request)
+def _call(call: Callable[[], Any], *, is_read: bool = False, is_patient: bool = False) -> Any:
+    """Make an idempotent ``request``, and raise its errors as those of a result backend."""
     try:
-        return call_blocking(get_store(), request)
-    except ConsensusError as error:
+        return request(call, is_patient=is_patient)
+    except exceptions.OperationalError as error:
+        error_class = exceptions.BackendGetMetaError if is_read else exceptions.BackendStoreError
         raise error_class(str(error)) from error

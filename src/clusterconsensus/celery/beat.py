@@ -4,21 +4,18 @@ There is no leader. Each entry has a key with its last run, and the process that
 sends the task. So a tick is sent at most once, and there is nothing to take over.
 """
 
-from __future__ import annotations
-
-import logging
 import socket
 import uuid
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 
 import msgspec
 from celery import beat
 
-from clusterconsensus.celery.retries import outlast_outage
+from clusterconsensus.celery.outages import logger, request
 from clusterconsensus.celery.stores import get_store
-from clusterconsensus.errors import ConsensusError
-from clusterconsensus.store import StoreError
+from clusterconsensus.errors import SettingsError
 
 KEY_TTL = timedelta(days=35)
 """The key of a removed entry expires. The others are written again after ``REFRESH``."""
@@ -28,8 +25,6 @@ MAX_WAIT_SECONDS = 300.0
 RETRY_SECONDS = 10.0
 MAX_SKEW_SECONDS = 5.0
 """A last run that is further in the future is reported."""
-
-_log = logging.getLogger("clusterconsensus.celery")
 
 
 class LastRun(msgspec.Struct, frozen=True):
@@ -42,20 +37,23 @@ class LastRun(msgspec.Struct, frozen=True):
     write_id: uuid.UUID = msgspec.field(default_factory=uuid.uuid4)
 
 
-class SharedScheduler(beat.Scheduler):
-    """The base of the schedulers whose last runs are in the store."""
+class Scheduler(beat.Scheduler):
+    """The scheduler for ``beat_scheduler = "clusterconsensus"``, with last runs in the store."""
 
-    def __init__(self, *args: Any, **options: Any) -> None:
-        self._visits: dict[str, tuple[Any, float]] = {}
-        """Each entry, with the Unix time of its next visit."""
-        super().__init__(*args, **options)
+    _visits: dict[str, tuple[Any, float]] | None = None
+    """Each entry, with the Unix time of its next visit."""
+
+    def setup_schedule(self) -> None:
+        """Load ``beat_schedule``, and add the cleanup that another result backend may need."""
+        super().setup_schedule()
+        self.install_default_entries(self.schedule)
 
     def tick(self) -> float:
         """Send the due entries that this process wins, and return the seconds to sleep.
 
         Celery's own method assumes that only this process changes when an entry is due.
         """
-        planned, self._visits = self._visits, {}
+        planned, self._visits = self._visits or {}, {}
         now = self.app.now().timestamp()
         for name, entry in list(self.schedule.items()):
             known, when = planned.get(name, (None, now))
@@ -63,9 +61,9 @@ class SharedScheduler(beat.Scheduler):
                 try:
                     when = now + min(self._visit(entry), MAX_WAIT_SECONDS)
                 except Exception as error:
-                    if isinstance(error, ConsensusError) and not isinstance(error, StoreError):
-                        raise  # such as a wrong variable, which affects all entries
-                    _log.exception("beat failed to schedule %r", name)
+                    if isinstance(error.__cause__, SettingsError):
+                        raise
+                    logger.exception("beat failed to schedule %r", name)
                     when = now + RETRY_SECONDS
                 now = self.app.now().timestamp()
             self._visits[name] = entry, when
@@ -85,7 +83,7 @@ class SharedScheduler(beat.Scheduler):
     def _visit(self, entry: Any) -> float:
         """Send an entry if it is due in the cluster, and return the seconds to its next visit."""
         key = self.key_of(entry)
-        found = outlast_outage(lambda: get_store().entry(key))
+        found = request(lambda: get_store().entry(key), is_patient=True)
         now = _in_utc(entry.default_now())
         own = LastRun(min(_in_utc(entry.last_run_at), now), entry.total_run_count, now)
         if found is None:
@@ -94,7 +92,7 @@ class SharedScheduler(beat.Scheduler):
         last = msgspec.json.decode(found.value, type=LastRun)
         if (ahead := (last.time - now).total_seconds()) > 0:
             if ahead > MAX_SKEW_SECONDS:
-                _log.error(
+                logger.error(
                     f"beat does not send {entry.name!r}: host {last.host!r} has dated its last run "
                     f"{ahead:.0f} s in the future; correct the clocks, then delete the key {key!r}"
                 )
@@ -116,15 +114,6 @@ class SharedScheduler(beat.Scheduler):
         return float(self.max_interval if wait is None else wait)
 
 
-class Scheduler(SharedScheduler):
-    """The scheduler for ``beat_scheduler = "clusterconsensus"``, which runs ``beat_schedule``."""
-
-    def setup_schedule(self) -> None:
-        """Load the entries, with the cleanup that another result backend may need."""
-        super().setup_schedule()
-        self.install_default_entries(self.schedule)
-
-
 def _in_utc(time: datetime) -> datetime:
     return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
 
@@ -132,5 +121,5 @@ def _in_utc(time: datetime) -> datetime:
 def _replace(key: str, revision: int, run: LastRun) -> bool:
     """Write a key if it is unchanged, and return whether any attempt of this call did so."""
     store, value = get_store(), msgspec.json.encode(run)
-    written = outlast_outage(lambda: store.put_if(key, value, revision=revision, ttl=KEY_TTL))
-    return bool(written) or outlast_outage(lambda: store.get(key)) == value
+    put = partial(store.put_if, key, value, revision=revision, ttl=KEY_TTL)
+    return bool(request(lambda: put() or store.get(key) == value, is_patient=True))

@@ -5,15 +5,12 @@ have its id in their names. So one change renews or removes them all, a part tha
 the end writes nothing, and a chord that is applied again under the same id starts empty.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
-from clusterconsensus.celery.retries import outlast_outage
+from clusterconsensus.celery.outages import request
 from clusterconsensus.celery.stores import get_store
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store import KeyValue, LeaseNotFoundError
@@ -37,7 +34,7 @@ class Chord:
 
     def open(self, ttl: float) -> None:
         """Start to collect parts. The chord expires if none is recorded for ``ttl`` seconds."""
-        while (head := self._head()) is None or head.value == SENDING:
+        while (head := self._store.entry(self._key)) is None or head.value == SENDING:
             revision = head.mod_revision if head else 0
             self._store.put_if(self._key, COLLECTING, revision=revision, ttl=ttl)
 
@@ -47,7 +44,7 @@ class Chord:
         The chord expects as many names below ``parts/`` as the value of ``size`` says, and one more
         for each name below ``added/``.
         """
-        if (head := self._head()) is None:
+        if (head := self._store.entry(self._key)) is None:
             return None
         key, counted = _key(head, name), (_key(head, "parts/"), _key(head, "added/"))
         reads = [Range(each, prefix_end(each), count_only=True) for each in counted]
@@ -61,24 +58,21 @@ class Chord:
         *_, parts, added, size = done.responses
         return head if size.kvs and parts.count >= int(size.kvs[0].value) + added.count else None
 
-    def finish(
-        self, head: KeyValue, send: Callable[..., None], on_sent: Callable[[], None]
-    ) -> None:
+    def finish(self, head: KeyValue, send: Callable[..., Any], on_sent: Callable[[], Any]) -> None:
         """Pass all that was recorded to ``send`` and close the chord, unless another worker does.
 
         A worker that finds another one sending must wait: if it acknowledged its message and the
         sender died, no message would be left to send the callback.
         """
         lock = self._store.lock(self._key)
-        outlast_outage(lock.acquire)
+        request(lock.acquire, is_patient=True)
         try:
-            if recorded := outlast_outage(partial(self._begin_sending, head)):
+            if recorded := request(lambda: self._begin_sending(head), is_patient=True):
                 send(recorded)
                 try:
                     on_sent()
                 finally:
-                    with suppress(LeaseNotFoundError):
-                        outlast_outage(partial(self._change, RevokeLease(head.lease)))
+                    request(lambda: self._change(RevokeLease(head.lease)), is_patient=True)
         finally:
             with suppress(ConsensusError):  # the lock then expires
                 lock.release()
@@ -86,7 +80,7 @@ class Chord:
     def _begin_sending(self, complete: KeyValue) -> dict[str, bytes] | None:
         """Mark the head, and return the records, oldest first. Return None if it was closed."""
         prefix = _key(complete, "")
-        while (head := self._head()) and head.lease == complete.lease:
+        while (head := self._store.entry(self._key)) and head.lease == complete.lease:
             if head.value == SENDING:
                 time.sleep(TAKEOVER_SECONDS)
             kvs = sorted(self._store.range(prefix).kvs, key=lambda kv: kv.create_revision)
@@ -95,11 +89,9 @@ class Chord:
                 return {kv.key.removeprefix(prefix).decode(): kv.value for kv in kvs}
         return None
 
-    def _head(self) -> KeyValue | None:
-        return self._store.entry(self._key)
-
     def _change(self, change: RenewLease | RevokeLease) -> None:
-        bridge_of(self._store).call(lambda: wrapped(self._store).change(change))
+        with suppress(LeaseNotFoundError):
+            bridge_of(self._store).call(lambda: wrapped(self._store).change(change))
 
 
 def _key(head: KeyValue, name: str) -> bytes:

@@ -1,16 +1,14 @@
 """The scheduler of django-celery-beat in any number of processes."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any
 
 from django_celery_beat import schedulers
 
-from clusterconsensus.celery.beat import SharedScheduler
+from clusterconsensus.celery.beat import Scheduler
 
 
-class DatabaseScheduler(SharedScheduler, schedulers.DatabaseScheduler):
+class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
     """The scheduler for ``beat_scheduler = "clusterconsensus-django"``."""
 
     def key_of(self, entry: Any) -> str:

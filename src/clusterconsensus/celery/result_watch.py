@@ -1,9 +1,7 @@
 """Reads and watches the keys of any number of results, in the store's event loop."""
 
-from __future__ import annotations
-
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
 from clusterconsensus.errors import ConsensusError
@@ -40,18 +38,16 @@ async def watch_values(store: BaseStore, keys: list[bytes]) -> AsyncGenerator[li
             await asyncio.sleep(RETRY_SECONDS)
 
 
-async def _events(
-    store: BaseStore, keys: list[bytes], revision: int
-) -> AsyncGenerator[Sequence[Event]]:
-    """Yield the events from a revision on, in order for each key."""
+async def _events(store: BaseStore, keys: list[bytes], start: int) -> AsyncGenerator[list[Event]]:
+    """Yield the events from the revision ``start`` on, in order for each key."""
     if len(keys) == 1:  # a short wait is cheaper than a watch
-        while found := await store.internals.next_events(Range(keys[0], revision=revision)):
-            yield found.events
-            revision = found.revision + 1
+        while found := await store.internals.next_events(Range(keys[0], revision=start)):
+            yield list(found.events)
+            start = found.revision + 1
     if len(keys) > MAX_WATCHES:
-        ranges = [Range(min(keys), max(keys) + b"\0", revision=revision)]
+        ranges = [Range(min(keys), max(keys) + b"\0", revision=start)]
     else:
-        ranges = [Range(key, revision=revision) for key in keys]
+        ranges = [Range(key, revision=start) for key in keys]
     watches = [store.watch_range(each) for each in ranges]
     reads = {asyncio.ensure_future(anext(watch)): watch for watch in watches}
     try:
