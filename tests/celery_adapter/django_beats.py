@@ -60,7 +60,7 @@ def check(app, models):
         due = models.ClockedSchedule.objects.create(clocked_time=START + timedelta(0, seconds + 5))
         edit(seconds, "once", clocked=due, one_off=True, enabled=True)
         assert run(seconds + 1, *beats) == []
-        assert run(seconds + 5, *beats) == ["once"]
+        assert run(seconds + 5, *beats) == ["once"], (seconds, sent)
         assert run(seconds + 9, *beats, start(seconds + 9)) == []
         assert not models.PeriodicTask.objects.get(name="once").enabled
 

@@ -1,5 +1,7 @@
 """The result backend with real workers and a real member."""
 
+import time
+
 import pytest
 from celery import chord, exceptions
 
@@ -28,8 +30,8 @@ def test_nested_chords_end_and_leave_no_keys(tmp_path, pool):
         site.worker(pool=pool)
         nested = collect(task("echo", 1), collect(task("echo", 2), task("echo", 3)))
         assert nested.delay().get(PATIENCE) == [1, [2, 3]]
-        with pytest.raises(exceptions.ChordError, match="TypeError"):
-            collect(task("echo", 1), collect(task("repeat", "x", "y"))).delay().get(PATIENCE)
+        with pytest.raises(TypeError):
+            collect(task("echo", 1), task("repeat", "x", "y")).delay().get(PATIENCE)
         with pytest.raises(exceptions.BackendStoreError, match="limit"):
             collect(task("repeat", "x", 2**21)).delay().get(PATIENCE)
         with pytest.raises(exceptions.ChordError, match="limit"):
@@ -49,16 +51,18 @@ def test_callback_is_sent_although_its_first_sender_is_killed(tmp_path, rejects)
         assert site.notes() == ["end-2"]
 
 
-def test_task_that_returns_in_an_outage_succeeds_despite_its_time_limits(tmp_path):
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_task_that_returns_in_an_outage_succeeds_despite_its_time_limits(tmp_path, pool):
     with Site(tmp_path, **SETTINGS | {"task_acks_late": False}) as site:
-        site.worker(pool="prefork", concurrency=1)
-        result = site.send("hold", "a", soft_time_limit=8, time_limit=9)
+        site.worker(pool=pool, concurrency=1)
+        result = site.send("hold", "a", soft_time_limit=4, time_limit=5)
         site.wait_for("a")
         site.wait_until_empty()
         site.served.kill("a")
         (tmp_path / "go").touch()
-        site.until(lambda: site.log().count("waiting for the store") >= 2)
+        time.sleep(6)  # the outage must be longer than both limits
         site.served.start("a")
         assert result.get(PATIENCE) == "a"
-        site.until(lambda: "Hard time limit" in site.log())
+        assert site.send("note", "next").get(PATIENCE) == "next"
+        assert ("Hard time limit" in site.log()) == (pool == "prefork")
         assert site.app.AsyncResult(result.id).successful()

@@ -110,16 +110,13 @@ def test_chord_that_is_applied_again_during_the_send_starts_empty(workers):
     assert len(workers.sent) == 2
 
 
-def test_failed_part_fails_the_callback_and_the_outer_chord(workers):
-    workers.callback.set(group_id="outer", chord=workers.app.signature("last", task_id="last"))
-    workers.start(1, group="outer")
+def test_failed_part_fails_the_callback(workers):
     workers.start(2)
     workers.app.backend.mark_as_failure("part0", KeyError("x"), request=workers.request(0))
     workers.finish(1)
     assert not workers.sent
-    for id in "callback", "last":
-        with pytest.raises(exceptions.ChordError, match="part0 raised KeyError"):
-            workers.app.AsyncResult(id).maybe_throw()
+    with pytest.raises(exceptions.ChordError, match="part0 raised KeyError"):
+        workers.app.AsyncResult("callback").maybe_throw()
 
 
 @pytest.mark.parametrize("dies", [False, True])

@@ -65,4 +65,4 @@ def test_shop_runs_a_task_and_a_tick(tmp_path, framework):
 def test_small_result_has_the_stated_size(store):
     stated = int(re.search(r"takes about (\d+) bytes", GUIDE)[1])
     application().backend.mark_as_done(str(uuid.uuid4()), "reports/2030-01.pdf")
-    assert store.participant.status().store.size_bytes == pytest.approx(stated, rel=0.03)
+    assert store.participant.status().store["size_bytes"] == pytest.approx(stated, rel=0.03)

@@ -95,19 +95,21 @@ class Backend(KeyValueStoreBackend):
 
     def mark_as_done(
         self, task_id: str, result: Any, request: Any = None, *args: Any, **kwargs: Any
-    ) -> None:
-        """Record a success, even if the soft time limit expires meanwhile."""
+    ) -> Any:
+        """Record a success, even if a soft time limit, or the gevent pool's, expires meanwhile."""
         # If a process dies after it has stored a success, Celery may acknowledge the message
         # without running it again. So with ``acks_late``, the chord must come first.
         is_chord_first = request and request.chord and current_task and current_task.acks_late
         alone = Context(vars(request), chord=None) if is_chord_first else request
         store_once = cache(partial(super().mark_as_done, task_id, result, alone, *args, **kwargs))
         while True:
-            with suppress(exceptions.SoftTimeLimitExceeded):
+            try:
                 if is_chord_first:
                     self.on_chord_part_return(request, states.SUCCESS, result, on_sent=store_once)
-                store_once()
-                return
+                return store_once()
+            except BaseException as error:  # by name, because gevent is optional
+                if type(error).__name__ not in ("SoftTimeLimitExceeded", "Timeout"):
+                    raise
 
     def mark_as_failure(self, task_id: str, exc: BaseException, *args: Any, **kwargs: Any) -> None:
         """Record a failure, unless only storing a success has exceeded the hard time limit."""
@@ -211,9 +213,6 @@ class Backend(KeyValueStoreBackend):
             is_of_part = isinstance(error, exceptions.ChordError)
             failure = error if is_of_part else exceptions.ChordError(f"failed to send: {error!r}")
             self.chord_error_from_stack(callback, failure)
-            if (options := callback.options).get("chord"):  # it is a part of an outer chord
-                part = Context(options, id=callback.id, group=options.get("group_id"))
-                self.on_chord_part_return(part, states.FAILURE, failure)
 
     def _header_values(self, recorded: dict[str, bytes]) -> list[Any]:
         """Return the callback's argument, or raise ``ChordError`` for the first part to fail."""
@@ -234,12 +233,11 @@ class Backend(KeyValueStoreBackend):
         shape = recorded.get("shape")
         return arrange(json.loads(shape) if shape else sorted(values, key=positions.__getitem__))
 
-    def _send(self, callback: Any, values: list[Any]) -> None:
+    def _send(self, callback: Any, values: list[Any]) -> Any:
         """Send a callback, however long the broker is unavailable."""
         while True:
             try:
-                callback.delay(values)
-                return
+                return callback.delay(values)
             except Exception as error:
                 if not self.exception_safe_to_retry(error):
                     raise

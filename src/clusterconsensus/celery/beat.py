@@ -99,7 +99,7 @@ class Scheduler(beat.Scheduler):
             return min(ahead, RETRY_SECONDS)
         if own.count == last.count == 0:  # a new entry counts from the first start of any beat
             self.adopt(entry, min(own.time, last.time), 0)
-        elif own.count < last.count or not last.time < own.time < now:
+        elif own.count < last.count or not last.time < _in_utc(entry.last_run_at) <= now:
             self.adopt(entry, last.time, last.count)
         is_due, wait = self.is_due(entry)
         if is_due:

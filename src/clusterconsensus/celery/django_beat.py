@@ -20,3 +20,11 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         """Set the last run of an entry, and of the row that it saves later."""
         super().adopt(entry, time, count)
         entry.model.last_run_at, entry.model.total_run_count = entry.last_run_at, count
+
+    def apply_entry(self, entry: Any, producer: Any = None) -> None:
+        """Send a task, and disable it at once if it is one-off.
+
+        If another beat disabled it first, this one would save a count that blocks its next use.
+        """
+        super().apply_entry(entry, producer)
+        entry.is_due()
