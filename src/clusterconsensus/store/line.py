@@ -22,7 +22,7 @@ HEAD = struct.Struct(">IQ")
 MAX_REQUEST_BYTES = 64 * 1024
 MAX_RESPONSE_BYTES = 8 * 1024 * 1024
 """The limit of one response, and of all that a client has not read."""
-MAX_RANGES = 4
+MAX_RANGES = 5
 """The ranges of one read. Their values fit into a response."""
 MAX_SECONDS = 10.0
 """How long a member keeps a request at most."""

@@ -242,8 +242,10 @@ class Execution(ABC):
 
     async def _start(self, entry: Entry[Ticket]) -> TaskTry | None:
         records, id = self.records, entry.value.id
+        local = await records.load_if_new(id)  # if it is stale, each write below is refused
         while True:
-            record, revision = await records.load(id)
+            record, revision = local or await records.load(id)
+            local = None
             if record is None:
                 self.logger.warning("task %r is skipped, because its result has expired", id)
                 return None
@@ -286,7 +288,7 @@ class Execution(ABC):
                 last_attempted_at=now,
                 token=entry.token,
             )
-            if saved := await records.start(attempt, revision, entry.id):
+            if saved := await records.start(attempt, revision, entry.id, is_first=record.is_new):
                 _check_held(entry)  # or it may have been cancelled during a slow response
                 return TaskTry(attempt, saved, task, entry)
 

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from clusterconsensus.jobs.delegated_ticks import report_outcome
 from clusterconsensus.jobs.tasks import queue_writes
 from clusterconsensus.jobs.tasks.steps import StoreCalls
+from clusterconsensus.store.caller.connection import Consistency
 from clusterconsensus.store.model.atomic_operations import AppendMany, NewEntry
 from clusterconsensus.store.model.errors import QuotaExceededError, UnsupportedOperationError
 from clusterconsensus.store.model.layout import written_in
@@ -124,6 +125,11 @@ class Record(Ticket, omit_defaults=True):
     """Microseconds from the first start to the success. It is shorter than ``started_at``."""
 
     @property
+    def is_new(self) -> bool:
+        """Whether nothing has happened to the task since it was enqueued."""
+        return self.status == "READY" and not (self.token or self.errors)
+
+    @property
     def first_start(self) -> datetime | None:
         """When the first try started."""
         if self.finished_at is None or self.run_us is None:
@@ -217,8 +223,8 @@ class Records(StoreCalls):
 
     # -- adding
 
-    async def add(self, record: Record, delay: float) -> None:
-        """Enqueue a new task."""
+    async def add(self, record: Record, delay: float) -> str:
+        """Enqueue a new task, and return the id of its entry."""
         put = self.queue(record.queue_name).put(
             Ticket(record.id, record.path),
             priority=100 - record.priority,
@@ -226,7 +232,7 @@ class Records(StoreCalls):
             with_keys={self.key(record.id): record.padded()},
             id_key=self.pointer(record.queue_name, record.id),
         )
-        await self.done(put)
+        return await self.done(put)
 
     async def add_many(
         self, records: Iterable[Record], queue_name: str, priority: int, delay: float
@@ -259,10 +265,19 @@ class Records(StoreCalls):
 
     # -- reading
 
-    async def load(self, id: str) -> tuple[Record | None, int]:
+    async def load(
+        self, id: str, consistency: Consistency = "linearizable"
+    ) -> tuple[Record | None, int]:
         """Return a record and its revision."""
-        found = await self.done(self.store.entry(self.key(id))) if _ID.fullmatch(id) else None
+        if not _ID.fullmatch(id):
+            return None, 0
+        found = await self.done(self.store.entry(self.key(id), consistency=consistency))
         return (None, 0) if found is None else (decode(found.value), found.mod_revision)
+
+    async def load_if_new(self, id: str) -> tuple[Record, int] | None:
+        """Like ``load``, for a record that is new in the member's copy, which may be stale."""
+        record, revision = await self.load(id, "local")
+        return (record, revision) if record and record.is_new else None
 
     async def entry_id(self, queue_name: str, id: str) -> str:
         """Return the id of an unfinished task's entry, or else an empty string."""
@@ -299,17 +314,24 @@ class Records(StoreCalls):
         return result.revision if result.succeeded else None
 
     async def start(
-        self, record: Record, revision: int, entry_id: str, *, resets_tries: bool = False
+        self,
+        record: Record,
+        revision: int,
+        entry_id: str,
+        *,
+        resets_tries: bool = False,
+        is_first: bool = False,
     ) -> int | None:
         """Save the start or the failure of an attempt, as ``write`` does.
 
-        With ``resets_tries``, the queue forgets the tries of the entry.
+        With ``resets_tries``, the queue forgets the tries of the entry. ``is_first`` means that the
+        stored record is new, so its other keys are as they were enqueued.
         """
         id, queue = record.id, record.queue_name
-        writes: list[Operation] = [
-            Put(self.key(id), record.padded()),
-            Put(self.pointer(queue, id), entry_id.encode()),
-        ]
+        writes: list[Operation] = [Put(self.key(id), record.padded())]
+        if is_first:
+            return await self.write(id, revision, *writes)
+        writes.append(Put(self.pointer(queue, id), entry_id.encode()))
         if record.errors:
             writes.append(Delete(self.key(id, "kept")))
         if record.errors and record.unique:  # a requeued task takes its key back, if that is free

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -33,7 +33,7 @@ from clusterconsensus.jobs.tasks.signature import Arguments, Signature
 from clusterconsensus.jobs.tasks.steps import Work, drive
 from clusterconsensus.jobs.tasks.subtask_wait import SubtaskWait, subtask_wait
 from clusterconsensus.store.recipes.dead_letters import describe
-from clusterconsensus.store.recipes.queue import Entry, postpone, set_backoff
+from clusterconsensus.store.recipes.queue import Entry, end_with_finish, postpone, set_backoff
 from clusterconsensus.store.recipes.schedule import loops_of
 from clusterconsensus.store.running.loops import Loops
 from clusterconsensus.sync.wrapper import wrapped
@@ -102,10 +102,13 @@ class Tasks:
         self._plan = plan
         self._store_of = store_of
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._execution_on = lru_cache(2)(  # a blocking store, and the async one within it
+            lambda store, loop: TaskExecution(self, Records(store, NAME, None, loop))
+        )
 
     def execution(self, store: Any = None) -> TaskExecution:
         """Return the steps on a store, by default on the current one."""
-        return TaskExecution(self, Records(store or self._store_of(), NAME, None, self._loop))
+        return self._execution_on(store or self._store_of(), self._loop)
 
     def call(self, what: str, work: Callable[[TaskExecution], Work[Any]]) -> Any:
         """Do the work of a public method on a blocking store, or return it for an async one."""
@@ -268,6 +271,7 @@ class TaskExecution(Execution):
             value.close()
             raise TypeError(f"task {known.name!r} returned a coroutine instead of awaiting it")
         stored = known.signature.result.dump(value) if run.record.result_ttl else None
+        end_with_finish(run.entry)
         now = self.now()
         return replace(
             run.record,

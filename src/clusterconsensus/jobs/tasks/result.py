@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.jobs.tasks.records import STATUSES, Record, TaskStatus
+from clusterconsensus.jobs.tasks.records import STATUSES, Record, Records, TaskStatus, decode
 from clusterconsensus.jobs.tasks.registered import TaskExecution, Tasks
 from clusterconsensus.jobs.tasks.steps import Work
 from clusterconsensus.jobs.tasks.subtask_wait import SubtaskWait, subtask_wait
@@ -26,7 +26,7 @@ from clusterconsensus.store.caller.waiting import (
     next_change,
 )
 from clusterconsensus.store.model.errors import WaitTimeoutError
-from clusterconsensus.store.model.operations import Put, Range
+from clusterconsensus.store.model.operations import Event, Put, Range
 from clusterconsensus.sync.base_store import BaseStore as BlockingStore
 
 StoreT = TypeVar("StoreT", bound="AsyncStore | BlockingStore[Any]", covariant=True)
@@ -40,6 +40,7 @@ else:
     AnyStoreT = StoreT
 
 MAX_READING_WAITS = 32
+SHORT_WAIT_SECONDS = 1.0
 
 
 class TaskFailedError(Exception):
@@ -56,7 +57,9 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
 
     __class_getitem__ = classmethod(GenericAlias)  # type: ignore[var-annotated]  # for the default
 
-    def __init__(self, tasks: Tasks, record: Record, *, cursor: str = "") -> None:
+    def __init__(
+        self, tasks: Tasks, record: Record, *, cursor: str = "", entry_id: str = ""
+    ) -> None:
         self.id = record.id
         """32 hexadecimal digits, for ``Jobs.get_result``."""
         self.name = record.path
@@ -66,6 +69,8 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
         self.cursor = cursor
         """Its position in ``Jobs.results``, as URL-safe text; empty if it was not listed."""
         self._tasks = tasks
+        self._new_entry = entry_id
+        """The entry that ``enqueue`` has added, until the first wait."""
         self._record = record
 
     def __repr__(self) -> str:  # without the value, which may be large or secret
@@ -251,18 +256,57 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
 
     async def _watch(self, execution: TaskExecution, deadline: Deadline) -> None:
         """Watch the record, and also the entry, which can leave its queue without a worker."""
-        records, queue = execution.records, self._record.queue_name
-        store, key, entries = records.store, records.key(self.id), records.queue(queue).entries
+        records = execution.records
+        store, key, entries = records.store, records.key(self.id), records.queue(self.queue).entries
         while True:
             async with store.internals.singleton(_ReadingWaits):
-                revision = (await store.ask(Range(key, keys_only=True))).revision
-                await self._read(execution)
-                if self._record.finished_at:
-                    return
-                entry_id = self._record.dead_letter or await records.entry_id(queue, self.id)
-            entry = entries + entry_id.encode()
+                start = await self._start_if_new(records, deadline) or await self._start(execution)
+            if start is None:
+                return
+            revision, entry = start
             async with deadline.limit():
-                await first_of(*(next_change(store, each, b"", revision) for each in (key, entry)))
+                await first_of(
+                    next_change(store, key, b"", revision, self._note),
+                    next_change(store, entries + entry, b"", revision),
+                )
+            if self.status == "succeeded":
+                return
+
+    async def _start(self, execution: TaskExecution) -> tuple[int, bytes] | None:
+        """Read the task. Return the revision and the entry to watch, or None if it has ended."""
+        records = execution.records
+        keys = records.key(self.id), records.pointer(self.queue, self.id)
+        found, pointer = await records.store.ask_all([Range(key) for key in keys])
+        if found.kvs and (record := decode(found.kvs[0].value)).status == "SUCCESSFUL":
+            self._record = record
+            return None
+        await self._read(execution)
+        entry = self._record.dead_letter.encode() or (pointer.kvs[0].value if pointer.kvs else b"")
+        return None if self._record.finished_at else (found.revision, entry)
+
+    async def _start_if_new(self, records: Records, deadline: Deadline) -> tuple[int, bytes] | None:
+        """Like ``_start``, with one local read; return None unless the task has yet to start.
+
+        The watch delivers what a stale copy lacks, but a very short wait has no time for that.
+        """
+        entry, self._new_entry = self._new_entry.encode(), ""
+        is_short = deadline.timeout is not None and deadline.timeout < SHORT_WAIT_SECONDS
+        if is_short or not (entry and self._record.is_new):
+            return None
+        ranges = [Range(records.key(self.id)), Range(records.queue(self.queue).entries + entry)]
+        found, queued = await records.store.ask_all(ranges, consistency="local")
+        is_new = found.kvs and found.kvs[0].version == 1
+        return (found.revision, entry) if is_new and queued.kvs else None
+
+    def _note(self, events: tuple[Event, ...]) -> bool:
+        """Take a first start or a success from the watch. Return False to continue watching."""
+        if events[-1].deleted:
+            return True
+        record = decode(events[-1].kv.value)
+        has_started = record.status == "RUNNING" and self._record.is_new
+        if has_started or record.status == "SUCCESSFUL":
+            self._record = record
+        return not has_started
 
 
 class _ReadingWaits(asyncio.Semaphore):

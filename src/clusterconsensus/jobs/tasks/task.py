@@ -111,8 +111,8 @@ class Task(Registered, Generic[StoreT, Params, ValueT, ReturnT]):
             record, records = self._record(args, kwargs), execution.records
             if not self._unique:
                 with naming_tasks([record]):
-                    await records.add(record, self._delay)
-                return TaskResult(self.internals, record)
+                    entry_id = await records.add(record, self._delay)
+                return TaskResult(self.internals, record, entry_id=entry_id)
             while True:
                 holder, unique, revisions = await execution.holder_of(record)
                 new = replace(record, unique=unique)
