@@ -10,7 +10,7 @@ from typing import get_args
 import pydantic
 import pytest
 
-from clusterconsensus import ParticipantClosedError, WrongClusterError
+from clusterconsensus import ParticipantClosedError, ReadFailedError, WrongClusterError
 from clusterconsensus.admin import Admin
 from clusterconsensus.cli import main as cli
 from clusterconsensus.jobs import Jobs, TaskFailedError, TaskResult, current_task
@@ -281,7 +281,11 @@ async def test_wait_ends_when_its_record_is_deleted(cluster, prefix):
 
 @at_levels(7)
 async def test_wait_that_missed_the_end_and_the_expiry_raises(cluster):
+    def interrupted(question):
+        raise ReadFailedError("partitioned")
+
     (worker, _), (jobs, task) = (app(cluster.process(), result_ttl=1) for _ in range(2))
+    jobs.store.watch_range = interrupted  # a working watch would deliver the result
     waiting = await started((await task.enqueue()).wait())
     jobs.store.is_partitioned = True
     async with worker:

@@ -5,6 +5,7 @@ import sys
 import pytest
 
 from clusterconsensus.jobs import Jobs, TaskFailedError
+from tests.cluster_lifecycle.releases import RELEASES, unpacked
 from tests.harness.processes import is_alive
 from tests.jobs.processes import Site
 from tests.patience import PATIENCE
@@ -91,3 +92,43 @@ def test_each_stopped_try_ends_its_process_and_counts_once(site, how, has_async_
     tries, pids = zip(*(map(int, line.split()) for line in site.lines("tries")), strict=True)
     assert (tries, len(set(pids))) == ((1, 2), 2)
     until(lambda: not any(map(is_alive, pids)) and not task.queue.size())
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs --processes")
+def test_process_claims_with_its_result_and_logs_each_task(site):
+    write(site, 600)
+    site.write("release", "")
+    store, task = site.jobs.store, site.jobs.task(name="shop.export")(lambda user: None)
+    results = task.enqueue_many((user,) for user in range(10))
+    site.worker("shop", "--processes", "1")
+    until(lambda: site.logged("('shop.export') succeeded in") == 10)
+    ends = [store.entry(f"jobs-tasks/results/{each.id}").mod_revision for each in results]
+    claims = [store.range(task.queue.claims, revision=end).count for end in ends[:-1]]
+    assert (sum(claims) >= 5, site.logged(".csv")) == (True, 0)  # a sweep may take a turn
+
+
+OLD_CALLER = """
+import sys, shop
+assert shop.jobs.get_result(sys.argv[1]).wait() == 7
+assert shop.export.using(unique="new").enqueue(0).id == sys.argv[2]
+assert shop.jobs.get_result(sys.argv[3]).status == "failed"
+shop.export.using(unique="old").enqueue(2)
+"""
+
+
+def test_version_0_9_0_shares_results_keys_and_requeued_tasks(site, tmp_path_factory):
+    write(site, 600)
+    site.write("shop.py", "\n".join(site.lines("shop.py")).replace(" -> str", ""))
+    site.write("release", "")
+    task = site.jobs.task(name="shop.export", max_tries=1)(lambda user: 7 // user)
+    done, requeued = task.enqueue(1), task.using(unique="new").enqueue(0)
+    with site.jobs:
+        until(task.queue.dead)
+    cleared = task.enqueue(3)
+    assert (task.queue.clear(), task.queue.revive()) == (1, 1)
+    site.environment["PYTHONPATH"] = str(unpacked(RELEASES[9], tmp_path_factory))
+    assert site.python("-c", OLD_CALLER, done.id, requeued.id, cleared.id).wait(PATIENCE) == 0
+    old = task.using(unique="old").enqueue(9)
+    site.worker("shop")
+    assert (requeued.wait(PATIENCE), old.wait(PATIENCE), old.tries) == ("0.csv", "2.csv", 1)
+    assert old.enqueued_at < old.started_at < old.finished_at

@@ -13,19 +13,21 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.jobs.tasks.records import STATUSES, Record, Records, TaskStatus, decode
+from clusterconsensus.jobs.tasks.records import STATUSES, Record, TaskStatus, decode
 from clusterconsensus.jobs.tasks.registered import TaskExecution, Tasks
 from clusterconsensus.jobs.tasks.steps import Work
 from clusterconsensus.jobs.tasks.subtask_wait import SubtaskWait, subtask_wait
 from clusterconsensus.store.api import BaseStore as AsyncStore
 from clusterconsensus.store.caller.waiting import (
     OUTAGE_RETRY_SECONDS,
+    WATCH_AFTER_SECONDS,
     Deadline,
     first_of,
     is_transient,
     next_change,
 )
 from clusterconsensus.store.model.errors import WaitTimeoutError
+from clusterconsensus.store.model.layout import parse_timed_name
 from clusterconsensus.store.model.operations import Event, Put, Range
 from clusterconsensus.sync.base_store import BaseStore as BlockingStore
 
@@ -40,7 +42,12 @@ else:
     AnyStoreT = StoreT
 
 MAX_READING_WAITS = 32
+
+RECENT_SECONDS = 0.5
+"""A wait that begins this soon after the enqueue watches from there. No result expires so soon."""
+
 SHORT_WAIT_SECONDS = 1.0
+"""A shorter wait always reads, because a watch might not deliver an earlier end in time."""
 
 
 class TaskFailedError(Exception):
@@ -258,21 +265,23 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
         """Watch the record, and also the entry, which can leave its queue without a worker."""
         records = execution.records
         store, key, entries = records.store, records.key(self.id), records.queue(self.queue).entries
+
+        async def until_removed(revision: int, entry: bytes) -> int:
+            await asyncio.sleep(WATCH_AFTER_SECONDS)  # so that a short task costs one watch
+            return await next_change(store, entries + entry, b"", revision)
+
         while True:
-            async with store.internals.singleton(_ReadingWaits):
-                start = await self._start_if_new(records, deadline) or await self._start(execution)
-            if start is None:
-                return
-            revision, entry = start
+            if not (start := self._start_of_new(store, deadline)):
+                async with store.internals.singleton(_ReadingWaits):
+                    if not (start := await self._read_start(execution)):
+                        return
             async with deadline.limit():
-                await first_of(
-                    next_change(store, key, b"", revision, self._note),
-                    next_change(store, entries + entry, b"", revision),
-                )
+                change = next_change(store, key, b"", start[0], self._note)
+                await first_of(change, until_removed(*start))
             if self.status == "succeeded":
                 return
 
-    async def _start(self, execution: TaskExecution) -> tuple[int, bytes] | None:
+    async def _read_start(self, execution: TaskExecution) -> tuple[int, bytes] | None:
         """Read the task. Return the revision and the entry to watch, or None if it has ended."""
         records = execution.records
         keys = records.key(self.id), records.pointer(self.queue, self.id)
@@ -284,19 +293,15 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
         entry = self._record.dead_letter.encode() or (pointer.kvs[0].value if pointer.kvs else b"")
         return None if self._record.finished_at else (found.revision, entry)
 
-    async def _start_if_new(self, records: Records, deadline: Deadline) -> tuple[int, bytes] | None:
-        """Like ``_start``, with one local read; return None unless the task has yet to start.
-
-        The watch delivers what a stale copy lacks, but a very short wait has no time for that.
-        """
+    def _start_of_new(self, store: AsyncStore, deadline: Deadline) -> tuple[int, bytes] | None:
+        """Like ``_read_start``, without a read; None unless the task has just been enqueued."""
         entry, self._new_entry = self._new_entry.encode(), ""
         is_short = deadline.timeout is not None and deadline.timeout < SHORT_WAIT_SECONDS
-        if is_short or not (entry and self._record.is_new):
+        if is_short or not (self._record.is_new and (parsed := parse_timed_name(entry))):
             return None
-        ranges = [Range(records.key(self.id)), Range(records.queue(self.queue).entries + entry)]
-        found, queued = await records.store.ask_all(ranges, consistency="local")
-        is_new = found.kvs and found.kvs[0].version == 1
-        return (found.revision, entry) if is_new and queued.kvs else None
+        revision, due, is_delayed = parsed
+        is_recent = abs(store.internals.wall_clock() - due) < RECENT_SECONDS
+        return (revision, entry) if is_recent and not is_delayed else None
 
     def _note(self, events: tuple[Event, ...]) -> bool:
         """Take a first start or a success from the watch. Return False to continue watching."""
