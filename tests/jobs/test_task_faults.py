@@ -145,7 +145,8 @@ def test_each_acknowledged_task_has_one_end_and_leaves_nothing(seed, monkeypatch
         trial = Trial(cluster, seed)
         workers = [asyncio.create_task(trial.serve()) for _ in range(2)]
         try:
-            await asyncio.gather(*(trial.call() for _ in range(3)))
+            while not (trial.acknowledged and trial.faults):  # a round can draw no fault
+                await asyncio.gather(*(trial.call() for _ in range(3)))
             await asyncio.sleep(10)
             trial.has_faults = False
             async with asyncio.timeout(600):

@@ -103,7 +103,9 @@ def test_process_claims_with_its_result_and_logs_each_task(site):
     site.worker("shop", "--processes", "1")
     until(lambda: site.logged("('shop.export') succeeded in") == 10)
     ends = [store.entry(f"jobs-tasks/results/{each.id}").mod_revision for each in results]
-    claims = [store.range(task.queue.claims, revision=end).count for end in ends[:-1]]
+    claims = [
+        store.range("queue/jobs-tasks:default/claims/", revision=end).count for end in ends[:-1]
+    ]
     assert (sum(claims) >= 5, site.logged(".csv")) == (True, 0)  # a sweep may take a turn
 
 

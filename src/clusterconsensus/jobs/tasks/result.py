@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import copy
 import json
+from collections.abc import Coroutine
 from datetime import datetime
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
@@ -15,7 +16,6 @@ from msgspec.structs import replace
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.jobs.tasks.records import STATUSES, Record, TaskStatus, decode
 from clusterconsensus.jobs.tasks.registered import TaskExecution, Tasks
-from clusterconsensus.jobs.tasks.steps import Work
 from clusterconsensus.jobs.tasks.subtask_wait import SubtaskWait, subtask_wait
 from clusterconsensus.store.api import BaseStore as AsyncStore
 from clusterconsensus.store.caller.waiting import (
@@ -147,7 +147,7 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
         return (*args, *(value for _, value in named[:count])), dict(named[count:])
 
     @overload
-    def refresh(self: TaskResult[ValueT, AsyncStore]) -> Work[None]: ...
+    def refresh(self: TaskResult[ValueT, AsyncStore]) -> Coroutine[Any, Any, None]: ...
 
     @overload
     def refresh(self: TaskResult[ValueT, BlockingStore[Any]]) -> None: ...
@@ -159,7 +159,7 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
     @overload
     def wait(
         self: TaskResult[ValueT, AsyncStore], timeout: float | None = None
-    ) -> Work[ValueT]: ...
+    ) -> Coroutine[Any, Any, ValueT]: ...
 
     @overload
     def wait(
@@ -192,7 +192,7 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
         return self._tasks.call("wait", wait)
 
     @overload
-    def cancel(self: TaskResult[ValueT, AsyncStore]) -> Work[bool]: ...
+    def cancel(self: TaskResult[ValueT, AsyncStore]) -> Coroutine[Any, Any, bool]: ...
 
     @overload
     def cancel(self: TaskResult[ValueT, BlockingStore[Any]]) -> bool: ...

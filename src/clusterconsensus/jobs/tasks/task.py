@@ -21,7 +21,6 @@ from clusterconsensus.jobs.functions import Function, Registered
 from clusterconsensus.jobs.tasks.records import Record
 from clusterconsensus.jobs.tasks.registered import Definition, TaskExecution, Tasks
 from clusterconsensus.jobs.tasks.result import StoreT, TaskResult, ValueT
-from clusterconsensus.jobs.tasks.steps import Work
 from clusterconsensus.store.api import BaseStore as AsyncStore
 from clusterconsensus.store.caller.arguments import Duration, time_until
 from clusterconsensus.store.model.errors import PartlyAddedError
@@ -89,7 +88,7 @@ class Task(Registered, Generic[StoreT, Params, ValueT, ReturnT]):
     @overload
     def enqueue(
         self: Task[AsyncStore, Params, T, Any], /, *args: Params.args, **kwargs: Params.kwargs
-    ) -> Work[TaskResult[T, AsyncStore]]: ...
+    ) -> Coroutine[Any, Any, TaskResult[T, AsyncStore]]: ...
 
     @overload
     def enqueue(
@@ -126,7 +125,7 @@ class Task(Registered, Generic[StoreT, Params, ValueT, ReturnT]):
     @overload
     def enqueue_many(
         self: Task[AsyncStore, Params, T, Any], arguments: Calls
-    ) -> Work[list[TaskResult[T, AsyncStore]]]: ...
+    ) -> Coroutine[Any, Any, list[TaskResult[T, AsyncStore]]]: ...
 
     @overload
     def enqueue_many(
