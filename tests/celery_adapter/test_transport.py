@@ -273,7 +273,7 @@ def test_purge_removes_waiting_and_delayed_tasks_of_its_queues_only(app, store, 
 def test_exchange_routes_by_the_bindings_of_other_connections(app, read, kind, bound, expected):
     readers = [read(Queue(name, Exchange("x", kind), bound)) for name in "pq"]
     with app.producer_or_acquire() as producer:
-        for key in ["axb", "a.b.c", "a.c", "a.b"]:
+        for key in ["axb", "b.a.b", "a.c", "a.b"]:
             producer.publish("", key, exchange="x", headers={"task": key})
     for reader in readers:
         assert reader.finish(len(expected)) == expected

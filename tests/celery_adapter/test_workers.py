@@ -4,10 +4,12 @@ import re
 import shutil
 
 import pytest
+from kombu import Queue
 from kombu.exceptions import OperationalError
 
 from clusterconsensus.store import QuotaExceededError
 from tests.celery_adapter.broker_site import BACKEND, Site
+from tests.harness.forks import Fork
 from tests.harness.web import fetch
 
 pytestmark = pytest.mark.slow
@@ -76,6 +78,34 @@ def test_worker_outlasts_an_outage_and_exits_if_its_store_is_created_again(tmp_p
         assert "created again" in site.log()
 
 
+def test_worker_that_starts_in_an_outage_begins_after_it(tmp_path):
+    with Site(tmp_path, broker_connection_max_retries=1) as site:
+        site.send("note", "a")
+        site.served.kill("a")
+        site.start("worker", "--concurrency=1")
+        site.until(lambda: "Connection to broker lost" in site.log())
+        site.served.start("a")
+        site.wait_for("a")
+        site.until(lambda: site.app.control.ping(limit=1))
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_forked_child_sends_and_leaves_the_claims_of_its_parent(tmp_path):
+    with Site(tmp_path) as site, site.app.connection_for_read() as connection:
+        site.send("parent")
+        queue = Queue("celery")(connection)
+        message = queue.get()
+
+        def child():
+            connection.close()
+            site.send("child")
+
+        with Fork(child):
+            assert site.until(queue.get).headers["task"] == "child"
+        message.ack()
+        assert site.store.queue("celery:celery").size() == 1
+
+
 def test_time_limit_is_enforced_during_an_outage(tmp_path):
     with Site(tmp_path) as site:
         site.worker("-E", pool="prefork")
@@ -92,6 +122,7 @@ def test_operators_see_a_full_queue_and_a_new_worker_drains_it_past_bad_messages
             for body in ["5", "{", "[]"]:
                 options = {"content_type": "application/json", "content_encoding": "utf-8"}
                 producer.publish(body, "celery", headers={"task": "note"}, **options)
+            producer.publish({"task": []}, "celery")  # protocol 1
         for size in (100_000, 5000, 1):
             with pytest.raises(OperationalError, match="quota"):
                 [site.send("count", "x" * size, "size") for _ in range(100)]
@@ -105,7 +136,7 @@ def test_operators_see_a_full_queue_and_a_new_worker_drains_it_past_bad_messages
         assert site.metric("store_queue_ready_entries") == size
 
         site.worker()
-        site.until(lambda: len(site.notes()) == size - 3)
+        site.until(lambda: len(site.notes()) == size - 4)
         site.wait_until_empty()
         site.until(lambda: site.app.control.ping(limit=1))
 

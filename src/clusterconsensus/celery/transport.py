@@ -192,7 +192,7 @@ class Channel(virtual.Channel):
                 try:
                     callback(message)
                 except (AttributeError, LookupError, TypeError, ValueError) as error:
-                    if "task" not in message.headers:
+                    if "task" not in message.headers and not self.connection.hub:
                         raise
                     # Celery does not check the body's shape, and each worker in turn would exit.
                     self._settle(message.delivery_tag, error)
