@@ -1,0 +1,60 @@
+"""The broker and the backend handle one more result, event or message than a batch has."""
+
+import asyncio
+from contextlib import aclosing
+
+import msgspec
+import pytest
+
+from clusterconsensus.celery import claims, exchanges, messages, result_watch
+from clusterconsensus.store.model.limits import MAX_OPERATIONS
+from clusterconsensus.store.model.operations import Put
+from tests.store.virtual import at_levels
+
+
+def message(body):
+    return messages.encode({"body": body, "headers": {}, "properties": {"delivery_info": {}}})
+
+
+@at_levels(9)
+@pytest.mark.parametrize("count", [1, 2, result_watch.MAX_WATCHES + 1, MAX_OPERATIONS + 1])
+async def test_wait_receives_each_stored_and_each_later_value_of_its_keys(cluster, count):
+    keys = [b"%03d" % number for number in reversed(range(count))]
+    async with aclosing(result_watch.watch_values(cluster.process(), keys)) as stream:
+        for value in (b"stored", b"later", b"last"):
+            for key in (*keys, b"000/other"):
+                await cluster.apply(Put(key, value))
+            found = []
+            while len(found) < count:
+                found += [(kv.key, kv.value) for kv in await anext(stream)]
+            assert sorted(found, reverse=True) == [(key, value) for key in keys]
+
+
+@at_levels(9)
+async def test_events_beyond_a_batch_arrive_in_order(cluster):
+    store, binding = cluster.process(), exchanges.Binding("events", "monitor", ".*", True)
+    revision = await store.put(binding.key, msgspec.json.encode(binding))
+    bodies = [letter * (exchanges.BATCH_BYTES // 2) for letter in (b"a", b"b", b"c")]
+    async with aclosing(exchanges.listen(store, binding, revision)) as stream:
+        for _ in range(2):
+            cluster.reset_counts()
+            for body in bodies:
+                await exchanges.send_event(store, "events", "key", message(body))
+            await asyncio.sleep(1)
+            assert len(cluster.changes) == 2
+            assert [(await anext(stream))["body"] for _ in bodies] == bodies
+
+
+@at_levels(9)
+async def test_consumer_holds_exactly_its_prefetch_count_as_that_rises(cluster, monkeypatch):
+    monkeypatch.setattr(claims, "DEFAULT_PREFETCH", 8)
+    store, consumer = cluster.process(), claims.Claims(lambda error: None)
+    await consumer.set_limit(store, 1)
+    for name in "ab":
+        await store.queue(f"celery:{name}").put_many([message(b"")] * 5)
+        await consumer.add(store, claims.Feed(name))
+    for limit in (1, 4, 0):
+        await consumer.set_limit(store, limit)
+        await asyncio.sleep(1)
+        stored = [kv for kv in (await store.range("queue/")).kvs if b"/claims/" in kv.key]
+        assert len(consumer.held) == len(stored) == (limit or 8)
