@@ -253,3 +253,20 @@ def test_deploy_and_replay_fail_no_call_and_keep_each_value(define, tmp_path, ki
                     assert members[name].status().divergences == 0
 
     run(main())
+
+
+def test_signature_alone_gives_no_default_to_another_record_with_that_field_name(define):
+    cart = "class Cart(msgspec.Struct):\n    order: Order\n    value: int = 3"
+    old, new = (define("struct", each, cart, "Cart") for each in CHANGED)
+    signature = base.method_of(old.Shop, "show").encoded_signature  # all that 0.9.0 logs
+    with pytest.raises(TypeError, match=STEPS):
+        base.resolve(new.Shop(), ["show", [{"order": ORDER}], {}], signature)
+
+
+def test_equal_classes_record_equal_defaults_and_none_that_the_signature_has(define):
+    def recorded(value):
+        return base.method_of(define("struct", value, "import os").Shop, "show").encoded_defaults
+
+    varying = "deque[bytes] = made(lambda: deque([os.urandom(16)], 2))"
+    assert recorded(varying) == recorded(varying)
+    assert recorded("int = 5") == b""

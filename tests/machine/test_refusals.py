@@ -7,6 +7,7 @@ import pickle
 import sys
 from dataclasses import dataclass
 from decimal import Decimal
+from http import HTTPStatus
 from types import SimpleNamespace
 
 import attrs
@@ -253,6 +254,7 @@ def short_of(annotation, left):
     [
         (int, 3),
         (float, 3),
+        (HTTPStatus, HTTPStatus.GONE),
         ("Undefined", {"a:\nb": [1.0, None, True]}),
         (Decimal, Decimal("1.50")),
         (tuple[bytes, ...], (b"x",)),
@@ -274,6 +276,13 @@ def test_field_that_cannot_arrive_is_reported_once_if_its_default_stands_in(left
         assert (error.item, hasattr(error, "other")) == ("pear", False)
     [warning] = caplog.messages
     assert warning.startswith("Short.left did not reach the caller")
+
+
+def test_field_that_contains_itself_is_left_out():
+    sent = SoldOut()
+    sent.items = []
+    sent.items.append(sent.items)
+    assert not hasattr(arrived(sent), "items")
 
 
 @pytest.mark.parametrize("line", ["{", '{"a":1}', '{"__dict__":[false,{"a":1}]}', '{"a":[true,1]}'])
