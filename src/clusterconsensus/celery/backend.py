@@ -111,7 +111,7 @@ class Backend(KeyValueStoreBackend):
                 if type(error).__name__ not in ("SoftTimeLimitExceeded", "Timeout"):
                     raise
 
-    def mark_as_failure(self, task_id: str, exc: BaseException, *args: Any, **kwargs: Any) -> None:
+    def mark_as_failure(self, task_id: str, exc: BaseException, *args: Any, **kwargs: Any) -> Any:
         """Record a failure, unless only storing a success has exceeded the hard time limit."""
         if isinstance(exc, exceptions.TimeLimitExceeded):
             began, key = time.monotonic(), PREFIX + self.get_key_for_task(task_id)
@@ -120,9 +120,8 @@ class Backend(KeyValueStoreBackend):
             if time.monotonic() - began > OUTAGE_RETRY_SECONDS:
                 time.sleep(LATE_RESULT_SECONDS)  # Celery kills the process only after this call
             if (meta := self.decode(read())) and meta["status"] == states.SUCCESS:
-                self.mark_as_done(task_id, meta["result"], kwargs.get("request"))
-                return
-        super().mark_as_failure(task_id, exc, *args, **kwargs)
+                return self.mark_as_done(task_id, meta["result"], kwargs.get("request"))
+        return super().mark_as_failure(task_id, exc, *args, **kwargs)
 
     # -- waiting
 
@@ -150,7 +149,8 @@ class Backend(KeyValueStoreBackend):
                     raise exceptions.TimeoutError("The operation timed out.")
                 if time.monotonic() >= next_interval:
                     if on_interval := options.get("on_interval"):
-                        on_interval()
+                        with suppress(exceptions.BackendGetMetaError):  # it reads the parents
+                            on_interval()
                     next_interval, intervals = time.monotonic() + interval, intervals + 1
                 wait = max(0, min(deadline, next_interval) - time.monotonic())
 
