@@ -196,12 +196,12 @@ def test_watch_continues_after_an_error_without_repeating_values(error):
 def test_get_continues_if_an_outage_hides_the_parents(app, monkeypatch):
     def begin_outage(meta):
         if meta["status"] == states.STARTED:
+            app.backend.mark_as_done("a", 1)
             fail_next(monkeypatch, "get", NoMasterError())
 
     app.backend.mark_as_started("a")
     result = app.AsyncResult("a", parent=app.AsyncResult("parent"))
-    options = when_waiting(lambda: app.backend.mark_as_done("a", 1))
-    assert result.get(on_message=begin_outage, **options) == 1
+    assert result.get(timeout=PATIENCE, interval=1e-6, on_message=begin_outage) == 1
 
 
 def test_get_fails_if_the_store_is_closed_meanwhile(app, store):
