@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 import tempfile
+from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 
@@ -24,6 +25,9 @@ from tests.searches import sample
 MOST_WORK_SECONDS = 60.0
 """The CPU time limit of one test, including its subprocesses. It is independent of the machine's
 load; pytest's timeout only ends tests that hang."""
+
+SAMPLED_PARAMETERS = {"seed", "feature_level", "level", "kind", "role", "shared", "store"}
+"""The names under which tests take seeds, feature levels and kinds of store."""
 
 YOUNG_OBJECTS = 10_000
 """The garbage collector's first threshold. With Python's own, collections slow the run."""
@@ -45,13 +49,30 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem() -> Generator[None, object, object]:
-    """Apply the marker ``sample`` to the cases of a test, before any is deselected."""
+    """Apply the markers ``sample`` and ``costly`` to a test's cases, before any is deselected."""
     cases = yield
-    if isinstance(cases, list) and cases and (marker := cases[0].get_closest_marker("sample")):
-        quick = {each.name: each for each in cases if not _is_slow(each)}
-        for name in quick.keys() - sample(quick, *marker.args):
-            quick[name].add_marker("slow")
+    if isinstance(cases, list) and cases:
+        if marker := cases[0].get_closest_marker("costly"):
+            _keep_quick(cases, *marker.args)
+        if marker := cases[0].get_closest_marker("sample"):
+            count, *sampled = marker.args
+            if not sampled or not SAMPLED_PARAMETERS.issuperset(sampled):
+                raise ValueError(f"sample() must name some of {sorted(SAMPLED_PARAMETERS)}")
+            distinct = defaultdict(list)
+            for case in cases:
+                others = case.callspec.params.items()
+                distinct[tuple(id(value) for key, value in others if key not in sampled)].append(
+                    case
+                )
+            for repetitions in distinct.values():
+                _keep_quick(repetitions, count)
     return cases
+
+
+def _keep_quick(cases: list[pytest.Item], count: int) -> None:
+    quick = {each.name: each for each in cases if not _is_slow(each)}
+    for name in quick.keys() - sample(quick, count):
+        quick[name].add_marker("slow")
 
 
 def _is_slow(item: pytest.Item) -> bool:

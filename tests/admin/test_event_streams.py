@@ -143,7 +143,6 @@ def test_only_a_member_may_serve_the_stream(tmp_path):
     assert str(found) == "its certificate is not issued to a member"
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("expired", [False, True])
 def test_relay_checks_the_peer_while_its_own_files_are_being_replaced(tmp_path, expired):
     own = write(tmp_path / "tls-a", names_of("a"))

@@ -102,7 +102,7 @@ def test_commands_cancel_an_entry_and_clear_a_queue(tmp_path, capsys):
     run(main())
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "shared")
 @pytest.mark.parametrize("shared", [False, True])
 def test_commands_list_break_and_requeue(tmp_path, capsys, shared):
     async def main():

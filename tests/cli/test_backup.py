@@ -87,7 +87,6 @@ async def goes_on(base: Path, arguments: list[str], *expected: int) -> None:
         ports.close()
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("snapshot", [True, False])
 def test_cluster_runs_from_restored_backup(tmp_path: Path, snapshot: bool) -> None:
     file, made = str(tmp_path / "shop.backup"), str(tmp_path / "made")
@@ -129,7 +128,6 @@ def test_cluster_runs_from_new_volume_whose_lost_and_found_is_kept(rebuild, tmp_
     assert content(found) == {"#12": b"orphan"}
 
 
-@pytest.mark.sample(1)
 def test_volume_with_another_file_is_refused_and_the_file_is_named(rebuild, tmp_path, capsys):
     (tmp_path / "made/lost+found").mkdir(parents=True)
     (tmp_path / "made/notes").touch()
@@ -150,7 +148,6 @@ def set_variables(monkeypatch, variables):
         monkeypatch.setenv(f"CLUSTERCONSENSUS_{name}", value)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("variables", "options", "expected"),
     [
@@ -172,7 +169,6 @@ def test_new_cluster_defaults_to_the_variables_of_serve(
     assert [made["cluster"], *made["member"]] == expected.split()
 
 
-@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("variables", "options", "message"),
     [
@@ -197,7 +193,6 @@ def test_incomplete_variables_are_refused(
     assert not (tmp_path / "made").exists()
 
 
-@pytest.mark.sample(1)
 def test_certificate_without_member_list_does_not_select_a_cluster_of_one(
     rebuild, tmp_path, monkeypatch, capsys
 ):

@@ -90,7 +90,6 @@ def test_change_is_repeated_only_during_progress(
     asyncio.run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("action", ["add b b:1", "replace b b:1", "promote b"])
 def test_only_an_explicit_timeout_limits_the_wait(action):
     parse = build_parser().parse_args

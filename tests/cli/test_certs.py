@@ -68,7 +68,6 @@ def test_generated_certificates_pass_strict_tls_verification(
         assert Path(line).stat().st_mode & 0o777 == 0o600
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("renewal", "address"),
     [

@@ -40,7 +40,6 @@ def test_help_of_every_command_ends_with_examples_that_parse():
     assert len(shown) == len(EXAMPLES)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("line", "name", "alias"),
     [

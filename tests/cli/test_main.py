@@ -14,7 +14,6 @@ from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -107,7 +106,7 @@ for command in commands:
 """
 
 
-@pytest.mark.sample(1)
+@pytest.mark.costly(1)
 @pytest.mark.parametrize(
     ("packages", "extra", "commands"),
     [

@@ -38,7 +38,6 @@ def connecting_commands():
 COMMANDS = connecting_commands()
 
 
-@pytest.mark.sample(7)
 @pytest.mark.parametrize("named", [[], ["--cluster=store"]], ids=["unnamed", "named"])
 @pytest.mark.parametrize("command", COMMANDS)
 def test_unreachable_cluster_exits_with_3(command, named, tmp_path, monkeypatch, capsys):
@@ -185,7 +184,6 @@ def test_failed_download_starts_again_at_the_next_member(fault, tmp_path, monkey
     assert main(["snapshot", "inspect", f"{tmp_path}/backups/1"]) == 0
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("fault", CASES)
 def test_save_reports_each_member_if_all_downloads_fail(fault, tmp_path, monkeypatch, capsys):
     respond, status, reason = FAULTS[fault]

@@ -96,7 +96,6 @@ def test_keep_tokens_continues_from_the_backup(tmp_path):
     assert after[0][1] == before[-1][1] + 1
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("floor", [-1, 2**62 + 1, 10**30])
 def test_floor_out_of_range_changes_nothing(tmp_path, capsys, floor):
     issue(tmp_path)

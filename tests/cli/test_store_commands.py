@@ -125,7 +125,6 @@ def test_deployment_files_use_only_existing_options(monkeypatch, capsys):
     assert named <= options | {"COMPILED"}  # read by the build
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("line", ["{}", '"{}"', "'{}'", " {} ", "{}\r", '"{}"\r'])
 def test_environment_values_are_stripped_of_quotes_and_whitespace(line, monkeypatch):
     """``--env-file`` keeps quotes and Windows line endings."""

@@ -40,7 +40,7 @@ async def assert_changed_classes_are_refused(group):
     assert content(group.base) == before
 
 
-@pytest.mark.sample(1)
+@pytest.mark.costly(1)
 @pytest.mark.slow_with(has_snapshot=[False])
 @pytest.mark.parametrize("kind", ["store", "machine"])
 @pytest.mark.parametrize("has_snapshot", [False, True])

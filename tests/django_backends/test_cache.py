@@ -65,7 +65,6 @@ def test_timeouts(store):
     assert list(cache.get_many(keys)) == ["forever", "kept"]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("timeout", [9_999_999_999, "600", Decimal(600)])
 def test_timeouts_that_the_redis_backend_accepts(store, timeout):
     cache = backend()
@@ -74,7 +73,6 @@ def test_timeouts_that_the_redis_backend_accepts(store, timeout):
     assert cache.get("k") == 1
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("timeout", [0, -1, -0.5])
 def test_timeout_in_the_past_stores_nothing(store, timeout):
     cache = backend()

@@ -37,7 +37,6 @@ def kept(count):
     return len(caches["default"].get_many(range(count)))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("key", ["MAX_ENTRIES", "MAX_BYTES"])
 @pytest.mark.parametrize("value", [None, math.inf, "500000", 5e5, 10**30])
 def test_large_limit_passes_the_check_and_keeps_the_entries(store, key, value):
@@ -53,7 +52,6 @@ def test_small_limit_passes_the_check_and_applies(store, entry):
         assert (messages, kept(400)) == ([], entry.get("max_entries", 150))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("key", "value"),
     [
@@ -69,7 +67,6 @@ def test_unreadable_limit_is_a_warning_and_the_default_applies(store, key, value
         assert kept(400) == 400
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("value", "seconds", "warnings"),
     [("600", 600, 0), (90.9, 90.9, 0), ("1h", 300, 1), (timedelta(hours=1), 300, 1)],

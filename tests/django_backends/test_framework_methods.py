@@ -52,7 +52,6 @@ def saved(**data):
     return session.session_key
 
 
-@pytest.mark.sample(1)
 @both_forms
 def test_each_cache_method_uses_its_version_and_timeout(store, prefix):
     called, plain = set(), caches["default"]
@@ -83,7 +82,6 @@ def test_each_cache_method_uses_its_version_and_timeout(store, prefix):
     assert called == methods_of(BaseCache)
 
 
-@pytest.mark.sample(1)
 @both_forms
 def test_each_session_method_works_on_the_stored_session(prefix):
     called, key = set(), saved(user="ada", basket=1)

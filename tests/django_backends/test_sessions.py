@@ -71,7 +71,6 @@ def visit(key):
     return response.text, {name: each.value for name, each in response.cookies.items()}
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("prefix", ["", "a"])
 def test_both_engines_read_the_sessions_of_the_other(prefix):
     session = sessions.SessionStore(old := saved())
@@ -82,7 +81,6 @@ def test_both_engines_read_the_sessions_of_the_other(prefix):
     assert not call(session, f"{prefix}exists", old)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", [OutcomeUnknownError, SettingsError, OSError, ValueError])
 def test_outage_fails_the_request_and_leaves_the_cookie(monkeypatch, kind):
     key = saved()
@@ -92,7 +90,6 @@ def test_outage_fails_the_request_and_leaves_the_cookie(monkeypatch, kind):
     assert visit(key) == ("ada", {})
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("prefix", ["", "a"])
 @pytest.mark.parametrize("name", ["load", "exists", "create", "save", "cycle_key", "flush"])
 def test_outage_at_each_step_raises_and_keeps_the_session(monkeypatch, prefix, name):

@@ -33,7 +33,6 @@ class Deleter:
     ask = change
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("prefix", "count"), [(b"", 4), (b"", 12), (b"django-tasks:default/", 12)])
 def test_no_step_runs_or_fails_a_deferred_task(app, signalled, monkeypatch, prefix, count):
     from clusterconsensus.django.tasks.execution import Execution

@@ -93,7 +93,6 @@ def test_step_is_repeated_after_a_passing_error_and_logs_once(
     assert (app.calls, caplog.text.count("is waiting for the store")) == ([1], 1)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("error", PASSING)
 def test_acknowledgement_is_repeated_after_a_passing_error(app, monkeypatch, signalled, error):
     async def fail_once(change, *arguments):
@@ -120,7 +119,6 @@ def test_outcome_is_saved_if_the_members_cannot_acknowledge_with_it(app, monkeyp
     assert (refreshed(result).status, app.calls, len(keys(app))) == ("SUCCESSFUL", [[]], 1)
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("error", LASTING)
 @pytest.mark.parametrize("step", STEPS)
 def test_step_is_not_repeated_after_a_lasting_error(app, monkeypatch, step, error):
@@ -128,7 +126,6 @@ def test_step_is_not_repeated_after_a_lasting_error(app, monkeypatch, step, erro
         deliver(app, failing_step(app, monkeypatch, step, iter([error])), token=1)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("step", STEPS)
 def test_step_is_repeated_only_while_the_entry_is_held(app, monkeypatch, step):
     def errors():
@@ -199,7 +196,6 @@ def test_abandoned_task_runs_when_its_entry_is_delivered_again(app):
     assert (refreshed(result).status, app.calls) == ("SUCCESSFUL", [[]])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("attempts", [1, 2])
 def test_failure_after_a_crash_is_final_although_its_entry_stays(app, monkeypatch, attempts):
     from clusterconsensus.django.tasks.execution import Execution
@@ -304,7 +300,6 @@ def test_error_within_the_time_limit_fails_the_task(app):
     assert [each.exception_class for each in refreshed(result).errors] == [ZeroDivisionError]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("time_limit", [None, 3600])
 def test_async_task_is_cancelled_when_its_entry_is_lost(app, time_limit):
     def run():

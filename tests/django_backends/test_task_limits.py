@@ -51,7 +51,6 @@ def test_slow_task_stops_in_each_attempt_before_the_next_begins(app, signalled, 
     assert [each for _, each in signalled] == ["READY", *["RUNNING"] * 3, "FAILED"]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.filterwarnings("ignore:Accessing the database during app initialization")
 @pytest.mark.parametrize("read", ["execute", "iterator"])
 def test_endless_query_is_cancelled_at_the_limit(app, caplog, monkeypatch, tmp_path, read):
@@ -119,7 +118,6 @@ def test_task_whose_thread_stays_has_its_error_but_no_retry_until_it_ends(app, m
         until(lambda: refreshed(stuck).status == "SUCCESSFUL")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("common", "own"), [(1, 4), (4, 1), (2, 3)])
 def test_attempts_differ_by_task(app, common, own):
     app.hook = fail
@@ -132,7 +130,6 @@ def test_attempts_differ_by_task(app, common, own):
     assert not app.store.queue("django-tasks:default:default").size()
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("stops", [False, True])
 @pytest.mark.parametrize("own", [None, 3600])
 def test_task_with_a_longer_limit_outlasts_the_common_one(app, monkeypatch, stops, own):
@@ -153,7 +150,6 @@ def test_task_with_its_own_limit_frees_its_queue(app):
         woken.set()
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_own", [False, True])
 def test_backoff_doubles_up_to_its_limit(app, is_own):
     def note_time(context):

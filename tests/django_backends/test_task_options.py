@@ -39,7 +39,6 @@ TASKS = "clusterconsensus.django.tasks"
 # -- MAX_ATTEMPTS
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("failures", "status"), [(3, "SUCCESSFUL"), (4, "FAILED")])
 @pytest.mark.parametrize("max_tries", [1, 8])
 def test_task_gets_all_its_attempts_whatever_max_tries_is(
@@ -104,7 +103,6 @@ def test_deaths_count_towards_max_tries_and_not_towards_the_attempts(
     assert ("TaskAbandonedError" in result.errors[-1].traceback) == (status == "FAILED")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("max_tries", [1, 3])
 def test_task_that_no_worker_imports_gets_max_tries_whatever_its_attempts_are(
     app, monkeypatch, max_tries
@@ -260,7 +258,6 @@ def test_each_tick_in_the_projects_time_zone_enqueues_once_with_two_workers(app,
     assert [each for _, each in signalled].count("READY") == 2
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_applied", [True, False])
 @pytest.mark.parametrize(("sweep_seconds", "wait", "count"), [(60, 120, 1), (10**9, 86400, 2)])
 def test_tick_whose_runner_failed_is_enqueued_once_by_the_next_sweep_or_tick(
@@ -284,7 +281,6 @@ def test_tick_whose_runner_failed_is_enqueued_once_by_the_next_sweep_or_tick(
     assert app.store.queue(QUEUE).size() == count
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("options", "text"),
     [
@@ -317,7 +313,6 @@ def test_check_names_a_bad_option_without_a_store(app, monkeypatch, options, tex
     assert text in error.msg
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("key", ["ENQUEUE_ON_COMMIT", "TIME_LIMIT", "SCHEDULES"])
 def test_key_beside_the_options_is_a_warning(app, key):
     with override_settings(TASKS={"default": {"BACKEND": f"{TASKS}.TaskBackend", key: True}}):

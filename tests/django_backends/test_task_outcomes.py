@@ -40,7 +40,6 @@ def statuses(signalled):
     return [status for _, status in signalled]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("size", [1, 500_000])
 def test_one_revision_saves_the_outcome_and_removes_the_entry_and_the_pointer(app, size):
     app.echo.enqueue("x" * size)
@@ -107,7 +106,6 @@ def test_outcome_does_not_replace_the_failure_of_a_task_that_was_abandoned(app, 
     assert app.calls == [refreshed(result).status] == ["FAILED"]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_applied", [True, False])
 def test_unknown_outcome_neither_repeats_nor_loses_a_task(app, monkeypatch, signalled, is_applied):
     internals, timed_out = wrapped(app.store).internals, []

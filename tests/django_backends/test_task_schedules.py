@@ -78,7 +78,7 @@ def test_schedule_shows_the_outcome_of_its_task(app, daily):
     assert (state(app), in_store(app, problems)) == ("done", ([], []))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.costly(1)
 @pytest.mark.parametrize(
     "options", [{"SKIP_OVERLAPS": True}, {"PER_TASK": {HOOK: {"SKIP_OVERLAPS": True}}}]
 )

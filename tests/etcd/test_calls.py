@@ -47,7 +47,6 @@ async def sending(here, data):
         writer.transport.abort()
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("protocol", "ending"),
     [*itertools.product(("grpc", "json"), ("disconnect", "deadline", "stop")), ("grpc", "reset")],
@@ -140,7 +139,6 @@ def test_abandoned_calls_leave_no_cycle_that_holds_their_responses(tmp_path):
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("module", "limit", "value"),
     [(grpc, "UNREAD_SECONDS", 0.05), (dispatch, "BACKLOG_BYTES_PER_CONNECTION", 10_000)],
@@ -184,7 +182,6 @@ def test_unread_results_of_writes_hold_back_only_writes_that_return_data(tmp_pat
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("steps_per_slice", [1, 30])
 def test_pacer_fills_one_slice_per_loop_iteration(monkeypatch, steps_per_slice):
     monkeypatch.setattr(budget, "SLICE_SECONDS", steps_per_slice)

@@ -35,7 +35,6 @@ def run(directory, test):
     contract.run("embedded", directory, main)
 
 
-@pytest.mark.sample(1)
 @services
 def test_callers_without_a_lease_exclude_each_other_and_native_locks(path, tmp_path):
     async def test(setup, gateway):

@@ -75,7 +75,6 @@ def random_result(rng, depth):
     )
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("buffer_bytes", [500, 10**6])
 def test_sliced_response_equals_the_response_encoded_at_once(monkeypatch, buffer_bytes):
     header = messages.ResponseHeader(revision=3)

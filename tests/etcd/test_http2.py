@@ -199,7 +199,6 @@ WRONG = {
 }
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("what", WRONG)
 def test_protocol_violation_closes_the_connection_with_a_reason(what):
     async def main():

@@ -278,7 +278,6 @@ def test_status_code_of_each_error_matches_its_outcome() -> None:
             assert error.outcome is Outcome.NOT_APPLIED, kind
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("held", list(Permission))
 def test_client_certificate_determines_permitted_methods(held: Permission, tmp_path: Path) -> None:
     server = write(tmp_path / "a", names_of("a"))

@@ -109,7 +109,6 @@ def test_async_child_is_killed_when_its_task_is_cancelled():
     assert children[0].returncode == -signal.SIGKILL
 
 
-@pytest.mark.sample(1)
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize(("work", "status"), [(int, 0), (lambda: 7, 7), (lambda: 1 / 0, 1)])
 def test_forked_child_exits_with_its_result(work, status):

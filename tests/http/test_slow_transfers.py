@@ -153,7 +153,6 @@ def test_response_is_kept_while_its_client_reads(
     run(serve())
 
 
-@pytest.mark.sample(3)
 @either
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the progress")
 @pytest.mark.parametrize("kind", ["keep-alive", "close"])

@@ -53,7 +53,6 @@ async def test_slow_culprit_does_not_bury_long_jobs(cluster):
     assert workers.runs[b"50!"] <= workers.max_tries + 4
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("first", "second"), [(4, 2), (2, 4)])
 @pytest.mark.parametrize("seconds", [100, 1500])
 @at_levels(6)
@@ -103,7 +102,6 @@ async def outage(store, seconds):
     await asyncio.sleep(20)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("seconds", [12, 100])
 @pytest.mark.parametrize("job_seconds", [1000, 1])
 @at_levels(6)

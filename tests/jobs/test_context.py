@@ -59,7 +59,6 @@ class Request:
         pass
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_async", [False, True])
 def test_local_does_not_outlive_a_job_even_if_it_looks_like_a_connection(is_async):
     def job(_):
@@ -93,7 +92,6 @@ def test_job_that_empties_a_local_leaves_it_unchanged_for_the_next():
     assert seen == ["en", "en"]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["blocking", "async job", "async context"])
 def test_context_encloses_each_job_and_sees_its_failure(kind):
     @contextlib.contextmanager

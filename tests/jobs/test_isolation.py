@@ -22,7 +22,6 @@ from tests.store.virtual import at_levels, hold, only_at_levels, started, stop
 from tests.sync.helpers import until
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("form", ["run", "take", "jobs"])
 @pytest.mark.parametrize(("processes", "max_tries"), [(1, 2), (3, 2), (2, 5), (1, 12)])
 @at_levels(6)
@@ -266,7 +265,6 @@ async def test_suspect_is_not_blamed_for_a_suspect_that_it_takes(cluster):
     await stop(running)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("outer", ["block", "run", "jobs"])
 def test_thread_takes_a_suspect_without_waiting_for_its_own_tick(outer, monkeypatch):
     def job(tick=None):
@@ -297,7 +295,7 @@ def test_thread_takes_a_suspect_without_waiting_for_its_own_tick(outer, monkeypa
     assert seen == [3]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.costly(2)
 @pytest.mark.parametrize("kind", ["queue", "schedule"])
 @pytest.mark.parametrize("seconds", [5, 1000])
 @pytest.mark.parametrize("timeout", [None, 0])

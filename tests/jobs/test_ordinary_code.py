@@ -32,7 +32,6 @@ def store():
         yield store
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("text", [SafeString, Markup, Secret])
 def test_subclass_of_str_arrives_as_equal_text_in_queues_and_maps(store, text):
     for kind, make in [

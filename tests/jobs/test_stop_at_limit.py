@@ -185,7 +185,6 @@ def test_async_job_that_loses_its_entry_and_blocks_is_ended(store, monkeypatch):
     assert isinstance(ended[0], JobStopped)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("slow", ["enter", "job", "exit"])
 def test_context_is_left_wherever_the_limit_passes(store, monkeypatch, slow, is_async):

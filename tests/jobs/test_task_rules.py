@@ -66,7 +66,6 @@ async def test_retry_later_uses_no_try_and_no_room(cluster, caplog):
     assert "limited" not in caplog.text
 
 
-@pytest.mark.sample(1)
 @at_levels(7)
 @pytest.mark.parametrize("lack", ["task", "parameter", "type"])
 async def test_worker_that_cannot_run_a_task_leaves_it_to_a_newer_one(cluster, lack):
@@ -131,7 +130,6 @@ async def test_unique_key_belongs_to_one_name(cluster):
     assert len({(await each.enqueue()).id for each in calls * 2}) == 4
 
 
-@pytest.mark.sample(1)
 @at_levels(7)
 @pytest.mark.parametrize("end", ["success", "failure", "cancel", "clear"])
 async def test_unique_key_is_free_after_each_end_and_leaves_nothing(cluster, monkeypatch, end):
@@ -339,7 +337,6 @@ async def test_wait_ends_when_the_entry_is_removed_and_a_cancelled_wait_changes_
         await waiting
 
 
-@pytest.mark.sample(1)
 @at_levels(7)
 @pytest.mark.parametrize(("max_tries", "runs"), [(1, 1), (2, 3), (5, 5), (50, 5)])
 async def test_task_that_kills_its_workers_fails(cluster, max_tries, runs):

@@ -46,7 +46,6 @@ def every_kind(
 calls, DAY = [], date(2030, 1, 2)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("args", "kwargs"),
     [
@@ -65,7 +64,6 @@ def test_task_receives_what_a_direct_call_does(jobs, args, kwargs):
     assert Jobs(jobs.store).get_result(result.id).value == {"day": "2030-01-02"}
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("args", "kwargs", "message"),
     [
@@ -101,7 +99,6 @@ def test_enqueue_many_checks_all_calls_first(jobs, wrong):
     assert (note.enqueue_many([]), jobs.store.range("").kvs) == ([], ())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("value", [object(), 7, "x" * 2**19], ids=type)
 def test_result_that_cannot_be_stored_fails_without_another_try(jobs, value):
     @jobs.task
@@ -116,7 +113,6 @@ def test_result_that_cannot_be_stored_fails_without_another_try(jobs, value):
     assert runs == [1]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("result_ttl", [0, 60])
 def test_task_that_returns_a_coroutine_fails_although_no_result_is_kept(jobs, result_ttl):
     async def hidden(): ...

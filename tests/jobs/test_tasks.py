@@ -70,7 +70,7 @@ def on_each_kind(test):
     return run
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "store")
 @on_each_kind
 async def test_task_retries_in_its_context_and_returns_its_value(app):
     @contextlib.contextmanager
@@ -99,7 +99,7 @@ async def test_task_retries_in_its_context_and_returns_its_value(app):
     assert seen == ["enter", 1, "exit", "enter", 1, "exit", "enter", 2, "exit"]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "store")
 @on_each_kind
 async def test_running_task_reports_progress_and_sees_its_cancellation(app):
     async def export() -> str:
@@ -118,7 +118,7 @@ async def test_running_task_reports_progress_and_sees_its_cancellation(app):
     assert (result.status, result.progress, result.error) == ("cancelled", "stopped", None)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1, "store")
 @on_each_kind
 async def test_each_try_that_exceeds_its_limit_fails(app):
     async def hang():
@@ -286,7 +286,6 @@ def test_registering_needs_no_store_and_a_test_store_can_replace_it():
         assert result.wait(0) == 2
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", ["enqueue", "unique", "enqueue_many"])
 def test_error_has_the_id_after_an_unknown_outcome(jobs, monkeypatch, method):
     async def time_out(change, *arguments):

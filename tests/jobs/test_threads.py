@@ -80,7 +80,6 @@ def test_close_waits_for_a_job_that_uses_the_store(cluster, caplog):
     assert (store.get("done"), next_try(store)) == (b"0", (b"1", 1))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("by_signal", [False, True])
 def test_close_in_the_thread_of_a_job_takes_effect_after_it(cluster, handle, by_signal):
     store, client = cluster
@@ -122,7 +121,6 @@ def test_thread_beyond_its_grace_keeps_its_claim_until_expiry_and_uses_no_try(cl
     assert loop.outcome() is None
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("error", [SystemExit(0), KeyboardInterrupt(), BaseException()])
 def test_any_exception_of_a_job_fails_only_that_job(store, error):
     def job(entry):

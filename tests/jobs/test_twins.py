@@ -107,7 +107,6 @@ def failures(caplog):
     return [each for each in caplog.records if each.exc_info and each.levelname == "ERROR"]
 
 
-@pytest.mark.sample(2)
 def test_job_does_not_see_the_context_variables_of_the_previous_one(twin):
     def body(work):
         seen.append(language.get())
@@ -121,7 +120,6 @@ def test_job_does_not_see_the_context_variables_of_the_previous_one(twin):
     assert seen[:3] == ["en"] * 3
 
 
-@pytest.mark.sample(1)
 def test_stop_waits_for_the_job_acknowledges_it_and_claims_no_more(twin, caplog):
     caplog.set_level("INFO")
     twin.start(lambda work: True)
@@ -134,7 +132,6 @@ def test_stop_waits_for_the_job_acknowledges_it_and_claims_no_more(twin, caplog)
     assert (len(twin.works), twin.outcome(), failures(caplog)) == (1, "done", [])
 
 
-@pytest.mark.sample(1)
 def test_job_beyond_its_grace_is_interrupted_and_a_running_thread_keeps_its_lease(twin, caplog):
     twin.start(lambda work: True, grace=0)
     until(lambda: twin.works)
@@ -148,7 +145,6 @@ def test_job_beyond_its_grace_is_interrupted_and_a_running_thread_keeps_its_leas
         assert wrapped(twin.store).state.leases
 
 
-@pytest.mark.sample(1)
 def test_job_beyond_its_time_limit_fails(twin, caplog):
     twin.start(lambda work: True, time_limit=0.05)
     until(lambda: failures(caplog))
@@ -156,7 +152,6 @@ def test_job_beyond_its_time_limit_fails(twin, caplog):
     assert not twin.works[0].held
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("error", [KeyError, SystemExit, asyncio.CancelledError])
 def test_failure_is_logged_despite_dict_config_and_the_loop_continues(
     twin, error, caplog, monkeypatch
@@ -173,7 +168,6 @@ def test_failure_is_logged_despite_dict_config_and_the_loop_continues(
     assert twin.outcome() == "failed"
 
 
-@pytest.mark.sample(1)
 def test_variables_of_failed_jobs_are_freed_without_the_garbage_collector(twin, monkeypatch):
     class Data:
         pass
@@ -203,7 +197,6 @@ def test_variables_of_failed_jobs_are_freed_without_the_garbage_collector(twin, 
     assert max(counts) <= 2
 
 
-@pytest.mark.sample(4)
 def test_lasting_error_of_the_store_is_reported(twin, monkeypatch, caplog):
     async def refuse(change, **options):
         if type(change).__name__ == "Append":

@@ -41,7 +41,7 @@ async def expect_wait_for_c(cluster, version):
     assert charges(cluster, "a")[0] == 1
 
 
-@pytest.mark.sample(1)
+@pytest.mark.costly(1)
 @pytest.mark.parametrize("version", CHANGED)
 def test_cluster_waits_for_a_master_that_stopped_without_a_successor(version):
     async def scenario(cluster):
@@ -52,7 +52,7 @@ def test_cluster_waits_for_a_master_that_stopped_without_a_successor(version):
     Deployment(1).run(scenario)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.costly(1)
 @pytest.mark.parametrize("version", CHANGED)
 @pytest.mark.parametrize("order", ["abc", "acb"])
 def test_followers_that_stop_too_remember_that_they_differ(version, order):

@@ -120,7 +120,6 @@ def test_custom_state_and_its_codec_inherit_nothing(tmp_path, commercial):
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("settings", [STEADY, LOG_ONLY], ids=["snapshot", "log"])
 def test_validators_agree_in_calls_snapshots_and_replays(tmp_path, commercial, settings):
     async def main():

@@ -127,7 +127,6 @@ class Visit:
         upcoming(self.start)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("method", "argument", "named"),
     [

@@ -122,7 +122,6 @@ def chunks(request, monkeypatch):
         monkeypatch.setattr(outline, "PIECE_BYTES", 32)
 
 
-@pytest.mark.sample(18)
 @pytest.mark.parametrize(("annotation", "value"), STATES, ids=[str(each[0]) for each in STATES])
 def test_restart_restores_type_order_maxlen_and_factory(chunks, annotation, value):
     machine = holding(annotation, value)

@@ -213,7 +213,7 @@ def test_follower_that_has_just_restarted_votes():
     Deployment(1).run(scenario)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.costly(1)
 @pytest.mark.parametrize(("seconds", "note"), [(7, ""), (40, "corrupt")])
 def test_vote_waits_for_a_late_voter_but_not_forever(seconds, note):
     async def scenario(cluster):

@@ -211,7 +211,6 @@ def test_cluster_without_changes_can_roll_back_until_the_last_member_is_updated(
     Deployment(1).run(scenario)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
 def test_first_change_of_a_cluster_has_the_declared_version(tmp_path, names):
     async def main():

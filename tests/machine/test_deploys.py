@@ -50,7 +50,6 @@ def written(tmp_path_factory):
     return base
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("form", "edits", "cause"),
     [
@@ -84,7 +83,6 @@ def test_lossy_version_is_refused_and_rollback_works(written, tmp_path, form, ed
     assert run(reopen(base, version().Shop())) == TRADED
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("form", ["log", "snapshot"])
 @pytest.mark.parametrize(
     "edits",
@@ -107,7 +105,6 @@ def test_compatible_version_and_its_rollback_keep_the_state(written, tmp_path, f
     assert run(reopen(base, version().Shop())) == TRADED
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("edits", [('"none"', '"n/a"'), (NOTE, "note: str"), ("= 5", "= 6")])
 def test_defaults_can_change_after_a_snapshot(written, tmp_path, edits):
     base = shutil.copytree(written / "snapshot", tmp_path / "copy")
@@ -191,7 +188,6 @@ def test_documented_procedure_replaces_a_method_and_admits_a_new_member(tmp_path
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("snapshot", ["clean stop", "call"])
 def test_only_voter_can_remove_a_method_once_it_has_taken_a_snapshot(tmp_path, snapshot):
     app, removed = version(), version("(Machine", "(Machine, version=2", "def pay", "def _gone")
@@ -244,7 +240,7 @@ def test_old_member_serves_nothing_rather_than_lose_a_newer_field(tmp_path):
     run(main())
 
 
-@pytest.mark.sample(1)
+@pytest.mark.costly(1)
 @pytest.mark.parametrize("master", "ac")
 def test_call_that_would_stop_the_majority_is_rejected(tmp_path, master):
     new = version(*NEW_METHOD, *NEW_FIELD, "rebate: int)", "rebate: int, tax: int = 0)")

@@ -106,7 +106,6 @@ def instrumented(tmp_path, monkeypatch):
     handler.close()
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", methods_of(Careful))
 def test_harmless_code_is_not_reported(name, unlimited, instrumented, monkeypatch):
     member = Member(Careful())
@@ -210,7 +209,6 @@ def test_later_checks_use_at_most_half_of_the_budget(monkeypatch):
     assert member.monitor.due_at["stamp"] < 0
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("methods", [1, 50])
 def test_busy_member_is_checked_ever_more_rarely_for_ten_years(methods, monkeypatch):
     detector = SimpleNamespace(run=lambda *_: None, seconds=0.0, calls=[], hints={})

@@ -140,7 +140,6 @@ def test_context_values_survive_a_snapshot_and_a_replay(tmp_path, caplog):
 # -- nondeterminism
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("names", ["a", "abc"])
 def test_each_member_reports_a_random_id_at_the_first_call(tmp_path, caplog, names):
     async def main():
@@ -180,7 +179,6 @@ def test_steady_calls_are_checked_only_when_due(tmp_path, monkeypatch):
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", [Shop.pick, Shop.mark])
 def test_divergence_of_equal_programs_blames_the_method(tmp_path, caplog, method):
     async def main():

@@ -346,7 +346,6 @@ def test_shared_objects_are_not_a_cycle():
     assert of(nodes) == of([deepcopy(node) for node in nodes])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "make",
     [

@@ -130,7 +130,6 @@ def assert_compatible(first, second, **fields):
         assert install(writer, reader, sent) == expected
 
 
-@pytest.mark.sample(6)
 @every_record
 def test_unused_new_fields_are_compatible(header, place):
     old, new = version(header, place, ITEM), version(header, place, ITEM, NOTE, RATE)
@@ -138,7 +137,6 @@ def test_unused_new_fields_are_compatible(header, place):
     assert install(new, old, order(new, rate=0.0)) == order(old)
 
 
-@pytest.mark.sample(19)
 @every_record
 def test_used_new_field_is_never_lost(header, place):
     old, new = version(header, place, ITEM), version(header, place, ITEM, NOTE, RATE)
@@ -150,7 +148,6 @@ def test_used_new_field_is_never_lost(header, place):
                 transfer(new, old, order(new, rate=1.5))
 
 
-@pytest.mark.sample(6)
 @every_record
 def test_retired_field_is_dropped(header, place):
     old = version(header, place, ITEM, NOTE, RATE)

@@ -197,7 +197,6 @@ def test_custom_state_refuses_changes_and_awaited_queries(tmp_path):
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "define", [dataclass(frozen=True), dataclass(slots=True), attrs.frozen, attrs.define]
 )

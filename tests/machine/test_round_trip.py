@@ -282,7 +282,6 @@ def test_map_value_that_would_change_is_refused(store, annotation, value, text):
     assert store.map("refused", annotation).items() == {}
 
 
-@pytest.mark.sample(9)
 @pytest.mark.parametrize(("annotation", "value"), VALID)
 def test_valid_value_is_accepted(store, annotation, value):
     send(annotation, value)
@@ -380,7 +379,6 @@ SETS += [
 ]
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize(("annotation", "value"), SETS)
 def test_set_of_rich_values_is_an_argument_a_result_and_an_attribute(annotation, value):
     assert send(annotation, value) == value

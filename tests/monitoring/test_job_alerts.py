@@ -10,7 +10,6 @@ from tests.monitoring.alerts import problems
 from tests.store.virtual import stop
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("queue_names", [True, False])
 def test_an_entry_that_stays_ready_raises_an_alert(queue_names):
     async def main():

@@ -272,7 +272,6 @@ def test_init_master_is_refused_when_member_list_is_given(tmp_path: Path, member
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("waits", [True, False])
 def test_wiped_first_member_does_not_bootstrap_second_cluster(
     tmp_path: Path, members: Members, waits: bool, monkeypatch: pytest.MonkeyPatch

@@ -31,7 +31,6 @@ FIELDS = {"timeout": "timeout_seconds", "member_id": "id", "to": "id"}
 """The parameters whose field has another name."""
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("kind", [k for k in typing.get_args(calls.Call) if k not in OTHERS])
 def test_every_field_of_a_call_reaches_the_participant(kind):
     for _, call in variations(sample(kind)):

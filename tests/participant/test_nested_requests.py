@@ -62,7 +62,6 @@ async def check(member: Participant[Book], submit: Submit) -> None:
     assert len(member.state.history) == 2
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["admin", "http", "grpc"])
 def test_deeply_nested_change_is_rejected_and_member_keeps_running(
     tmp_path: Path, kind: str

@@ -188,7 +188,6 @@ def test_cancelled_reads_do_not_count_toward_pending_limit(tmp_path: Path) -> No
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["a", "b"])
 def test_a_thousand_reads_cost_few_messages(tmp_path: Path, name: str) -> None:
     async def main() -> None:

@@ -78,7 +78,7 @@ async def form(members, *states, **options):
         await members["a"].add_participant(members.member(name))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.costly(1)
 @pytest.mark.parametrize("transport", [TcpTransport, HttpTransport, GrpcTransport])
 def test_followers_that_agree_with_each_other_are_repaired_from_the_master(tmp_path, transport):
     async def main():
@@ -229,7 +229,7 @@ def test_closing_master_repairs_its_successor(tmp_path):
     run(main())
 
 
-@pytest.mark.sample(1)
+@pytest.mark.costly(1)
 @pytest.mark.parametrize("kind", [Digested, Till])
 @pytest.mark.parametrize("changed", "ac")
 def test_copy_that_was_changed_behind_the_log_is_repaired(tmp_path, kind, changed):
@@ -374,7 +374,6 @@ def test_running_machine_changes_only_through_call(tmp_path):
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_start_that_gets_no_repair_frees_the_directory(tmp_path, is_cancelled):
     async def main():

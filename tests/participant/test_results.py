@@ -66,7 +66,6 @@ class Deep(Book):
         return found
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("more", [1, 1_000])
 def test_a_result_that_is_nested_too_deeply_is_an_error_everywhere(
     tmp_path: Path, more: int

@@ -85,7 +85,6 @@ def test_lone_member_bootstraps_after_the_wait(tmp_path, monkeypatch):
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(("names", "young_seconds"), [("abc", 3600), ("ab", 0)])
 def test_stray_member_does_not_stop_a_lone_member(tmp_path, monkeypatch, names, young_seconds):
     monkeypatch.setattr(split_guard, "YOUNG_SECONDS", young_seconds)
@@ -101,7 +100,7 @@ def test_stray_member_does_not_stop_a_lone_member(tmp_path, monkeypatch, names, 
     run(main())
 
 
-@pytest.mark.sample(1)
+@pytest.mark.costly(1)
 @pytest.mark.parametrize("origin", ["restored", "grown"])
 def test_old_majority_does_not_stop_its_successor(tmp_path, origin):
     async def main():

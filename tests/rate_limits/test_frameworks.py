@@ -86,7 +86,6 @@ def store():
         yield store
 
 
-@pytest.mark.sample(1)
 @STRATEGIES
 def test_concurrent_requests_to_three_flask_workers_get_exactly_the_limit(store, strategy):
     apps = [flask_app(store, strategy=strategy) for _ in range(3)]
@@ -111,7 +110,6 @@ def test_refusal_reports_when_to_retry(store):
     assert 0 < int(refusal.headers["Retry-After"]) <= 32
 
 
-@pytest.mark.sample(1)
 @STRATEGIES
 @pytest.mark.parametrize("path", ["/async", "/blocking"])
 def test_slowapi_limits_both_kinds_of_endpoints(store, strategy, path):

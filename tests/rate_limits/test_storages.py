@@ -72,7 +72,6 @@ def set_clock(store, *times):
     wrapped(store).internals.wall_clock = lambda: next(remaining, times[-1])
 
 
-@pytest.mark.sample(1)
 @STRATEGIES
 def test_concurrent_hits_of_three_hosts_get_exactly_the_limit(limiter_of, strategy, tmp_path):
     with served(tmp_path) as (_, address), contextlib.ExitStack() as stack:
@@ -85,7 +84,6 @@ def test_concurrent_hits_of_three_hosts_get_exactly_the_limit(limiter_of, strate
         assert limiters[0].hit(TEN, "bob")
 
 
-@pytest.mark.sample(1)
 @STRATEGIES
 def test_limit_reports_what_remains_and_its_keys_expire(limiter_of, strategy, store):
     limiter = limiter_of(store, strategy)
@@ -100,7 +98,6 @@ def test_limit_reports_what_remains_and_its_keys_expire(limiter_of, strategy, st
     assert limiter.hit(TEN, cost=10)
 
 
-@pytest.mark.sample(1)
 @STRATEGIES
 def test_clear_affects_one_key_and_reset_all_limits(limiter_of, strategy, store, monkeypatch):
     monkeypatch.setattr(rate_limits, "RESET_STEP", 2)
@@ -113,7 +110,6 @@ def test_clear_affects_one_key_and_reset_all_limits(limiter_of, strategy, store,
     assert [kv.key for kv in store.range("counter/").kvs] == [b"counter/limits"]
 
 
-@pytest.mark.sample(1)
 @STRATEGIES
 def test_keys_of_any_text_and_length_are_distinct_and_short(limiter_of, strategy, store):
     limiter, once = limiter_of(store, strategy), parse("1 per hour")
@@ -134,7 +130,6 @@ def test_keys_of_any_text_and_length_are_distinct_and_short(limiter_of, strategy
     assert max(len(kv.key) for kv in store.range("counter/").kvs) < 300
 
 
-@pytest.mark.sample(1)
 def test_sliding_window_weighs_the_previous_window(limiter_of, store):
     limiter = limiter_of(store, SLIDING)
     set_clock(store, START + 1)
@@ -154,7 +149,6 @@ def test_refused_hits_of_a_sliding_window_write_nothing(limiter_of, store):
     assert store.range().revision == revision
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("readings", [1, 2], ids=["during the read", "during the addition"])
 def test_hit_that_outlasts_its_window_counts_in_the_next(limiter_of, store, readings):
     storage = limiter_of(store).storage

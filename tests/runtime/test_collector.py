@@ -348,7 +348,7 @@ def test_own_process_schedules_its_collections(start, tmp_path):
     assert process_output(command, cwd=tmp_path, timeout=PATIENCE) == b"False\n"
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "shared")
 @pytest.mark.parametrize("shared", [False, True])
 def test_embedded_member_leaves_the_collector_alone(shared, tmp_path):
     def settings():
@@ -453,7 +453,7 @@ def test_cost_of_returning_memory_sets_its_interval(frozen, interval):
     """)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.costly(1)
 @pytest.mark.parametrize("ctypes", ["None", "types.SimpleNamespace(pythonapi=object())"])
 def test_collections_continue_without_ctypes_or_glibc(ctypes):
     scenario = """

@@ -66,7 +66,7 @@ def test_folder_that_is_a_link_or_a_file_is_refused(options, directory, tmp_path
     assert (mode_of(target), os.listdir(target)) == (0o755, [])
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "shared")
 @both_modes
 def test_member_starts_among_leftovers_and_keeps_its_files_private(
     options, directory, shared, monkeypatch, caplog, request

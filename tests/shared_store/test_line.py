@@ -305,7 +305,7 @@ class NumberedError(OSError):
 
 
 # They look like the errors of sockets and codecs.
-@pytest.mark.sample(1)
+@pytest.mark.costly(1)
 @pytest.mark.parametrize("kind", [TimeoutError, NumberedError, OverflowError])
 def test_interrupted_addition_counts_at_most_once_and_frees_its_lane(store, http, kind):
     counter, total, completed = store.counter("n"), 0, 0
@@ -319,7 +319,6 @@ def test_interrupted_addition_counts_at_most_once_and_frees_its_lane(store, http
     assert (completed, http) == (1, [])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["send", "recv"])
 @pytest.mark.parametrize("is_done", [False, True])
 @pytest.mark.parametrize("number", [errno.EPIPE, errno.ECONNRESET])
@@ -363,7 +362,6 @@ def test_quarantined_member_serves_nothing_on_the_line(store, host, options, mon
             store.get("k", consistency="local", timeout=0.3)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("call", ["get", "delete"])
 def test_restore_is_reported_once_and_the_line_is_used_again(options, tmp_path, http, call):
     directory, backup = str(options["directory"]), str(tmp_path / "backup")
@@ -400,7 +398,6 @@ def test_worker_that_only_watches_follows_a_restore(options, tmp_path):
             assert next(store.watch("k", revision=revision))[0] == revision
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_short", [True, False])
 def test_only_a_long_wait_opens_a_watch_stream(store, host, http, monkeypatch, is_short):
     monkeypatch.setattr(line_client, "WAIT_SECONDS", 10.0 if is_short else 0.01)

@@ -190,7 +190,7 @@ def test_new_folder_and_new_library_version_each_restart_the_process(options, di
     assert (copy / "errors.py.2").exists()  # the member, which has two arguments, ran this copy
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "shared")
 @pytest.mark.parametrize("shared", ["process", True])
 def test_taken_admin_port_is_logged_and_retried(options, ports, caplog, shared):
     admin = ports.take()

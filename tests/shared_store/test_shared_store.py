@@ -37,7 +37,6 @@ def options(tmp_path):
         yield {"members": {"a": ports.take()}, "directory": tmp_path / "a", "shared": True}
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("folder", ["a", "long" * 40])
 def test_lock_watch_and_service_survive_a_takeover(options, tmp_path, folder):
     services = []

@@ -135,7 +135,6 @@ async def check_calls(store):
         await store.put(key, bytes(QUOTA_BYTES))
 
 
-@pytest.mark.sample(1)
 @both_routes
 @pytest.mark.parametrize("worker", ["starting", "async", "blocking"])
 def test_calls_have_the_same_results(host, worker, take_route):
@@ -150,7 +149,6 @@ def test_calls_have_the_same_results(host, worker, take_route):
     asyncio.run(main())
 
 
-@pytest.mark.sample(1)
 @both_styles
 def test_worker_that_attached_releases_only_its_own_locks_when_it_closes(host, style):
     starter, options = host
@@ -215,7 +213,6 @@ def test_every_change_has_the_result_of_the_state_machine(options, route, take_r
     asyncio.run(main())
 
 
-@pytest.mark.sample(1)
 @both_routes
 @both_styles
 def test_only_a_local_read_succeeds_without_a_majority(options, tmp_path, style, take_route):

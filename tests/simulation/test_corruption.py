@@ -95,7 +95,6 @@ def test_corrupt_last_remaining_voter_refuses_to_start() -> None:
     play(story)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_old", [False, True])
 def test_corrupt_restored_voter_fails_instead_of_waiting_for_old_cluster(is_old: bool) -> None:
     async def story(cluster: Cluster) -> None:

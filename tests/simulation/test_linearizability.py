@@ -195,7 +195,7 @@ def test_checker_accepts_tricky_valid_histories(name: str) -> None:
 LARGE = MAP._replace(new_call=lambda random: map_call(random, keys=20, values=1_000))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(2, "seed")
 @pytest.mark.parametrize("seed", range(5))
 def test_large_valid_history_is_checked_in_few_steps(seed: int) -> None:
     operations = executed(Random(seed), LARGE, clients=10, count=2_000, unknown=0.03)
@@ -206,7 +206,7 @@ def test_large_valid_history_is_checked_in_few_steps(seed: int) -> None:
     assert_proves_itself(verdict, operations, LARGE.model)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "seed")
 @pytest.mark.parametrize("seed", range(5))
 def test_one_wrong_result_in_large_history_is_found(seed: int) -> None:
     operations = executed(Random(seed), LARGE, clients=10, count=2_000, unknown=0.03)

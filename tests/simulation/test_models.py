@@ -70,7 +70,6 @@ def travelled(value: Any) -> Any:
     return CODEC.decode_change(CODEC.encode_change(value))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", PAIRS)
 def test_state_machine_matches_its_model(name: str) -> None:
     model, new_state, new_call = PAIRS[name]

@@ -103,7 +103,6 @@ async def replace(scenario, names):
     return names
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("names", "moved", "is_listed", "has_snapshots", "change"),
     [

@@ -235,7 +235,6 @@ def test_exception_in_run_is_reported_with_its_seed(monkeypatch: pytest.MonkeyPa
 # -- options
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "options",
     [

@@ -119,7 +119,6 @@ def test_omitting_a_fault_keeps_timing_of_other_faults() -> None:
     assert one < both
 
 
-@pytest.mark.sample(1)
 @pytest.mark.search
 @pytest.mark.parametrize("workload", BUILT_IN)
 def test_every_workload_is_used_and_checked(workload: str) -> None:

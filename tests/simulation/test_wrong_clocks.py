@@ -83,7 +83,6 @@ def on(names):
     return decorate
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_degraded", [False, True])
 @pytest.mark.parametrize("wrong", "ab")
 @on("abc")
@@ -100,7 +99,6 @@ async def test_one_stepped_clock_is_ignored_and_reported(clocks, wrong, is_degra
         ]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("up", "seconds"), [("abc", 0), ("abc", YEAR), ("abc", -YEAR), ("ab", 0), ("ab", YEAR)]
 )
@@ -122,7 +120,6 @@ async def test_lost_month_returns_with_a_majority_of_right_clocks(clocks):
     assert abs(await clocks.error()) < 0.1
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("wrong", "abc")
 def test_cluster_that_forms_with_one_clock_ahead_has_the_right_time(wrong):
     clocks = Clocks()
@@ -137,7 +134,6 @@ def test_cluster_that_forms_with_one_clock_ahead_has_the_right_time(wrong):
     clocks.cluster.run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_saved", [False, True])
 @on("abc")
 async def test_reset_undoes_the_jump_of_a_majority_also_on_an_absent_member(clocks, is_saved):
@@ -180,7 +176,6 @@ async def test_reset_is_refused_below_its_feature_level(clocks, monkeypatch):
         await clocks.reset("a")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("seconds", [90, -90])
 @on("abc")
 async def test_skew_is_logged_and_raises_the_alert_until_it_ends(clocks, caplog, seconds):

@@ -168,7 +168,6 @@ def test_segments_begin_small_and_grow() -> None:
     assert read_all(open_journal(files)) == list(entries(1, 59, 1, 100 * KIB))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("before", "after", "size"), [(100, 100, 512), (100, 5_000, 512), (5_000, 100, 1024)]
 )
@@ -230,7 +229,6 @@ def test_segment_is_prepared_in_several_steps() -> None:
     assert slices == 4
 
 
-@pytest.mark.sample(1)
 def test_segment_for_large_writes_is_reserved_in_one_step(place: tuple[Files, str]) -> None:
     """The reservation takes one step and produces an ordinary segment."""
     journal = open_journal(*place, segment_bytes=4096 * KIB)

@@ -64,7 +64,7 @@ class CrowdedFile(DiskFile):
         super().datasync()
 
 
-@pytest.mark.sample(11)
+@pytest.mark.sample(11, "seed")
 @pytest.mark.parametrize("seed", range(100))
 def test_acknowledged_entries_survive_random_disk_full_errors(seed: int) -> None:
     chance = Random(seed)

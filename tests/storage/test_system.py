@@ -24,7 +24,6 @@ print(RealFiles().free_bytes(sys.argv[1]))
 """
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("kind", "options", "is_full"),
     [("tmpfs", "size=0", False), ("ramfs", "mode=700", False), ("tmpfs", "size=64k", True)],

@@ -134,7 +134,7 @@ async def test_id_of_an_unstarted_lease_is_refused(cluster):
     await store.put("k", "v", lease=0)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "kind")
 @pytest.mark.parametrize("kind", ["embedded", "remote", "blocking"])
 def test_watch_and_retry_name_an_argument_of_the_wrong_type(kind, tmp_path):
     async def test(setup):

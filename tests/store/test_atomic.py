@@ -75,7 +75,7 @@ def outcome(state, change, step):
         return repr(error)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "seed")
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(4, 200)))
 def test_members_with_and_without_indexes_agree(seed, monkeypatch):
@@ -159,7 +159,7 @@ def available_by_scan(state):
     ]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "seed")
 @pytest.mark.parametrize("seed", range(3))
 def test_available_entries_are_those_without_a_claim(seed, monkeypatch):
     monkeypatch.setattr(keyspace, "BULK_DELETE_KEYS", 2)

@@ -44,7 +44,7 @@ async def test_oversized_key_or_value_among_many_writes_nothing(setup):
         assert await cache.get(["a"]) == {}
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "kind")
 @contract.on("embedded", "remote", "shared", *contract.BLOCKING)
 async def test_cache_works_on_every_kind_of_store(setup):
     cache, other = cache_of(setup.store), cache_of(setup.other)
@@ -104,7 +104,6 @@ async def test_entry_is_removed_although_the_replicated_clock_was_wrong(cluster)
     assert cluster.state.size_bytes == 0
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("limit", [{"max_entries": 60}, {"max_bytes": 40_000}])
 @only_at_levels(6, reason="later levels evict the oldest write")
 async def test_flood_of_short_entries_evicts_no_long_one_below_level_7(cluster, limit):
@@ -119,7 +118,6 @@ async def test_flood_of_short_entries_evicts_no_long_one_below_level_7(cluster, 
     assert len(cluster.state.space.keys) <= 64
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("ttl", [None, 10**8])
 @pytest.mark.parametrize("limit", ["max_entries", "max_bytes", "quota"])
 @at_levels(7)
@@ -438,7 +436,7 @@ def random_change(rng, state):
     return CacheWrite(name, action, entries, rng.choice([None, 0.0, 2.5, 90.0]), 12, 9000, 3)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "seed")
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(3, 100)))
 def test_limits_hold_and_no_result_depends_on_the_index(seed):

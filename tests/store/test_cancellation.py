@@ -85,7 +85,6 @@ async def test_entry_that_the_same_store_has_claimed_ahead_is_cancelled(cluster)
     assert await keys(store) == []
 
 
-@pytest.mark.sample(1)
 @at_levels(4, 5)
 @pytest.mark.parametrize("delay", [0, 0.004])
 async def test_race_with_a_claim_has_one_winner(cluster, delay):

@@ -41,7 +41,7 @@ async def queued(setup, prefix, work):
     return task
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(2, "kind")
 @on(*contract.ALL)
 async def test_locks_admit_one_waiter_at_a_time_in_order(setup):
     async def work(prefix, number):
@@ -59,7 +59,7 @@ async def test_locks_admit_one_waiter_at_a_time_in_order(setup):
         assert order == [0, 1, 2]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(2, "kind")
 @on(*contract.ALL)
 async def test_readers_share_until_a_writer_waits(setup):
     store = setup.store
@@ -72,7 +72,7 @@ async def test_readers_share_until_a_writer_waits(setup):
     await asyncio.gather(writer, reader)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "kind")
 @on(*contract.ALL)
 async def test_every_wait_times_out(setup):
     store = setup.store
@@ -92,7 +92,7 @@ async def test_every_wait_times_out(setup):
     await store.barrier("x").wait(timeout=0)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(2, "kind")
 @on(*contract.ALL)
 async def test_holder_is_notified_of_a_forced_release(setup):
     async def work(block, prefix, revokes):
@@ -134,7 +134,7 @@ async def test_queue_keeps_its_order_around_dead_letters(setup):
     await consumer
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(2, "kind")
 @on(*contract.ALL)
 async def test_typed_entry_keeps_its_id_as_a_dead_letter(setup):
     queue = setup.store.queue("x", list[int], ttl=TTL, max_tries=1)
@@ -161,7 +161,7 @@ async def test_loop_of_takes_leaves_the_next_entry_untried(setup):
             assert (entry.value, entry.tries) == (number, 1)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "kind")
 @on(*contract.ALL)
 async def test_queue_delivers_the_largest_value_after_a_delay(setup):
     queue, value = setup.store.queue("x", ttl=TTL), b"v" * MAX_VALUE_BYTES
@@ -190,7 +190,7 @@ async def test_queue_runs_a_job_until_the_store_is_closed(setup):
     assert (await consumer, tries) == (None, [1, 2])
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "kind")
 @on(*contract.ALL)
 async def test_counter_returns_each_sum_once(setup):
     stores = [setup.store, setup.other] * 5
@@ -203,7 +203,7 @@ async def test_counter_returns_each_sum_once(setup):
     await setup.store.delete("counter/x")
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "kind")
 @on("embedded", "remote", "shared", *contract.BLOCKING, *contract.IMPAIRED)
 async def test_counter_reports_its_time_left_and_is_reset(setup):
     limit, total = setup.store.counter("x", ttl=600), setup.store.counter("y")
@@ -222,7 +222,7 @@ async def test_counter_reports_its_time_left_and_is_reset(setup):
         await setup.store.counter("x" * 2**21).seconds_left()
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(2, "kind")
 @on(*contract.ALL)
 async def test_map_rejects_a_value_that_readers_cannot_decode(setup):
     prices = setup.store.map("x", float)
@@ -251,7 +251,7 @@ async def test_blocks_can_be_entered_again(setup):
         await asyncio.gather(*(hold(party, 0) for party in parties))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "kind")
 @on(*contract.BLOCKING)
 async def test_closing_waits_for_a_thread_to_leave_its_block(setup):
     lock = setup.store.lock("x", ttl=TTL)
@@ -265,7 +265,7 @@ async def test_closing_waits_for_a_thread_to_leave_its_block(setup):
     await closing
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(2, "kind")
 @on(*contract.ASYNCHRONOUS)
 async def test_closing_ends_holders_before_their_locks_are_released(setup):
     store, inside, still_locked = setup.store, asyncio.Event(), []
@@ -291,7 +291,7 @@ async def test_closing_ends_holders_before_their_locks_are_released(setup):
 
 
 # An embedded store is also the other one.
-@pytest.mark.sample(2)
+@pytest.mark.sample(2, "kind")
 @on("virtual", "fallback", "remote", "shared", *contract.BLOCKING, *contract.IMPAIRED_CLIENTS)
 async def test_closing_ends_every_wait(setup):
     store = setup.store
@@ -306,7 +306,7 @@ async def test_closing_ends_every_wait(setup):
         assert list(map(type, errors)) == 5 * [ParticipantClosedError]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "kind")
 @on("embedded", "remote", "shared", *contract.IMPAIRED)
 async def test_loops_that_retry_at_once_neither_block_closing_nor_acquire(setup):
     store, entered, attempts = setup.store, [], itertools.count()
@@ -333,7 +333,7 @@ async def test_closed_store_refuses_locks_while_its_participant_runs(setup):
         await setup.store.lock("x", ttl=TTL).acquire()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "kind")
 @on(*contract.ASYNCHRONOUS)
 async def test_uncontended_blocks_can_be_cancelled_anywhere(setup):
     for make in (

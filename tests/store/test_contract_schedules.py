@@ -16,7 +16,7 @@ def schedule(store, every=0.02):
     return store.schedule("x", every=every, ttl=TTL)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "kind")
 @on(*contract.ALL)
 async def test_runners_share_ticks_and_release_on_break_or_error(setup):
     ticks = []
@@ -38,7 +38,7 @@ async def test_runners_share_ticks_and_release_on_break_or_error(setup):
         assert values == sorted(set(values))
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "kind")
 @on(*contract.ALL)
 async def test_claim_times_out_and_reports_a_loss(setup):
     async def lose():
@@ -64,7 +64,7 @@ async def test_loop_continues_after_a_loss(setup):
     assert tick.previous
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "kind")
 @on(*contract.ALL)
 async def test_closing_the_store_ends_an_idle_runner(setup):
     runner = asyncio.create_task(schedule(setup.store, every=8e9).run(pytest.fail))
@@ -74,7 +74,7 @@ async def test_closing_the_store_ends_an_idle_runner(setup):
     assert await runner is None
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "kind")
 @on(*contract.ASYNCHRONOUS)
 async def test_runner_can_be_cancelled_anywhere(setup):
     async def scenario(point):

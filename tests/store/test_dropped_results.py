@@ -43,7 +43,6 @@ def started(state):
     return member
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "groups",
     [

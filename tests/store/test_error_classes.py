@@ -46,7 +46,6 @@ def fail_once(store, method, error, is_wanted=lambda request: True):
     return pending
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", BLOCKS)
 @at_levels(FEATURE_LEVEL)
 async def test_error_in_a_block_reaches_its_caller_and_ends_the_lease(cluster, kind):
@@ -128,7 +127,6 @@ async def test_release_is_repeated_after_transient_errors_only(cluster):
         assert bool(await store.lock(name).contenders()) != is_transient(kind), kind
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("source", ["queue", "schedule"])
 @at_levels(FEATURE_LEVEL)
 async def test_loop_outlasts_the_errors_that_may_pass_and_raises_the_others(cluster, source):

@@ -104,7 +104,6 @@ def test_watch_on_lagging_member_starts_after_the_callers_own_write():
     simulate(lambda on_master, on_lagging: on_lagging(write_and_watch))
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("delay", [0, 2])
 def test_idle_consumer_on_lagging_member_gets_an_entry(delay):
     async def consume(store):

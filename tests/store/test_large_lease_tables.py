@@ -88,7 +88,6 @@ def test_former_master_frees_its_heap_over_several_iterations(crowded, monkeypat
     asyncio.run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("digest", [legacy_digest, level_4_digest, level_5_digest, level_6_digest])
 def test_results_and_snapshots_do_not_depend_on_the_division(digest, monkeypatch):
     expected = digest(3, reloaded)

@@ -88,7 +88,7 @@ def test_creating_recipes_and_jobs_reads_no_variable_and_starts_no_thread(kind, 
     assert (reads, set(threading.enumerate()) - threads) == ([], set())
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "role")
 @ROLES
 @pytest.mark.slow_with(role=["shared"])
 def test_blocking_store_fails_without_variables_and_then_starts_once(role, configure, reads):
@@ -117,7 +117,7 @@ def test_blocking_store_fails_without_variables_and_then_starts_once(role, confi
         module.store.close()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "role")
 @ROLES
 @pytest.mark.slow_with(role=["shared"])
 def test_async_store_fails_without_variables_and_then_starts_once(role, configure, reads):
@@ -175,7 +175,6 @@ def test_async_store_closed_before_use_does_not_start(reads):
     assert reads == []
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("role", ["own"])
 @pytest.mark.parametrize("kind", [Store, sync.Store])
 def test_lifespan_starts_the_store_each_time(kind, configure, tmp_path):

@@ -28,7 +28,7 @@ from tests.store.lease_cluster import Cluster
 from tests.store.states import work
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(2, "seed", "level")
 @pytest.mark.parametrize("level", and_later(4))
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(

@@ -34,7 +34,6 @@ def test_random_changes_have_the_results_of_the_release_even_across_snapshots():
     assert legacy_digest(40, reloaded) == printed_by_911e203
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("digest", "printed_by_its_release"),
     [

@@ -86,7 +86,6 @@ def test_read_may_return_the_whole_store_but_not_many_copies():
             state.query(query)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("order", SortOrder)
 def test_page_at_a_revision_does_not_examine_the_whole_range(order):
     store, cost = filled(3_000), limits.Cost()
@@ -189,7 +188,6 @@ def test_a_plain_delete_has_no_work_limit(monkeypatch):
     assert store(Delete(b"k", b"l")).deleted == 3
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("other", [b"k", b"k5x", b"k999\0"])
 def test_a_large_lease_deletes_only_its_own_keys(other):
     store = Store()

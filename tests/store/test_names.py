@@ -59,7 +59,7 @@ async def fail(queue):
             raise KeyError
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1, "seed")
 @pytest.mark.parametrize("kind", LOCKS)
 @at_levels(*LEVELS)
 async def test_locks_exclude_only_their_own_name(cluster, seed, kind):
@@ -86,7 +86,7 @@ async def test_locks_exclude_only_their_own_name(cluster, seed, kind):
         assert await holder.contenders() == []
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "seed")
 @at_levels(*LEVELS)
 async def test_long_wait_queues_do_not_count_the_waiters_of_other_names(cluster, seed):
     """A member indexes these, and again when it loads a snapshot."""
@@ -101,7 +101,7 @@ async def test_long_wait_queues_do_not_count_the_waiters_of_other_names(cluster,
         assert await store.read_lock(name, ttl=1000).acquire(timeout=0)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "seed")
 @at_levels(*LEVELS)
 async def test_elections_report_only_their_own_leader(cluster, seed):
     store, every = cluster.process(), byte_names(seed)
@@ -126,7 +126,7 @@ async def test_counters_are_separate(cluster, seed):
         assert (await counter.value(), await counter.seconds_left()) == (0, 0)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "seed")
 @at_levels(*LEVELS)
 async def test_queues_deliver_only_their_own_entries(cluster, seed):
     store = cluster.process()
@@ -155,7 +155,7 @@ async def test_queues_deliver_only_their_own_entries(cluster, seed):
         assert await take(queue) == name + b"-late"
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "seed")
 @at_levels(FEATURE_LEVEL)
 async def test_clearing_a_queue_leaves_the_others(cluster, seed):
     store = cluster.process()
@@ -169,7 +169,7 @@ async def test_clearing_a_queue_leaves_the_others(cluster, seed):
     assert (await store.range("queue/")).kvs == ()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "seed")
 @at_levels(*LEVELS)
 async def test_idle_consumers_are_woken_by_their_own_queue(cluster, seed):
     async def wait(name):
@@ -220,7 +220,7 @@ async def test_caches_keep_and_evict_only_their_own_entries(cluster, seed, caplo
     assert warned == [display(name.partition(b"://")[0]) for name in every]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "seed")
 @at_levels(FEATURE_LEVEL)
 async def test_schedules_claim_each_tick_separately(cluster, seed):
     async def run(name):
@@ -278,7 +278,7 @@ def pairs(seed):
     return [(name, keys[(3 * i + j) % len(keys)]) for i, name in enumerate(every) for j in range(3)]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "seed")
 @at_levels(FEATURE_LEVEL)
 async def test_maps_contain_exactly_the_keys_below_their_name(cluster, seed):
     store, contents = cluster.process(), {}
@@ -300,7 +300,7 @@ async def test_maps_contain_exactly_the_keys_below_their_name(cluster, seed):
     assert (await store.range("map/")).kvs == ()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "seed")
 @at_levels(FEATURE_LEVEL)
 async def test_groups_contain_exactly_the_members_below_their_name(cluster, seed):
     store = cluster.process()

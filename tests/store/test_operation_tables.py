@@ -206,7 +206,6 @@ def test_comparison_of_a_value_or_a_range_needs_read(target, range_end):
             assert needs(each) == ({"submit"} if is_harmless else {"read", "submit"})
 
 
-@pytest.mark.sample(9)
 @each_of(CHANGES)
 def test_change_is_admitted_from_the_level_of_its_row(kind):
     admit = hooks_of(StoreState()).admit
@@ -226,7 +225,6 @@ def test_change_returns_the_result_of_its_row(kind):
         assert RESULT_TYPES[kind] is expected
 
 
-@pytest.mark.sample(6)
 @each_of(ATOMIC)
 def test_every_field_of_an_atomic_operation_has_a_limit(kind):
     too_long = MAX_VALUE_BYTES + 1

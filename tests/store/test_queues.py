@@ -69,7 +69,6 @@ async def test_dead_idle_consumers_do_not_block_the_queue(cluster):
     await stop(*tasks)
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("quiet_seconds", [1.5, 4.3, 12.7, 61.0, 200.2])
 @pytest.mark.parametrize("cause", ["put", "delay", "return", "second put"])
 @at_levels(3, 4, 5)

@@ -21,7 +21,6 @@ def stores(cluster, kind, count):
     return [cluster.process() for _ in range(count)]
 
 
-@pytest.mark.sample(1)
 @competitors
 @at_levels(4)
 async def test_addition_costs_one_change(cluster, kind):
@@ -63,7 +62,6 @@ async def test_release_wakes_a_bounded_number_of_waiters(cluster, kind, limit):
     await stop(*tasks)
 
 
-@pytest.mark.sample(1)
 @competitors
 @at_levels(4)
 async def test_entry_costs_four_changes_with_many_idle_consumers(cluster, kind):
@@ -123,7 +121,6 @@ async def test_thousand_leases_are_renewed_in_one_change(cluster):
     assert len(cluster.changes) == 5
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("ttl", [2, 7, 30])
 @at_levels(5)
 async def test_processes_of_a_host_renew_together_and_never_later(cluster, ttl):

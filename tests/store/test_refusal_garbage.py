@@ -16,7 +16,6 @@ from tests.store_client.rig import simulate
 MISSING_LEASE = 7
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("has_majority", [True, False])
 @pytest.mark.parametrize("role", ["master", "follower"])
 def test_failed_change_leaves_no_cycle_that_holds_its_value(role, has_majority):

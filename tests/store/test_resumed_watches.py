@@ -122,7 +122,7 @@ async def test_polling_progresses_with_a_timeout_below_the_round_trip(cluster, k
     assert not len(cluster.state.watches)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "kind")
 @pytest.mark.parametrize("kind", ["embedded", "remote"])
 def test_every_watch_is_closed_at_the_end_of_its_block(kind, tmp_path):
     async def test(setup):

@@ -196,7 +196,6 @@ async def test_a_starting_runner_does_not_drop_the_due_tick_of_another_rule(clus
     assert (old.runs, new.runs, third.runs) == ([(100, 100)], [(120, 130)], [])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("start", "lateness", "skipped"),
     [

@@ -66,7 +66,6 @@ async def fill(store, name, leases):
         await store.queue(name).put("delayed", delay=WEEK)
 
 
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("prefix", [b"", b"queue/", b"queue/q", b"queue/q/", b"queue/q/d/"])
 @at_levels(3)
 async def test_no_entry_can_run_between_two_steps(cluster, prefix):
@@ -152,7 +151,6 @@ async def test_prefix_within_a_queue_deletes_no_other_key(cluster):
         assert keys(cluster) == others
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "name",
     [b"/" * 200, b"x" * (MAX_KEY_BYTES - 9), b"x" * 60_000 + b"/" * 100],
@@ -175,7 +173,6 @@ async def test_full_store_is_emptied(cluster):
     assert not keys(cluster)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "write_lock", "election"])
 @at_levels(3)
 async def test_waiter_is_admitted_only_when_no_earlier_key_is_left(cluster, kind):

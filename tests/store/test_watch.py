@@ -102,7 +102,7 @@ def test_ended_single_key_watches_leave_no_index_entries():
     asyncio.run(main())
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "seed")
 @pytest.mark.slow_with(seed=range(4, 10))
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(10, 300)))

@@ -81,7 +81,6 @@ def test_only_an_idempotent_change_is_repeated_after_a_broken_connection():
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("permissions", [set(Permission), {Permission.ADMIN}])
 def test_a_frozen_member_neither_gets_a_change_nor_delays_it_for_long(permissions):
     async def main(rig):

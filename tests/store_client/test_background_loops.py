@@ -9,7 +9,6 @@ from tests.store.virtual import stop
 from tests.store_client import rig as rig_module
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("addresses", "error"),
     [("a", ParticipantClosedError), ("ab", RemovedError), ("ab", WrongClusterError)],

@@ -24,7 +24,6 @@ async def admitted(waiters):
     return [task.done() and not task.cancelled() and task.result() for _, task in waiters]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("nested", [0, 1, 2 * WORTH_INDEXING])
 @pytest.mark.parametrize("count", [4, WORTH_INDEXING + 4])
 @pytest.mark.parametrize("remote", [False, True])
@@ -96,7 +95,6 @@ def test_cleanup_of_cancelled_task_can_wait_after_another_local_waiter():
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("operation", [b'"enqueue"', b'"take"'])
 @pytest.mark.parametrize("outage_seconds", [0, 7])
 def test_request_that_arrives_after_its_cleanup_leaves_nothing(operation, outage_seconds):

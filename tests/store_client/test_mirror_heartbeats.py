@@ -32,7 +32,6 @@ def test_idle_mirror_stays_confirmed_with_few_requests():
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("reason", ["limit", "untimed heartbeats", "no streams"])
 def test_mirror_that_cannot_rely_on_heartbeats_reads_every_second(reason, monkeypatch):
     if reason == "untimed heartbeats":

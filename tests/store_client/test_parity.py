@@ -96,7 +96,6 @@ def test_watch_that_was_entered_during_an_outage_raises_on_its_first_read(timeou
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @both_stores
 def test_pages_of_a_range_show_one_revision(is_remote):
     async def main(rig):

@@ -116,7 +116,6 @@ def test_large_results_of_concurrent_changes_all_arrive():
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", ["silent", "unanswered", "broken"])
 def test_each_change_of_a_lost_batch_times_out_alone_and_is_retried_once(fault):
     async def main(rig):
@@ -203,7 +202,6 @@ def test_renewals_and_reads_overtake_stuck_writes():
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", ["frozen", "partitioned"])
 def test_calls_leave_a_bad_member_whatever_their_timeout(fault):
     async def main(rig):
@@ -228,7 +226,6 @@ def test_calls_leave_a_bad_member_whatever_their_timeout(fault):
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @both_protocols
 def test_clients_with_one_name_lose_nothing_and_stop_competing(legacy):
     async def main(rig):

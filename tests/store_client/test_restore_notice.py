@@ -48,7 +48,6 @@ BACKGROUND = {
 }
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("work", BACKGROUND)
 def test_background_work_does_not_consume_the_error(replace_cluster, work):
     async def main(rig):
@@ -112,7 +111,6 @@ def test_a_task_of_an_on_lost_callback_gets_the_error(replace_cluster):
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("behind", ["session", "batches", "watch"])
 def test_waiting_calls_do_not_reach_the_restored_cluster(replace_cluster, behind):
     async def main(rig):

@@ -56,7 +56,6 @@ def test_a_call_succeeds_as_soon_as_its_first_response_arrives(addresses):
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @any_addresses
 def test_a_new_client_opens_a_session_that_its_other_attempts_do_not_end(addresses):
     async def main(rig):
@@ -101,7 +100,6 @@ def test_a_slow_member_wins_against_frozen_ones_and_a_fast_one_against_it():
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @any_addresses
 def test_a_call_outlasts_connections_that_are_silently_broken(addresses):
     async def main(rig):
@@ -113,7 +111,6 @@ def test_a_call_outlasts_connections_that_are_silently_broken(addresses):
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @any_addresses
 def test_a_slow_refusal_is_not_an_unknown_outcome(addresses):
     async def main(rig):
@@ -129,7 +126,6 @@ def test_a_slow_refusal_is_not_an_unknown_outcome(addresses):
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("addresses", ["a", "abc"])
 def test_a_change_without_a_master_is_known_not_to_be_applied(addresses):
     async def main(rig):
@@ -147,7 +143,6 @@ def test_a_change_without_a_master_is_known_not_to_be_applied(addresses):
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @any_addresses
 def test_errors_report_how_long_the_call_waited(addresses):
     async def main(rig):
@@ -176,7 +171,6 @@ def test_a_response_that_is_still_arriving_is_not_requested_again():
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("ending", ["cancelled", "closed"])
 def test_a_call_that_ends_early_leaves_no_attempt_open(ending):
     async def main(rig):
@@ -198,7 +192,6 @@ def test_a_call_that_ends_early_leaves_no_attempt_open(ending):
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @any_addresses
 @pytest.mark.parametrize("seconds", [1.3, 3.4])
 def test_a_lease_survives_slow_renewals(addresses, seconds):
@@ -213,7 +206,6 @@ def test_a_lease_survives_slow_renewals(addresses, seconds):
     simulate(main)
 
 
-@pytest.mark.sample(2)
 @any_addresses
 @pytest.mark.parametrize("legacy", [False, True])
 @pytest.mark.parametrize("seconds", [2.2, 7])

@@ -148,7 +148,6 @@ def test_unusual_responses_are_read_or_rejected(response, expected):
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "response", [b"200 OK\r\n\r\n{}", b"429 Busy\r\n\r\n", b"408 Late\r\n\r\n"]
 )

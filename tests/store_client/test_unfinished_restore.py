@@ -79,7 +79,6 @@ def limit_for(others):
     return 1.0 if others == "unjoined" else 3 * SILENCE_SECONDS
 
 
-@pytest.mark.sample(1)
 @pytest.mark.slow_with(timeout=[500])
 @pytest.mark.parametrize("others", OTHERS)
 @pytest.mark.parametrize("timeout", [0.5, None, 500])
@@ -100,7 +99,6 @@ def test_calls_move_the_client(others, timeout, call, monkeypatch):
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("others", OTHERS)
 def test_watch_alone_moves_the_client(others, monkeypatch):
     async def main(rig):
@@ -134,7 +132,6 @@ def test_mirror_shows_the_restored_cluster(others, monkeypatch):
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("others", OTHERS)
 def test_holder_and_waiter_learn_of_the_restore_long_before_their_ttl(others, monkeypatch):
     async def hold(client):
@@ -345,7 +342,6 @@ def test_client_stays_while_only_its_watch_stream_hears_the_cluster():
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_cancelled", [False, True])
 @pytest.mark.parametrize("others", ["down", "frozen"])
 def test_one_short_call_moves_the_client_after_a_real_restore(others, is_cancelled, monkeypatch):

@@ -50,7 +50,6 @@ async def open_session(rig):
     return await store.participant.open_session("client")
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("knows", [OLDEST_LEVEL, 3])
 @pytest.mark.parametrize("way", SUBMITS)
 def test_change_waits_until_the_level_is_known(no_fallback, way, knows):

@@ -45,7 +45,6 @@ def test_many_watches_share_one_connection(legacy, count):
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @both_protocols
 @pytest.mark.parametrize("fault", ["frozen", "partitioned", "removed", "closed"])
 def test_a_watch_leaves_a_bad_member_within_three_election_timeouts(fault, legacy):
@@ -200,7 +199,7 @@ def test_a_watch_above_a_limit_fails_alone(monkeypatch, module, limit):
     simulate(main)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "seed")
 @pytest.mark.slow_with(seed=range(2, 6))
 @pytest.mark.parametrize("seed", range(6))
 def test_watches_match_the_history_behind_a_faulty_load_balancer(monkeypatch, seed):
@@ -261,7 +260,6 @@ def test_heartbeats_do_not_advance_a_watch_that_the_member_has_not_received():
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("addresses", ["a", "abc"])
 def test_watches_work_behind_a_proxy_that_buffers_responses(addresses):
     async def main(rig):
@@ -293,7 +291,6 @@ def test_a_watch_with_an_extreme_revision_does_not_disturb_the_stream():
     simulate(main)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("compact", [False, True])
 def test_a_watch_has_no_gap_when_its_member_installs_a_snapshot(compact):
     async def main(rig):

@@ -27,7 +27,7 @@ def named_class(call):
     return asyncio.run(main())
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "shared")
 @pytest.mark.parametrize("shared", [False, True])
 def test_both_remedies_work_for_a_store_its_recipes_and_its_jobs(tmp_path, shared):
     options = {"members": ALONE, "directory": tmp_path, "shared": shared}

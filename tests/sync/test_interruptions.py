@@ -110,7 +110,6 @@ def test_client_works_after_an_interrupted_first_call(tmp_path):
             client = sync.StoreClient([address])
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["lock", "take", "barrier", "double_barrier"])
 def test_interrupted_wait_leaves_nothing(kind, monkeypatch):
     monkeypatch.setattr("clusterconsensus.store.caller.waiting.ATTEMPT_SECONDS", PATIENCE)

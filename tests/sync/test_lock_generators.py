@@ -89,7 +89,6 @@ each_form = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.sample(1)
 @each_form
 @pytest.mark.parametrize("kind", ["lock", "write_lock"])
 @pytest.mark.parametrize("is_shared", [False, True])
@@ -106,7 +105,6 @@ def test_second_request_on_the_thread_waits_and_another_thread_releases(
     assert lock.contenders() == []
 
 
-@pytest.mark.sample(1)
 @each_form
 def test_each_request_releases_its_own_slot_of_a_shared_semaphore(store, threads, form):
     one, two = threads
@@ -121,7 +119,6 @@ def test_each_request_releases_its_own_slot_of_a_shared_semaphore(store, threads
     two(next, requests[2], None)
 
 
-@pytest.mark.sample(2)
 @each_form
 def test_endpoint_on_any_thread_sees_the_token_of_its_dependency(store, threads, form):
     request = form(store.lock("l"))
@@ -131,7 +128,6 @@ def test_endpoint_on_any_thread_sees_the_token_of_its_dependency(store, threads,
     assert not any(each(lambda: held.held) for each in threads)
 
 
-@pytest.mark.sample(1)
 @each_form
 def test_thread_sees_its_generators_token_until_the_object_is_contended(store, threads, form):
     one, lock = threads[0], store.lock("l", timeout=0)
@@ -325,7 +321,6 @@ def test_block_refuses_reentry_also_in_a_new_context(store):
         contextvars.Context().run(store.lock("l", timeout=0).acquire)
 
 
-@pytest.mark.sample(2)
 @each_form
 def test_stream_that_an_event_loop_drops_releases_its_lock(store, threads, form):
     async def drop():
@@ -377,7 +372,6 @@ each_early_exit = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.sample(2)
 @each_form
 @each_early_exit
 def test_leaving_a_pipeline_of_generators_releases_the_lock(store, form, leave):
@@ -386,7 +380,6 @@ def test_leaving_a_pipeline_of_generators_releases_the_lock(store, form, leave):
     until(lambda: not lock.contenders())  # the loop's thread may have collected the cycle
 
 
-@pytest.mark.sample(1)
 @each_early_exit
 def test_leaving_a_pipeline_of_generators_ends_the_lease(store, leave):
     def rows():
@@ -493,7 +486,6 @@ def test_finished_request_is_freed_without_a_collection(store, form):
         gc.enable()
 
 
-@pytest.mark.sample(1)
 @each_form
 @pytest.mark.parametrize("path", ["/dependency", "/stream"])
 def test_overlapping_fastapi_requests_hold_the_lock_in_turn(store, form, path):

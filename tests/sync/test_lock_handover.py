@@ -71,7 +71,6 @@ def released_early(form, lock):
     return end
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("first", [stacked, direct, dependency])
 @pytest.mark.parametrize("second", [stacked, direct, dependency, plain])
 def test_block_that_released_early_leaves_the_next_holder_alone(store, threads, first, second):
@@ -85,7 +84,6 @@ def test_block_that_released_early_leaves_the_next_holder_alone(store, threads, 
         assert lock.contenders() == []
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("second", [stacked, dependency, plain])
 def test_pushed_exit_ends_its_acquisition_on_any_thread_but_no_later_one(store, threads, second):
     one, two, three = threads
@@ -139,7 +137,6 @@ def test_block_ends_a_new_acquire_of_its_body_but_not_another_block(store, form)
         assert lock.held
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("let_go", [lambda lock: lock.release(), direct_exit])
 @pytest.mark.parametrize("is_stacked", [False, True])
 def test_block_ends_a_direct_entry_of_its_body(store, let_go, is_stacked):
@@ -153,7 +150,6 @@ def test_block_ends_a_direct_entry_of_its_body(store, let_go, is_stacked):
     assert lock.contenders() == []
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("second", [stacked, direct, plain])
 def test_stack_that_released_early_leaves_its_threads_next_request_alone(store, threads, second):
     lock, one = store.lock("l"), threads[0]
@@ -173,7 +169,6 @@ def test_each_stack_ends_its_own_slot_of_a_semaphore(store, threads):
         assert [each.key for each in semaphore.describe()] == keys[1:]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("form", [stacked, direct])
 def test_reentry_is_refused_only_in_the_context_of_the_entry(store, threads, form):
     lock = store.lock("l", timeout=0)
@@ -201,7 +196,6 @@ def test_dropped_stack_releases_its_lock_only_where_it_is_like_a_statement(store
         assert rival.submit(store.lock("l").acquire, timeout=timeout).result() == STACK_IS_STATEMENT
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("form", [stacked, direct, dependency])
 def test_view_is_released_once_on_any_thread(store, threads, form):
     lock = store.lock("l", timeout=0)
@@ -234,7 +228,6 @@ def test_refused_release_names_the_other_object_and_the_handover(store, threads)
     lock.release()
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_thread_that_has_handed_a_lock_over_contends_like_any_other(store, threads, is_shared):
     lock = store.lock("l", timeout=0)

@@ -63,7 +63,6 @@ def test_wrapper_has_every_call_with_the_same_parameters(blocking, original):
             assert signature(found) == signature(there[name]), name
 
 
-@pytest.mark.sample(7)
 @pytest.mark.parametrize("kind", [*EXPORTED, testing.BlockingTemporaryStore])
 def test_every_blocking_method_has_a_docstring_for_threads_in_its_source(kind):
     for name, member in public(kind).items():

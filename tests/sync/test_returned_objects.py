@@ -37,7 +37,6 @@ def token(lock):
     return None
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("ending", ["lost", "ended", "closed"])
 def test_wait_lost_blocks_until_the_lease_is_over(store, helper, ending):
     lease, notified = store.lease(TTL).start(), threading.Event()
@@ -99,7 +98,6 @@ def test_holding_a_lost_lock_raises_before_the_block(store):
     assert lock.acquire(timeout=PATIENCE)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("ending", ["released", "lost", "interrupted"])
 def test_helper_of_a_former_holder_never_sees_its_successor(store, helper, ending):
     lock = store.lock("x", ttl=TTL)

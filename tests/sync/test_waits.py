@@ -19,7 +19,7 @@ def enter(block):
         pass
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "store")
 def test_every_wait_times_out_and_leaves_nothing(store):
     store.barrier("gate").raise_()
     with (
@@ -45,7 +45,7 @@ def test_every_wait_times_out_and_leaves_nothing(store):
         until(lambda: store.range().kvs == before)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "store")
 def test_helper_thread_sees_the_hold_and_a_failed_contender_does_not(store):
     lock = store.lock("x")
 
@@ -66,7 +66,7 @@ def test_helper_thread_sees_the_hold_and_a_failed_contender_does_not(store):
     assert isinstance(Background(look).outcome(), LeaseLostError)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "store")
 def test_helper_of_a_stale_holder_never_gets_the_next_token(store):
     lock = store.lock("x")
     lock.acquire()
@@ -75,7 +75,7 @@ def test_helper_of_a_stale_holder_never_gets_the_next_token(store):
     assert isinstance(Background(lambda: lock.token).outcome(), LeaseLostError)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "store")
 def test_lost_lock_raises_at_exit_and_can_be_acquired_again(store):
     lock = store.lock("x")
     with pytest.raises(LeaseLostError, match="lock 'x' was lost"), lock:
@@ -88,7 +88,7 @@ def test_lost_lock_raises_at_exit_and_can_be_acquired_again(store):
     assert lock.contenders() == []
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "store")
 def test_block_can_end_in_another_thread(store):
     def dependency():
         with store.lock("x"), ExitStack() as stack:
@@ -100,7 +100,7 @@ def test_block_can_end_in_another_thread(store):
     assert store.range("lock/").kvs == ()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "store")
 def test_failed_block_counts_a_try_and_an_abandoned_one_does_not(store):
     store.queue("x").put("job")
     claim = store.queue("x").take()
@@ -113,7 +113,7 @@ def test_failed_block_counts_a_try_and_an_abandoned_one_does_not(store):
     assert store.queue("x").size() == 0
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "store")
 def test_stream_loses_nothing_on_a_timeout_and_close_ends_its_readers(store):
     seen = []
     with store.map("m", int).watch() as watch:
@@ -147,7 +147,7 @@ def test_stream_continues_after_a_retryable_error(store):
     assert next(stream) == "item"
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "store")
 def test_close_fails_every_waiting_thread(store):
     store.barrier("x").raise_()
     store.lock("x").acquire()
@@ -163,7 +163,6 @@ def test_close_fails_every_waiting_thread(store):
         assert isinstance(waiter.outcome(), ParticipantClosedError)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["lock", "queue"])
 def test_close_keeps_the_lease_of_a_thread_that_is_still_working(tmp_path, monkeypatch, kind):
     monkeypatch.setattr(base, "CLOSE_SECONDS", 0.05)
@@ -195,7 +194,7 @@ def test_closed_store_refuses_calls_after_its_loop_has_ended(tmp_path):
     store.close()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, "store")
 def test_holds_of_ended_threads_can_be_released_except_by_a_failed_contender(store):
     semaphore = store.semaphore("x", 2, ttl=600)
     enter(semaphore)

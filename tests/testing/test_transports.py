@@ -67,7 +67,6 @@ def found(suite: type[TransportSuite], check: str) -> str:
     return " ".join(finding.seen for finding in findings)
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("transport", "check", "said"),
     [

@@ -232,7 +232,6 @@ def shorten_timeouts(patch, ending):
 KINDS = ["tcp", "http", "admin", "etcd json", "etcd grpc", "grpc"]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.slow_with(kind=["admin", "etcd json"], is_encrypted=[True])
 @pytest.mark.usefixtures("each_loop")
 @pytest.mark.parametrize(
@@ -291,7 +290,6 @@ def test_closed_client_frees_its_tls_connections(tmp_path):
     asyncio.run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.usefixtures("each_loop")
 def test_member_frees_its_closed_tls_connection_to_another(tmp_path):
     tls, a, b = write(tmp_path, names_of("a", "b")), member("a"), member("b")

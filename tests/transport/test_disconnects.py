@@ -52,7 +52,6 @@ async def child(
         yield process
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("dials_back", [False, True])
 def test_killed_peer_is_reported_lost(dials_back: bool) -> None:
     async def main() -> None:

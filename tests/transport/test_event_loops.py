@@ -42,7 +42,6 @@ async def iterate(count):
         await asyncio.sleep(0)
 
 
-@pytest.mark.sample(1)
 def test_backlog_of_a_connection_is_read_over_several_iterations(tls, monkeypatch):
     monkeypatch.setattr(incoming, "READ_BYTES", 4096)
     monkeypatch.setattr(incoming, "SLICE_BYTES", 8192)
@@ -97,7 +96,6 @@ def test_client_closes_after_cancellation_at_each_step_of_connecting(tls, is_uni
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("steps", range(1, 7))
 def test_cancellation_during_a_fast_handshake_reports_the_lost_connection(steps, tmp_path):
     tls, calls, errors = write(tmp_path, names_of("a")), [], []
@@ -190,7 +188,6 @@ def test_waiting_clients_are_accepted_in_few_iterations_and_none_is_evicted(tls)
     run(main())
 
 
-@pytest.mark.sample(1)
 def test_listeners_stop_at_each_step_of_accepting(tls):
     async def main():
         before = open_sockets()
@@ -260,7 +257,6 @@ def test_client_disconnects_although_a_copy_of_its_descriptor_is_open():
     run(main())
 
 
-@pytest.mark.sample(1)
 def test_cancelled_stop_closes_every_connection(tls):
     async def main():
         before = open_sockets()
@@ -281,7 +277,6 @@ def test_cancelled_stop_closes_every_connection(tls):
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("is_http2", [False, True])
 def test_abort_follows_shutdown_of_a_tls_connection_that_is_already_closing(is_http2, tmp_path):
     async def main():
@@ -304,7 +299,6 @@ def test_abort_follows_shutdown_of_a_tls_connection_that_is_already_closing(is_h
     run(main())
 
 
-@pytest.mark.sample(1)
 def test_client_disconnects_without_free_descriptors(tls):
     async def main():
         async with listening(hello, tls=tls, lifespan=False) as server:

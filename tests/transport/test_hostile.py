@@ -30,7 +30,6 @@ GREETING = preamble() + HELLO + encode_control(Open(1, "shop", "raw", "127.0.0.1
 GOOD = encode_frame(1, (b"good",))
 
 
-@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("said", "counter", "reason"),
     [

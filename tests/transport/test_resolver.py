@@ -51,7 +51,6 @@ def test_numeric_host_needs_no_lookup(host, monkeypatch):
     assert run(resolve(host)) == (host, "")
 
 
-@pytest.mark.sample(1)
 def test_concurrent_callers_share_one_lookup_although_some_are_cancelled(names, each_loop):
     async def main():
         names.responding.clear()

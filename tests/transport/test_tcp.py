@@ -431,7 +431,6 @@ def test_detach_releases_sockets_and_tasks_and_allows_reattach() -> None:
     run(main())
 
 
-@pytest.mark.sample(5)
 @pytest.mark.parametrize("turns", range(8))
 @pytest.mark.usefixtures("each_loop")
 def test_detach_while_connecting_leaks_no_sockets(turns: int) -> None:

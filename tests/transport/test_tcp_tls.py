@@ -84,7 +84,6 @@ def test_join_by_address_connects_only_to_member_certificate(tmp_path: Path) -> 
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.usefixtures("each_loop")
 def test_certificate_not_issued_to_claimed_member_is_refused(tmp_path: Path) -> None:
     async def main() -> None:
@@ -149,7 +148,6 @@ def test_join_by_address_rejects_admin_client_certificate(tmp_path: Path) -> Non
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("signed_by", ["ours", "theirs"])
 def test_nothing_is_sent_to_peer_with_wrong_certificate(
     signed_by: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -232,7 +230,6 @@ def test_certificate_is_checked_per_member_on_shared_connection(tmp_path: Path) 
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("secured", ["a", "b"])
 def test_tls_and_plain_text_mismatch_is_logged(
     secured: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -302,7 +299,6 @@ asyncio.run(main())
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.usefixtures("each_loop")
 def test_unauthenticated_connections_are_limited_and_time_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -331,7 +327,6 @@ def test_unauthenticated_connections_are_limited_and_time_out(
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("limit", ["MAX_CONNECTIONS", "MAX_CONNECTIONS_PER_HOST"])
 @pytest.mark.usefixtures("each_loop")
 def test_connection_limit_applies_before_tls_handshake(
@@ -506,7 +501,6 @@ def test_non_loopback_address_requires_tls_or_plain_text_flag(tmp_path: Path) ->
     run(main())
 
 
-@pytest.mark.sample(1)
 @pytest.mark.usefixtures("each_loop")
 def test_tls_listener_requires_client_certificate(tmp_path: Path) -> None:
     async def main() -> None:

@@ -104,7 +104,6 @@ def test_tls_session_resumption_is_disabled(tmp_path: Path) -> None:
     assert write(tmp_path, names_of("a")).server_context().num_tickets == 0
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize("broken", ["certificate.pem", "key.pem", "authority.pem"])
 def test_invalid_replacement_file_is_logged_and_ignored(
     broken: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -192,7 +191,6 @@ def locked(pem: str) -> bytes:
     )
 
 
-@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     ("name", "change", "told"),
     [
@@ -320,7 +318,6 @@ def test_self_check_explains_why_peers_would_reject_certificate(tmp_path: Path) 
     assert "unable to get local issuer certificate" in why(stranger)
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "save",
     [
@@ -377,7 +374,6 @@ each_corruption = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.sample(1)
 @each_corruption
 @pytest.mark.parametrize("position", [1, 2])
 def test_corrupt_ca_of_a_bundle_is_skipped_with_a_warning(tmp_path, caplog, corrupt, position):
@@ -392,7 +388,6 @@ def test_corrupt_ca_of_a_bundle_is_skipped_with_a_warning(tmp_path, caplog, corr
     assert warning.startswith(f"{tls.authority}: certificate {position} is not trusted")
 
 
-@pytest.mark.sample(2)
 @each_corruption
 def test_reload_does_not_lose_a_ca_that_has_become_corrupt(tmp_path, corrupt):
     tls = write(tmp_path, names_of("a"), believes=["ours", "theirs"])
@@ -410,7 +405,6 @@ def test_bundle_that_began_with_a_corrupt_ca_is_still_reloaded(tmp_path):
         assert tls.pem().authority.decode() == usable
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "save",
     [

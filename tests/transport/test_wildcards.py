@@ -81,7 +81,6 @@ async def listening(kind, address, directory, *, plain_text=True):
         yield await stack.enter_async_context(listener)
 
 
-@pytest.mark.sample(4)
 @both_spellings
 @pytest.mark.parametrize("kind", KINDS)
 def test_wildcard_accepts_both_families(kind, host, port, tmp_path):

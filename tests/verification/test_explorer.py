@@ -172,7 +172,7 @@ def walk(space: Space, rng: random.Random, length: int) -> tuple[list[Move], Sta
     return moves, state
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1, "seed")
 @pytest.mark.slow_with(seed=range(2, 6))
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("changes", [{}, {"reorder": True}, {"probes": True}, {"members": 5}])
@@ -479,7 +479,6 @@ PLANTED: list[tuple[Plant, Bounds, str]] = [
 ]
 
 
-@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("plant", "within", "rule"), PLANTED, ids=[plant.__name__ for plant, _, _ in PLANTED]
 )

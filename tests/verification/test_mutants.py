@@ -101,7 +101,6 @@ def passes(mutant: Mutant) -> None:
     assert not found.is_dead, f"{found.how}: {found.text}"
 
 
-@pytest.mark.sample(1)
 @pytest.mark.search
 @pytest.mark.parametrize(
     "name", [name for name in CHOSEN if named(name).core_seeds is not None and named(name).story]
