@@ -2,11 +2,8 @@
 
 import sys
 
-import pytest
-
 from tests.harness.commands import process_output
 from tests.patience import PATIENCE
-from tests.searches import sample
 
 
 def test_nested_pytest_stays_in_the_temporary_directory_of_this_run(tmp_path, monkeypatch):
@@ -16,11 +13,3 @@ def test_nested_pytest_stays_in_the_temporary_directory_of_this_run(tmp_path, mo
     command = [sys.executable, "-m", "pytest", "-qs"]
     output = process_output(command, cwd=tmp_path, text=True, timeout=PATIENCE)
     assert output.startswith(f"{tmp_path.parent}/")
-
-
-@pytest.mark.sample(1, "seed")
-@pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize("case", "ab")
-def test_sample_keeps_one_seed_of_each_distinct_case(request, case, seed):
-    names = [f"{request.node.originalname}[{case}-{each}]" for each in range(3)]
-    assert (request.node.get_closest_marker("slow") is None) == (sample(names, 1) == [names[seed]])

@@ -99,28 +99,33 @@ def test_marker_is_checked_after_skips_and_before_fixtures(tmp_path, monkeypatch
 SAMPLED = """
 import pytest
 
-@pytest.mark.sample(2)
-@pytest.mark.slow_with(number=[0, 1, 2])
-@pytest.mark.parametrize("number", range(9))
-def test_case(number): ...
+@pytest.mark.MARKER
+@pytest.mark.slow_with(seed=[0, 1, 2])
+@pytest.mark.parametrize("case", [[], {}, 0], ids=list("abc"))
+@pytest.mark.parametrize("seed", range(9))
+def test_case(seed, case): ...
 """
 
 
 @pytest.mark.slow
-def test_sample_divides_the_cases_between_the_quick_and_the_slow_tests(tmp_path, monkeypatch):
+@pytest.mark.parametrize("marker", ["sample(2, 'seed')", "costly(6)"])
+def test_sample_divides_the_cases_between_the_quick_and_the_slow_tests(
+    tmp_path, monkeypatch, marker
+):
     def cases(marks):
         done = run_process([*command, "-m", marks], cwd=ROOT, capture_output=True, text=True)
-        return {int(number) for number in re.findall(r"::test_case\[(\d)", done.stdout)}
+        return set(re.findall(r"::test_case\[(\d)-(.)", done.stdout))
 
-    (tmp_path / "test_sampled.py").write_text(SAMPLED)
+    (tmp_path / "test_sampled.py").write_text(SAMPLED.replace("MARKER", marker))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
     command = [sys.executable, "-m", "pytest", "-q", "--collect-only", "-p", "tests.conftest"]
     command += ["-c", os.devnull, "-p", "no:cacheprovider", "--rootdir", tmp_path, tmp_path]
     quick = cases("not slow")
-    assert len(quick) == 2
-    assert min(quick) > 2
-    assert cases("slow") == set(range(9)) - quick
+    assert len(quick) == 6
+    assert min(quick)[0] > "2"
+    assert "costly" in marker or sorted(case for _, case in quick) == list("aabbcc")
+    assert cases("slow") == {(seed, case) for seed in "012345678" for case in "abc"} - quick
 
 
 def test_no_test_skips_by_itself_for_a_missing_program():
