@@ -82,6 +82,14 @@ def test_first_start_and_last_run_survive_restarts(hosts):
     assert beat.schedule["a"].total_run_count == 3
 
 
+def test_beat_writes_nothing_between_ticks_and_tolerates_a_small_skew(hosts, store, caplog):
+    hosts.start(skew=lambda: 2)
+    revision = store.range().revision
+    hosts.run(30, hosts.start())
+    assert store.range().revision == revision
+    assert "in the future" not in caplog.text
+
+
 def test_restored_key_repeats_no_tick(hosts, store):
     beat = hosts.start()
     backup = store.get("celery/beat/a")

@@ -8,6 +8,7 @@ from celery import exceptions, states
 from celery.app.task import Context
 
 from clusterconsensus.celery import backend, chords
+from clusterconsensus.celery.stores import get_store
 from clusterconsensus.errors import NoMasterError, OutcomeUnknownError
 from clusterconsensus.store import RequestTooLargeError
 from tests.celery_adapter.backend_support import application, fail_next
@@ -108,6 +109,24 @@ def test_chord_that_is_applied_again_during_the_send_starts_empty(workers):
     assert len(workers.sent) == 1
     workers.finish(1)
     assert len(workers.sent) == 2
+
+
+def test_chord_that_is_closed_and_opened_during_the_read_sends_nothing(workers, monkeypatch):
+    def read(prefix):
+        found = real(prefix)
+        store.delete_range("celery/chords/")
+        workers.start(1)
+        return found
+
+    store = get_store()
+    real = store.range
+    workers.start(1)
+    with monkeypatch.context() as patch:
+        patch.setitem(vars(store), "range", read)
+        workers.finish(0)
+    assert not workers.sent
+    workers.finish(0)
+    assert workers.sent == [[0]]
 
 
 def test_failed_part_fails_the_callback(workers):

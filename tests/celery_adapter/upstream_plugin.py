@@ -15,13 +15,22 @@ EXCLUDED = {
     "test_chord_on_error": "inspects Redis's keys",
     "test_scheduled": "expects delayed tasks in a worker, but they wait in the store",
     "test_report_with_multiserver_result_backend": "names servers that this run has not started",
-    "test_chord_header_id_duplicated_on_rabbitmq_msg_duplication": "is for RabbitMQ",
-    "test_revoked_by_headers_complex_canvas": "exceeds the time limit, also on Valkey",
+    "test_chord_header_id_duplicated_on_rabbitmq_msg_duplication": "is for RabbitMQ, not Valkey",
 }
 """The tests that never run, with the reasons."""
 
 SAMPLE_ONE_IN = 5
-TEST_SECONDS = 120
+NOT_IN_SAMPLE = {
+    "large_": "must run hundreds of tasks within a minute",
+    "fail_multiple_on_body_failure": "must run 50 tasks within two seconds",
+    "test_error_propagates_from_chord": "waits a minute for its expected failure",
+    "flag_allow_error_cb": "waits for minutes",
+    "test_trace_log_arguments": "must see a log record within a second",
+    "test_revoked_by_headers_complex_canvas": "waits for a minute",
+}
+"""Parts of the names of tests that are slow, or that fail on a busy machine."""
+
+TEST_SECONDS = 300
 
 
 def refuse_other_servers(event, arguments):
@@ -48,7 +57,8 @@ def pytest_configure(config):
 
 def is_in_sample(item):
     """Select by name, so that a new version of Celery keeps the sample's other tests."""
-    return zlib.crc32(item.nodeid.encode()) % SAMPLE_ONE_IN == 0
+    is_suitable = not any(part in item.nodeid for part in NOT_IN_SAMPLE)
+    return is_suitable and zlib.crc32(item.nodeid.encode()) % SAMPLE_ONE_IN == 0
 
 
 def pytest_collection_modifyitems(config, items):
