@@ -11,7 +11,7 @@ from clusterconsensus import (
     ParticipantClosedError,
     SessionExpiredError,
 )
-from clusterconsensus.jobs import handover
+from clusterconsensus.jobs import orphaned_claims
 from clusterconsensus.jobs.tasks.steps import drive
 from clusterconsensus.store import QuotaExceededError, UnsupportedOperationError
 from clusterconsensus.store.model.atomic_operations import Finish, Reject
@@ -205,7 +205,9 @@ def test_failure_after_a_crash_is_final_although_its_entry_stays(app, monkeypatc
 
     def crash(context):
         app.hook = lambda context: "rerun"
-        claim = handover.Claim("", "", Reject(b"", b"", 0, "", ""), result.id, token=1, tries=1)
+        claim = orphaned_claims.JobReport(
+            "", "", Reject(b"", b"", 0, "", ""), result.id, token=1, tries=1
+        )
         execution = Execution(backend(app), backend(app)._records())
         with pytest.raises(OutcomeUnknownError):
             execution.fail_blocked(claim, ChildProcessError("died"))

@@ -166,3 +166,22 @@ def test_command_lists_tasks_without_arguments_and_cancels_them_by_id(tmp_path, 
         command("cancel", "jobs-tasks:default", id)
         assert "no waiting task" in command("cancel", "jobs-tasks:default", id, status=1)
         assert (jobs.get_result(id).status, task.queue.size()) == ("cancelled", 1)
+
+
+@at_levels(7)
+async def test_listing_follows_the_record_and_the_claim_of_a_task_without_progress(cluster):
+    async def quiet():
+        await asyncio.sleep(1000)
+
+    jobs, task = app(cluster, quiet)
+    result, execution = await task.enqueue(), task.internals.execution()
+    async with jobs:
+        await asyncio.sleep(1)
+        assert [each.progress for each in await jobs.results("running")] == [None]
+    with pytest.raises(KeyError):  # its try has failed, but no worker has saved that
+        async with jobs.store.queue("jobs-tasks:default", backoff=100).take():
+            raise KeyError
+    assert await listed(jobs) == [[result.id], [], []]
+    record, revision = await execution.records.load(result.id)
+    await execution.records.finish(execution.cancelled(record), revision)  # the entry remains
+    assert await listed(jobs) == [[], [], []]
