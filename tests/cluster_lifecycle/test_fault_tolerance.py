@@ -208,6 +208,7 @@ def test_page_lists_the_same_problems_as_status(tmp_path):
     async def until_same(page, served, count):
         async def is_same():  # the page may still show a step of the last change
             texts = (await asyncio.to_thread(served.verdict))[1]
+            texts = [text.replace("`", "") for text in texts]  # the page shows commands as code
             return len(texts) == count and await page.evaluate(items) == texts
 
         await eventually(is_same)
@@ -217,6 +218,7 @@ def test_page_lists_the_same_problems_as_status(tmp_path):
             await page.open(f"http://{served.clients['a']}/")
             await until_shown(page, "header", "Action required", "only 1 voter")
             await until_same(page, served, 3)
+            await until_shown(page, "#findings code", "clusterconsensus member add")
             for name in "bc":
                 assert (await asyncio.to_thread(served.add, name)).returncode == 0
             await until_same(page, served, 1)

@@ -153,8 +153,15 @@ function drawHead(all, master, changes) {
   const texts = problems.map(({ text }) => text).join("\n");
   if (list.dataset.texts !== texts) {
     list.dataset.texts = texts;
-    list.replaceChildren(...problems.map((finding) => make("li", finding.text, finding.level)));
+    list.replaceChildren(...problems.map(findingItem));
   }
+}
+
+/** Return a finding as a list item, with the parts between backticks as code. */
+function findingItem({ text, level }) {
+  const item = make("li", "", level);
+  item.append(...text.split(/`([^`]+)`/).map((part, n) => (n % 2 ? make("code", part) : part)));
+  return item;
 }
 
 function masterContact(one, leader) {
