@@ -158,3 +158,18 @@ def test_stream_above_the_limit_is_refused_until_another_ends(monkeypatch):
         assert not client.dispatcher.running
 
     simulate(main)
+
+
+def test_stop_lets_a_short_call_finish_and_does_not_wait_for_a_stream():
+    async def main(rig):
+        client = Client(*await rig.cluster("a"))
+        watch = await client.call("Watch/Watch", b"", ends=False)
+        put = await client.call("KV/Put", b"", ends=False)
+        stopping = asyncio.create_task(client.dispatcher.stop())
+        await client.flush()
+        client.h2.send_data(put, framed(PUT), end_stream=True)
+        await client.flush()
+        assert (client.status(put), client.status(watch)) == (Code.OK, Code.UNAVAILABLE)
+        await stopping
+
+    simulate(main)

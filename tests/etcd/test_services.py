@@ -8,6 +8,7 @@ from clusterconsensus import SettingsError
 from clusterconsensus.etcd.access import Access
 from clusterconsensus.etcd.errors import EtcdError
 from clusterconsensus.etcd.front import EtcdFront
+from clusterconsensus.store.model.operations import SetQuota
 from clusterconsensus.testing import TemporaryStore
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.etcd.direct import Port
@@ -117,3 +118,14 @@ def test_advertised_url_must_have_a_scheme_a_host_and_a_port_and_no_more():
     for url in ("http://:1", "http://host", "ftp://host:1", "http://host:1/", "http://h\0st:1"):
         with pytest.raises(SettingsError, match="advertised URL"):
             EtcdFront(TemporaryStore(), "127.0.0.1:0", advertise=url)
+
+
+def test_alarm_names_its_member():
+    async def main(rig):
+        [store] = await rig.cluster("a")
+        await store.put("key", "value")
+        await store.change(SetQuota(1))
+        response = await Port(store)("Alarm")
+        assert [each.memberID for each in response.alarms] == [response.header.member_id]
+
+    simulate(main)

@@ -1,0 +1,158 @@
+"""The rules for the jobs of one process of ``--processes``, in this process and in virtual time."""
+
+import asyncio
+import math
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from clusterconsensus.jobs import Jobs, orphaned_claims, process_job, time_limit
+from clusterconsensus.jobs.running_job import RunningJob
+from clusterconsensus.store.running.permit import Permit
+from tests.jobs.virtual_tasks import now
+from tests.store.virtual import at_levels
+
+
+@pytest.fixture
+def process(tmp_path, monkeypatch):
+    """Provide the state of a process, whose ``reports`` are the deadlines that its parent gets."""
+    for module in (process_job, time_limit):
+        monkeypatch.setattr(module, "steady_seconds", now)
+    with open(tmp_path / "locks", "w+b") as locks:
+        job = process_job.ProcessJob(
+            Permit(locks.fileno()),
+            runs_schedules=False,
+            report=lambda: job.reports.append(job.attempt and job.ends_at),
+            has_descendants=lambda: True,
+        )
+        job.reports = []
+        monkeypatch.setattr(RunningJob, "observer", job)
+        yield job
+
+
+def jobs_of(cluster, process):
+    jobs = Jobs(cluster.process(), concurrency=3, grace=7)
+    jobs.internals.process_job = process
+    return jobs
+
+
+async def sleep(seconds: float):
+    await asyncio.sleep(seconds)
+
+
+@at_levels(9)
+async def test_queues_take_turns_with_one_job_at_a_time_and_respect_delays(cluster, process):
+    async def work(name: str):
+        starts.append((name, round(now())))
+        await asyncio.sleep(1)
+
+    jobs, starts = jobs_of(cluster, process), []
+    first, second = jobs.queue("a")(work), jobs.queue("b", concurrency=2)(work)
+    process.permit.return_claim_slot = returned = Mock(wraps=process.permit.return_claim_slot)
+    await first.put_many(["a"] * 2)
+    await first.put("late", delay=10)
+    async with jobs:
+        await asyncio.sleep(0.2)
+        await second.put_many(["b"] * 2)
+        await asyncio.sleep(5)
+        cluster.reset_counts()
+        await asyncio.sleep(4)
+        assert (cluster.changes, cluster.reads) == ([], 0)
+        await asyncio.sleep(3)
+    assert starts == [("a", 0), ("b", 1), ("a", 2), ("b", 3), ("late", 10)]
+    assert process.permit.seats == {b"b": 2}
+    assert returned.call_count >= len(starts)
+    assert not cluster.state.leases
+
+
+@at_levels(9)
+@pytest.mark.parametrize("runs_schedules", [False, True])
+async def test_process_runs_only_its_kind_and_number_of_jobs(cluster, process, runs_schedules):
+    async def on_tick():
+        kinds.append("tick")
+
+    async def on_entry(value: int):
+        kinds.append("entry")
+
+    jobs, kinds = jobs_of(cluster, process), []
+    process.runs_schedules, process.jobs_left, process.permit.on_closed = runs_schedules, 2, Mock()
+    jobs.schedule("s", every=1)(on_tick)
+    await jobs.queue("q")(on_entry).put_many(range(3))
+    async with jobs:
+        await asyncio.sleep(5)
+    assert kinds == ["tick" if runs_schedules else "entry"] * 2
+    process.permit.on_closed.assert_called_once()
+
+
+@at_levels(9)
+@pytest.mark.parametrize(
+    ("options", "deadline"),
+    [
+        ({}, math.inf),
+        ({"time_limit": 5}, 5 + 7),
+        ({"time_limit": 5, "stop_at_limit": True}, 5 + process_job.END_SECONDS),
+    ],
+)
+async def test_parent_learns_a_jobs_deadline_and_its_end(cluster, process, options, deadline):
+    jobs = jobs_of(cluster, process)
+    await jobs.queue("q", **options)(sleep).put_many([2, 2])
+    async with jobs:
+        for start in (0, 2):
+            await asyncio.sleep(1)
+            assert process.reports[-1] == pytest.approx(start + deadline, abs=0.1)
+            await asyncio.sleep(1)
+    assert (process.reports[-1], process.final_report, process.ends_at) == (None, None, math.inf)
+
+
+@at_levels(9)
+@pytest.mark.parametrize(("max_tries", "status"), [(1, "dead"), (2, "waiting")])
+async def test_stopped_job_keeps_its_entry_until_another_process_settles_it(
+    cluster, process, max_tries, status
+):
+    jobs = jobs_of(cluster, process)
+    job = jobs.queue("q", time_limit=1, stop_at_limit=True, max_tries=max_tries)(sleep)
+    ids = await job.put_many([60, 0])
+    async with jobs:
+        await asyncio.sleep(2)
+    assert [await job.queue.status(id) for id in ids] == ["taken", "waiting"]
+    assert process.reports[-1] == pytest.approx(1 + process_job.END_SECONDS, abs=0.1)
+    report = replace(process.final_report, is_alone=True)
+    await orphaned_claims.settle(cluster.process(), report, None)
+    assert await job.queue.status(ids[0]) == status
+    assert all("time limit" in each.error for each in await job.queue.dead_letters())
+
+
+@at_levels(9)
+@pytest.mark.parametrize("stops", [False, True])
+async def test_lost_entry_ends_a_process_with_descendants_only_on_request(cluster, process, stops):
+    jobs = jobs_of(cluster, process)
+    await jobs.queue("q", ttl=2, time_limit=60, stop_at_limit=stops)(sleep).put(30)
+    async with jobs:
+        await asyncio.sleep(0.1)
+        jobs.store.is_partitioned = True
+        await asyncio.sleep(3)
+    ends_at = pytest.approx(2 + process_job.END_SECONDS, abs=0.1)
+    assert process.reports[-1] == (ends_at if stops else None)
+
+
+@at_levels(9)
+@pytest.mark.parametrize(
+    ("fields", "status", "errors"),
+    [
+        ({}, "waiting", []),
+        ({"is_suspect": True}, "taken", []),
+        ({"has_failed": True}, "dead", ["TimeoutError"]),
+        ({"is_alone": True, "crash": "it was killed"}, "dead", ["ChildProcessError"]),
+    ],
+)
+async def test_orphaned_entry_is_settled_by_its_blame(cluster, process, fields, status, errors):
+    jobs = jobs_of(cluster, process)
+    job = jobs.queue("q", max_tries=1)(sleep)
+    id = await job.put(2)
+    async with jobs:
+        await asyncio.sleep(0.1)
+        report = replace(orphaned_claims.report_of(process.attempt), **fields)
+        await orphaned_claims.settle(cluster.process(), report, None)
+        assert await job.queue.status(id) == status
+        assert [each.error.split(":")[0] for each in await job.queue.dead_letters()] == errors

@@ -1,0 +1,169 @@
+"""Recipes continue after a timeout, a lost lease or an outage, and end with their store."""
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from clusterconsensus import NoMasterError, ParticipantClosedError, ReadFailedError, WrongLoopError
+from clusterconsensus.store import WaitTimeoutError
+from clusterconsensus.store.lazy import LazyStore
+from clusterconsensus.store.model.atomic_operations import Claim
+from clusterconsensus.store.model.operations import RevokeLease
+from clusterconsensus.testing import TemporaryStore
+from tests.store.virtual import at_levels, hold, started, stop
+
+
+@at_levels(5)
+async def test_block_can_be_entered_again_after_a_timeout(cluster):
+    store = cluster.process()
+    take, claim = store.queue("q").take(timeout=0), store.schedule("s", every=5).claim(timeout=0)
+    holder = await started(hold(store.lock("l"), 2))
+    blocks = take, claim, store.lock("l", timeout=0)
+    for block in blocks:
+        with pytest.raises(WaitTimeoutError):
+            await hold(block, 0)
+    await asyncio.gather(holder, store.queue("q").put(""), asyncio.sleep(5))
+    for block in blocks:
+        await hold(block, 0)
+
+
+@at_levels(5)
+async def test_party_that_rejoins_as_the_last_one_begins_the_round(cluster):
+    first, second = cluster.process(), cluster.process()
+    waiting = await started(hold(first.double_barrier("b", 2, "first", ttl=2), 0))
+    change, first.change = first.change, Mock(side_effect=NoMasterError("only reads succeed"))
+    await asyncio.sleep(4)
+    other = await started(hold(second.double_barrier("b", 2, "second"), 0))
+    assert not other.done()
+    first.change = change
+    await asyncio.wait_for(asyncio.gather(waiting, other), 0.5)
+
+
+@at_levels(5)
+async def test_member_rejoins_within_a_second_after_its_member_was_replaced(cluster):
+    store = cluster.process()
+    async with store.group("g", ttl=60).join("own"):
+        change, store.change = store.change, Mock(side_effect=ParticipantClosedError("replaced"))
+        [lease] = store.leases.values()
+        await cluster.apply(RevokeLease(lease.id))
+        await lease.wait_lost()
+        await asyncio.sleep(0.1)
+        store.change = change
+        await asyncio.sleep(1)
+        assert await store.group("g").members() == {"own": b""}
+
+
+@at_levels(5)
+async def test_release_is_repeated_only_until_its_lease_has_expired(cluster):
+    store = cluster.process()
+    async with store.lock("l", ttl=2):
+        store.is_partitioned = True
+    await asyncio.sleep(3)
+    assert not store.internals.tasks
+
+
+@at_levels(5)
+async def test_mirror_logs_each_outage_once(cluster, caplog):
+    store = cluster.process()
+    async with store.map("m", int).mirror():
+        for store.is_partitioned in (True, False, True):
+            await asyncio.sleep(5)
+    assert caplog.text.count("may be stale") == 2
+
+
+@at_levels(5)
+async def test_consumer_after_a_frozen_one_takes_an_entry_before_a_delayed_one(cluster):
+    queue = cluster.process().queue("q")
+    await cluster.apply(Claim(b"q", 5, 7, 600, wait=True))
+    await queue.put("last", priority=999, delay=600)
+    waiting = await started(hold(queue.take(timeout=3), 0))
+    await queue.put("first")
+    await waiting
+    assert await queue.size() == 1
+
+
+@at_levels(5)
+async def test_delayed_entry_does_not_make_an_idle_consumer_claim(cluster):
+    queue = cluster.process().queue("q")
+    waiting = await started(hold(queue.take()))
+    cluster.reset_counts()
+    await queue.put("", delay=60)
+    await asyncio.sleep(1)
+    assert len(cluster.changes) == 1
+    await stop(waiting)
+
+
+@at_levels(5)
+async def test_schedule_with_a_small_max_lateness_misses_no_tick(cluster):
+    schedule, times = cluster.process().schedule("s", every=5, max_lateness=0.05), []
+    for _ in range(5):
+        async with schedule.claim(timeout=6) as tick:
+            times.append(tick.time)
+    assert (times[-1] - times[0]).total_seconds() == 20
+
+
+@at_levels(5)
+async def test_loop_that_left_a_tick_early_causes_no_warning(cluster, caplog):
+    schedule = cluster.process().schedule("s", every=1)
+    for _ in range(2):
+        ticks = aiter(schedule)
+        await anext(ticks)
+        await ticks.aclose()
+    assert not caplog.records
+
+
+def test_lazy_store_refuses_a_closed_watch_and_a_close_from_another_loop():
+    async def main():
+        store = LazyStore(TemporaryStore)
+        watch = store.watch("key")
+        await watch.aclose()
+        with pytest.raises(ParticipantClosedError, match="watch is closed"):
+            await hold(watch, 0)
+        assert "not started" in repr(store)
+        async with store:
+            with pytest.raises(WrongLoopError):
+                await asyncio.to_thread(asyncio.run, store.aclose())
+            await store.put("key", "")
+            assert "not started" not in repr(store)
+
+    asyncio.run(main())
+
+
+@at_levels(5)
+async def test_waiter_outlasts_failing_watches_and_reads_and_retries_with_pauses(cluster):
+    async def failing_watch(question):
+        raise ReadFailedError("no member responds")
+        yield
+
+    store = cluster.process()
+    store.watch_range = failing_watch
+    async with cluster.process().lock("l"):
+        waiter = await started(hold(store.lock("l"), 0))
+        for store.is_partitioned in (True, False):
+            await asyncio.sleep(1)
+        assert cluster.reads < 50  # without pauses, a thousand
+    await asyncio.wait_for(waiter, 1)
+
+
+@at_levels(5)
+@pytest.mark.parametrize(("fraction", "renewals"), [(0.15, 10), (0.9, 20)])
+async def test_earlier_renewals_keep_a_least_interval(cluster, fraction, renewals):
+    async with cluster.process().lease(20) as lease:
+        lease.internals.renew_earlier(fraction)
+        await asyncio.sleep(20.5)
+        assert len(cluster.changes) == 1 + renewals
+
+
+@at_levels(5)
+async def test_closing_store_gives_no_new_work_to_a_loop_of_takes(cluster):
+    async def consume():
+        while True:
+            await hold(store.queue("q").take(), 0.5)
+
+    store = cluster.process()
+    await store.queue("q").put_many(["a", "b", "c"])
+    consuming = await started(consume())
+    await store.aclose()
+    await stop(consuming)
+    assert await cluster.process().queue("q").size() == 2
