@@ -61,8 +61,8 @@ async def test_waiting_consumer_makes_two_changes_for_each_entry(cluster, loops)
     for _ in range(20):
         await cluster.apply(Append(b"x", b""))
         await asyncio.sleep(0.1)
-    assert (len(done), cluster.reads, cluster.watches) == (20, 0, 20)
-    assert len(cluster.changes) == (40 if loops == 1 else 60)  # the next local consumer joins
+    assert (len(done), len(cluster.changes), cluster.watches) == (20, 40, 20)
+    assert cluster.reads == (0 if loops == 1 else 20)  # the next consumer looks for other waiters
     await stop(*tasks)
 
 
