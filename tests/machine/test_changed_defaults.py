@@ -25,11 +25,12 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 from pydantic import BaseModel, Field, field_validator, model_validator
 from clusterconsensus import Machine
 
 Size = enum.Enum("Size", "S L")
+LOW, HIGH = 3, 5
 made = lambda factory: {factory}
 
 {header}:
@@ -110,6 +111,7 @@ def assert_agree(old, new, given):
         ("int", "5", "3"),
         ("str | None", "None", "'eu'"),
         ("float", "0", "0.5"),
+        ("float", "made(lambda: LOW)", "made(lambda: HIGH)"),
         ("Size", "Size.S", "Size.L"),
         ("Decimal", "Decimal('1.50')", "Decimal(2)"),
         ("Path", "Path('a')", "Path('b')"),
@@ -194,6 +196,8 @@ def test_hook_sees_the_default_of_the_receiver(define, kind, hook):
         ("dataclass", "float = 0", "float = 1", DERIVES),
         ("dataclass", "int = None", "int = 1", ""),
         ("dataclass", "Sequence[int] = ()", "Sequence[int] = made(lambda: [1])", ""),
+        ("dataclass", *(f"Sequence[int] = made(lambda: ({n},))" for n in ("LOW", "HIGH")), ""),
+        ("struct", *(f"dict = made(lambda: defaultdict(int, a={n}))" for n in (1, 2)), ""),
         ("struct", "Any = msgspec.UNSET", "Any = None", ""),
         ("struct", *(f"deque = made(lambda: deque([1], {n}))" for n in (2, 3)), ""),
         ("struct", *(f"defaultdict = made(lambda: defaultdict({f}))" for f in ("int", "list")), ""),
@@ -270,3 +274,71 @@ def test_equal_classes_record_equal_defaults_and_none_that_the_signature_has(def
     varying = "deque[bytes] = made(lambda: deque([os.urandom(16)], 2))"
     assert recorded(varying) == recorded(varying)
     assert recorded("int = 5") == b""
+
+
+@pytest.mark.parametrize("parent", ["TypedDict", "NamedTuple"])
+def test_required_fields_add_nothing_to_the_log(define, parent):
+    app = define("struct", "int", f"class Cart({parent}):\n    size: int", "Cart")
+    assert base.method_of(app.Shop, "show").encoded_defaults == b""
+    assert guard_of(app).description.defaults == {}
+
+
+@pytest.mark.parametrize("factory", ["lambda: IDS.pop()", "lambda: take()"])
+def test_recording_runs_no_lambda_that_has_side_effects(define, factory):
+    app = define("struct", f"float = made({factory})", "IDS = [1, 2]\ntake = IDS.pop")
+    guard_of(app)
+    assert app.IDS == [1, 2]
+
+
+HISTORY = """
+@dataclasses.dataclass
+class History:
+    last: deque[int] = made(lambda: deque(maxlen=3))
+    {}
+@dataclasses.dataclass
+class Cart:
+    history: History = made(History)
+"""
+
+
+def test_default_record_with_a_bounded_deque_can_gain_and_lose_a_field(define):
+    old, new, changed = (
+        define("dataclass", "int", HISTORY.format(field), "Cart")
+        for field in ("", "size: int = 1", "size: int = 2")
+    )
+    assert applied(old, new, {}) == applied(new, new, {})
+    assert applied(new, old, {}) == applied(old, old, {})
+    with pytest.raises(ReplayError, match=STEPS):
+        applied(new, changed, {})
+
+
+def test_new_field_does_not_inherit_the_default_that_another_record_had(define):
+    cart = "\nclass Cart(msgspec.Struct):\n    order: Order"
+    old = define("struct", "int = 1", "    tags: list[str] = made(list[str])" + cart, "Cart")
+    new = define("struct", "int = 1", cart + "\n    tags: int = 0", "Cart")
+    assert applied(old, new, {"order": ORDER}) == applied(new, new, {"order": ORDER})
+
+
+PARSES = """
+    parse = model_validator(mode="before")(lambda cls, text: {"name": text})
+"""
+CHOOSES = """
+class Numbered(BaseModel):
+    name: int
+    value: int = 0
+class Cart(BaseModel):
+    order: Numbered | Order
+"""
+
+
+@pytest.mark.parametrize(
+    ("more", "taken", "given"),
+    [(PARSES, "list[Order]", ["x"]), (CHOOSES, "Cart", {"order": ORDER})],
+    ids=["validator", "union"],
+)
+def test_model_that_plain_data_does_not_show_gets_no_other_default(define, more, taken, given):
+    old, new = (define("model", each, more, taken) for each in CHANGED)
+    with pytest.raises(ReplayError, match=rf"Order\.value has changed.*{STEPS}"):
+        applied(old, new, given)
+    extended = define("model", CHANGED[0], more, f"{taken}, count: int = 1")
+    assert applied(old, extended, given) == applied(old, old, given)

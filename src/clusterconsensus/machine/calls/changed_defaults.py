@@ -16,9 +16,16 @@ import msgspec
 
 from clusterconsensus.codec.canonical import force_setattr
 from clusterconsensus.codec.models import convert
+from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import has_hook, is_model, omits_defaults
 from clusterconsensus.machine.calls.recorded_defaults import Default, Defaults, default_of, rebuild
-from clusterconsensus.machine.calls.sameness import attributes, is_close, is_same
+from clusterconsensus.machine.calls.sameness import (
+    attributes,
+    encode_value,
+    is_close,
+    is_same,
+    parts,
+)
 from clusterconsensus.machine.fields import Field
 from clusterconsensus.machine.snapshots.evolution import Adapter, as_array, changed_default
 from clusterconsensus.machine.snapshots.slots import Record, Slot
@@ -89,6 +96,27 @@ class CallAdapter(Adapter):
                 results[index] = bind()
         return self._is_equal(*results)
 
+    def check_models(self, arguments: Data) -> None:
+        """Raise ``TypeError`` if a model in the converted arguments has got a changed default.
+
+        Plain data does not always show which model a union chooses, or what a validator builds.
+        """
+        pending, seen = list(arguments.values()), set()
+        for value in pending:  # the list grows
+            if type(value) in SIMPLE or id(value) in seen:
+                continue
+            seen.add(id(value))
+            if not is_model(type(value)):
+                pending += parts(value)
+                continue
+            record = Record(type(value), {})
+            for key in record.fields:
+                part = vars(value).get(key)
+                if key in value.model_fields_set:
+                    pending.append(part)
+                elif (default := self._change(record, key)) and encode_value(part) != default.data:
+                    raise changed_default(record, key)
+
     def _with_own_defaults(self, record: Record, data: Data, changed: dict[str, bytes]) -> Any:
         own = {key: default_of(record.fields[key]) for key in changed}
         exact = {key: each.data for key, each in own.items() if each.is_exact}
@@ -109,7 +137,7 @@ class CallAdapter(Adapter):
 
     def _recorded_change(self, record: Record, field: Field) -> Default | None:
         before, now = self._written[field.key], self._own.get(field.key, [])
-        common = dict(before).keys() & dict(now).keys()
+        common = dict(before).keys() & {name for each in self._own.values() for name, _ in each}
 
         def candidates(defaults: list[tuple[str, Default]]) -> list[Default]:
             if record.name in common:
@@ -117,10 +145,20 @@ class CallAdapter(Adapter):
             return [each for name, each in defaults if name not in common]  # it may be renamed
 
         old, new = candidates(before), candidates(now)
-        own = default_of(field)
-        if old == new or all((each.data, each.options) == (own.data, own.options) for each in old):
+        if old == new or all(self._is_current(each, field) for each in old):
             return None
         return old[0] if len(set(old)) == 1 else Default()
+
+    def _is_current(self, old: Default, field: Field) -> bool:
+        """Return whether a default is this version's, apart from added and removed fields."""
+        own, data = default_of(field), old.data
+        if own.options and data != own.data:
+            with suppress(Exception):  # validators may raise anything
+                adapter = Adapter(self._writer, field.annotation)
+                adapted = adapter.adapt(_decode(data), field.annotation)
+                adapter.check()
+                data = encode_value(convert(adapted, field.annotation))
+        return (data, old.options) == (own.data, own.options)
 
     def _change_in_signature(self, record: Record, field: Field) -> Default | None:
         writer = self._writer

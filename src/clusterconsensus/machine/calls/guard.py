@@ -121,7 +121,7 @@ class Guard:
         self.description = Description(
             {name: encode_default(value) for name, value in vars(machine).items()},
             {name: method.signature for name, method in self._methods.items()},
-            {name: method.recorded_defaults for name, method in self._methods.items()},
+            {name: own for name, each in self._methods.items() if (own := each.recorded_defaults)},
         )
         self._layouts = {
             name: f"{name}:{layout_of(annotation)}"

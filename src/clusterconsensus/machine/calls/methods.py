@@ -274,6 +274,8 @@ class Method:
         if adapter.refusal and self._takes_models and not adapter.is_unnoticed(trial):
             raise adapter.refusal
         self._convert(bound)
+        if self._takes_models:
+            adapter.check_models(bound.arguments)
         return bound.args, bound.kwargs
 
     def check_as(

@@ -7,8 +7,11 @@ otherwise in its ``Defaults``. A default that is neither logged nor known is rec
 
 from __future__ import annotations
 
+import builtins
 from contextlib import suppress
 from datetime import date, datetime, time
+from inspect import iscode
+from types import LambdaType
 from typing import Any, get_origin
 from uuid import UUID
 
@@ -25,6 +28,8 @@ TIMES_AND_IDS = (float, bytes, UUID, date, datetime, time)
 """The types of plain defaults that an import may compute, as in ``started: float = time()``."""
 
 _EMPTY_FACTORIES = (bool, list, dict, set, frozenset, tuple, *COLLECTIONS)
+
+_PLAIN_TYPES = (*SIMPLE, *_EMPTY_FACTORIES)
 
 
 class Default(msgspec.Struct, frozen=True, array_like=True):
@@ -58,10 +63,11 @@ def must_log(kind: Any, field: Field, value: Any) -> bool:
 def default_of(field: Field) -> Default:
     """Describe the value that a field has if it was omitted, and ``must_log`` left it so."""
     is_constant = not callable(field.factory) or constant_of(field)
-    if not field.is_required and (is_constant or any_collection(types_in(field.annotation))):
+    may_call = _only_reads_data(field.factory) or any_collection(types_in(field.annotation))
+    if not field.is_required and field.plain_default is not ... and (is_constant or may_call):
         with suppress(Exception):  # a factory may need arguments, or the value has no encoding
             value = field.factory() if callable(field.factory) else field.plain_default
-            if is_constant or (_stays_omitted(value) and is_same(value, field.factory())):
+            if is_constant or (_cannot_log(field, value) and is_same(value, field.factory())):
                 data, options = encode_value(value), options_in(value)
                 return Default(data, not options and is_same(rebuild(field, data), value), options)
     return Default()
@@ -76,7 +82,7 @@ def defaults_in(*annotations: Any) -> tuple[Defaults, Defaults]:
             default = default_of(field)
             found.setdefault(field.key, []).append((kind.__name__, default))
             is_described = default.is_exact and fields[field.key] == [default.data]
-            if not (field.is_required or is_described):
+            if _may_be_omitted(kind, field) and not is_described:
                 incomplete.add(field.key)
     return found, {key: each for key, each in found.items() if key in incomplete}
 
@@ -102,6 +108,31 @@ def options_in(value: Any) -> tuple[str, ...]:
     if (option := option_of(value)) is not None:
         found = (getattr(option, "__name__", "") if callable(option) else str(option),)
     return sum(map(options_in, parts(value)), found)
+
+
+def _may_be_omitted(kind: Any, field: Field) -> bool:
+    if field.plain_default is ...:  # a ``TypedDict`` or ``NamedTuple`` marks no field as required
+        return field.key in getattr(kind, "__optional_keys__", ())
+    return not field.is_required
+
+
+def _only_reads_data(factory: Any) -> bool:
+    """Return whether a factory is a lambda without side effects, such as ``lambda: list(ALL)``."""
+    if not isinstance(factory, LambdaType) or factory.__name__ != "<lambda>":
+        return False
+    code, scope = factory.__code__, vars(builtins) | factory.__globals__
+    if code.co_freevars or code.co_argcount or any(map(iscode, code.co_consts)):
+        return False
+    used = [scope.get(name, ...) for name in code.co_names]
+    return all((each if type(each) is type else type(each)) in _PLAIN_TYPES for each in used)
+
+
+def _cannot_log(field: Field, value: Any) -> bool:
+    """Return whether a factory's result stays omitted, as 1 does, which ``float`` would change."""
+    with suppress(msgspec.ValidationError):
+        plain = msgspec.msgpack.decode(encode_value(value))
+        return _stays_omitted(value) or not is_same(convert(plain, field.annotation), value)
+    return True
 
 
 def _stays_omitted(value: Any) -> bool:
