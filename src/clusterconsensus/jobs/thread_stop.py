@@ -43,7 +43,7 @@ such as ``__enter__``. Either may also contain the job's whole work."""
 
 BUDGET_SECONDS = 0.25
 
-FAR_CALLS, WAITING_CALLS, MOVING_CALLS = 50, 2_000, 100_000
+FAR_CALLS, WAITING_CALLS, MOVING_CALLS = 50, 2_000, 40_000
 """The budget of most instructions; of those next to a thread that has not moved for
 ``PATIENCE_SECONDS``; and of those next to one that may only lack the interpreter lock."""
 
