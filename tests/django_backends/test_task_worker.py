@@ -472,9 +472,9 @@ def test_discovered_queue_gets_its_turn_although_each_process_runs_one_task(site
     until(lambda: statuses(site) == ["SUCCESSFUL"] * 3)
     names, pids = zip(*map(str.split, site.lines("began")), strict=True)
     assert (names, len(set(pids))) == (("default", "later", "default"), 3)
+    until(lambda: site.store.range(".schedules/").kvs)  # the sweep, which has no process
     process.terminate()
     assert process.wait(PATIENCE) == 0
-    assert site.store.range("schedule/").kvs  # the sweep has run, without a process of its own
     assert site.logged("running schedule") == site.logged("ERROR") == 0
 
 

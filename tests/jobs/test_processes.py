@@ -404,7 +404,7 @@ def test_process_runs_one_job_at_a_time_and_the_sweep_gets_no_process(site):
     worker = start(site, 1, more="jobs.task(name='idle')(lambda: None)")
     hold(site)
     id = site.first.put("next")
-    until(lambda: site.store.range("schedule/").kvs)
+    until(lambda: site.store.range(".schedules/").kvs)
     assert site.first.status(id) == "waiting"
     check_held_job_finishes_once(site)
     until(lambda: site.lines("quick"))
