@@ -17,11 +17,16 @@ SHARED = {
         "jobs.worker.threads_child",
         "util.platforms",
     },
-    "clusterconsensus_failed.py": {"util.printable"},
+    "clusterconsensus_failed.py": {"store.model.tickets", "util.printable"},  # ids as UUIDs
     "stores.py": {"store.lazy", "sync.base_store", "sync.wrapper"},  # to start a lazy store
     "cache.py": {"sync.recipes"},  # to replace a session only if it exists
     # The task backend is an adapter of ``jobs.tasks``.
-    "backend.py": {"jobs.tasks.records", "jobs.tasks.steps", "jobs.tasks.task"},
+    "backend.py": {
+        "jobs.tasks.records",
+        "jobs.tasks.steps",
+        "jobs.tasks.task",
+        "store.model.tickets",
+    },
     "options.py": {"jobs.tasks"},
     "results.py": {"jobs.tasks.records"},
     "records.py": {"jobs.tasks", "jobs.tasks.execution", "jobs.tasks.records", "jobs.tasks.steps"},
