@@ -25,7 +25,7 @@ NOT_IN_SAMPLE = {
     "fail_multiple_on_body_failure": "must run 50 tasks within two seconds",
     "test_error_propagates_from_chord": "waits a minute for its expected failure",
     "flag_allow_error_cb": "waits for minutes",
-    "test_trace_log_arguments": "must see a log record within a second",
+    "test_trace_log_arguments": "must see a log record within 10 ms",
     "test_revoked_by_headers_complex_canvas": "waits for a minute",
 }
 """Parts of the names of tests that are slow, or that fail on a busy machine."""
