@@ -6,7 +6,7 @@ from contextlib import aclosing
 import msgspec
 import pytest
 
-from clusterconsensus.celery import claims, exchanges, messages, result_watch
+from clusterconsensus.celery import claims, exchanges, messages, result_watch, revocations
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
 from clusterconsensus.store.model.operations import Put
 from tests.store.virtual import at_levels
@@ -58,3 +58,19 @@ async def test_consumer_holds_exactly_its_prefetch_count_as_that_rises(cluster, 
         await asyncio.sleep(1)
         stored = [kv for kv in (await store.range("queue/")).kvs if b"/claims/" in kv.key]
         assert len(consumer.held) == len(stored) == (limit or 8)
+
+
+@at_levels(9)
+async def test_revocation_and_purge_remove_more_tickets_than_one_change_has(cluster):
+    store, ids = cluster.process(), [f"{number:03}" for number in range(MAX_OPERATIONS + 1)]
+    command = {"method": "revoke", "arguments": {"task_id": ids}}
+    await store.queue("q").put("", id_key=(kept := revocations.new_ticket("0", "q")))
+    for remove in (
+        lambda: revocations.record_revocation(store, command),
+        lambda: revocations.remove_unused_tickets(store),
+    ):
+        for id in ids:
+            await cluster.apply(Put(revocations.new_ticket(id, "q").encode(), b"gone"))
+        await remove()
+        assert [kv.key.decode() for kv in (await store.range(revocations.TICKETS)).kvs] == [kept]
+    assert await revocations.recent_revocations(store) == ids

@@ -1,6 +1,7 @@
 """The rules for the jobs of one process of ``--processes``, in this process and in virtual time."""
 
 import asyncio
+import contextvars
 import math
 from unittest.mock import Mock
 
@@ -24,9 +25,9 @@ def process(tmp_path, monkeypatch):
             Permit(locks.fileno()),
             runs_schedules=False,
             report=lambda: job.reports.append(job.attempt and job.ends_at),
-            has_descendants=lambda: True,
+            has_descendants=lambda: job.descendants > 0,
         )
-        job.reports = []
+        job.reports, job.descendants = [], 0
         monkeypatch.setattr(RunningJob, "observer", job)
         yield job
 
@@ -124,16 +125,19 @@ async def test_stopped_job_keeps_its_entry_until_another_process_settles_it(
 
 
 @at_levels(9)
-@pytest.mark.parametrize("stops", [False, True])
-async def test_lost_entry_ends_a_process_with_descendants_only_on_request(cluster, process, stops):
-    jobs = jobs_of(cluster, process)
+@pytest.mark.parametrize(("stops", "descendants"), [(False, 1), (True, 1), (True, 0)])
+async def test_lost_entry_ends_only_a_process_with_descendants_that_must_stop(
+    cluster, process, stops, descendants
+):
+    jobs, process.descendants = jobs_of(cluster, process), descendants
     await jobs.queue("q", ttl=2, time_limit=60, stop_at_limit=stops)(sleep).put(30)
     async with jobs:
         await asyncio.sleep(0.1)
-        jobs.store.is_partitioned = True
+        loop, jobs.store.is_partitioned = process.attempt.loop, True
         await asyncio.sleep(3)
+        assert loop.is_stopping == bool(stops and descendants)
     ends_at = pytest.approx(2 + process_job.END_SECONDS, abs=0.1)
-    assert process.reports[-1] == (ends_at if stops else None)
+    assert process.reports[-1] == (ends_at if stops and descendants else None)
 
 
 @at_levels(9)
@@ -156,3 +160,33 @@ async def test_orphaned_entry_is_settled_by_its_blame(cluster, process, fields, 
         await orphaned_claims.settle(cluster.process(), report, None)
         assert await job.queue.status(id) == status
         assert [each.error.split(":")[0] for each in await job.queue.dead_letters()] == errors
+
+
+@at_levels(9)
+async def test_suspended_jobs_finish_their_work_and_take_more_only_when_resumed(cluster):
+    jobs = Jobs(cluster.process(), grace=1)
+    job = jobs.queue("q")(sleep)
+    await job.put_many([3, 3, 60])
+    async with jobs:
+        runner = jobs.internals.runner
+        runner.resume()  # before its start
+        await asyncio.sleep(0.1)
+        for step, left in [(runner.suspend, 2), (runner.resume, 1), (runner.interrupt, 1)]:
+            step()
+            await asyncio.sleep(7)
+            assert await job.queue.size() == left
+        assert not cluster.state.leases
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_limit_of_a_thread_is_announced_and_withdrawn_only_if_it_stops(stops, monkeypatch):
+    has_deadline = []
+    observer = Mock(on_change=lambda job: has_deadline.append(job.deadline is not None))
+    monkeypatch.setattr(RunningJob, "observer", observer)
+
+    def run():
+        with RunningJob("job", None, 30, Mock(), Mock()).running():
+            return time_limit.TimeLimit(600, "", stops=stops, is_async=False).call(lambda: 7)
+
+    assert contextvars.Context().run(run) == 7
+    assert has_deadline == ([False, True, False, False] if stops else [False, False])
