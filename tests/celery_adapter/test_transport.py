@@ -114,6 +114,17 @@ def test_queues_share_the_prefetch_count_and_take_turns(app, store, read):
     until(lambda: len(held(store)) == 3)
 
 
+def test_backlog_costs_one_change_per_message(app, store, read):
+    for _ in range(12):
+        app.send_task("a")
+    before = store.range("none").revision
+    reader = read(prefetch=2)
+    for _ in range(8):
+        until(lambda: len(held(store)) == 2)
+        reader.finish(1)
+    assert store.range("none").revision - before == 2 + 8
+
+
 def test_message_for_a_full_consumer_is_left_to_another(app, store, read):
     full = read("a", "b")
     until(lambda: len(keys(store, ".consumers/")) == 2)
@@ -148,12 +159,16 @@ def test_thousand_messages_from_threads_arrive_once_and_need_no_thread(app, stor
     until(lambda: not held(store))
 
 
-def test_get_returns_a_message_or_none(app, store):
+def test_get_returns_a_message_or_none_regardless_of_the_prefetch_count(app, store):
     with app.connection_for_read() as connection:
         queue = Queue("celery")(connection)
         assert queue.get() is None
         app.send_task("a")
-        assert queue.get(no_ack=True).headers["task"] == "a"
+        app.send_task("b")
+        queue.channel.basic_qos(0, 1)
+        first = queue.get()
+        assert queue.get(no_ack=True).headers["task"] == "b"
+        first.ack()
     assert keys(store, "queue/") == []
 
 
