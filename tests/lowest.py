@@ -21,6 +21,7 @@ ROOT = Path(__file__).resolve().parents[1]
 TOOLS = [
     "aiohttp",
     "coverage",
+    "django-celery-beat",
     "gevent",
     "sentry-sdk",
     "pytest",
