@@ -2,12 +2,15 @@
 
 import asyncio
 import contextlib
+import contextvars
 import itertools
+import logging
 
 import pytest
 
 from clusterconsensus.jobs import Jobs, TaskFailedError
 from clusterconsensus.jobs.runner import RESTART_SECONDS
+from clusterconsensus.store.running.executor import await_job
 from tests.store.virtual import at_levels, started
 
 KINDS = ["queue.run", "schedule.run", "jobs.queue", "jobs.schedule", "jobs.task"]
@@ -128,3 +131,61 @@ async def test_error_outside_the_loops_is_logged_and_ends_the_worker(cluster, ca
         await asyncio.sleep(1)
     assert list(map(type, ends)) == [ZeroDivisionError]
     assert "ZeroDivisionError" in caplog.text
+
+
+@at_levels(9)
+async def test_job_owns_the_locks_of_its_loop_and_of_earlier_jobs(cluster):
+    async def job(entry):
+        with pytest.raises(RuntimeError, match="not reentrant"):
+            await lock.acquire(timeout=1)
+        await lock.release()
+        held.append(await lock.acquire())
+        if entry.value == 2:
+            await queue.stop()
+
+    store, held = cluster.process(), []
+    queue, lock = store.queue("x", int), store.lock("leader")
+    await queue.put_many([1, 2])
+    async with asyncio.timeout(20), lock:
+        await queue.run(job)
+    assert held == [True, True]
+    assert await cluster.process().lock("leader").acquire(timeout=0)
+
+
+@at_levels(9)
+async def test_job_that_ends_just_before_a_cancellation_is_acknowledged(cluster):
+    async def job(entry):
+        done.set()
+
+    queue, done = cluster.process().queue("x"), asyncio.Event()
+    id = await queue.put("")
+    loop = asyncio.create_task(queue.run(job))
+    await done.wait()
+    loop.cancel()
+    await asyncio.sleep(5)
+    assert (loop.cancelled(), await queue.status(id)) == (True, None)
+
+
+@at_levels(9)
+async def test_timeout_at_the_end_of_a_job_leaves_no_cancellation(cluster):
+    async with asyncio.timeout(None) as limit:
+        await await_job(limit.reschedule, 0)
+    await asyncio.sleep(1)
+    assert (limit.expired(), asyncio.current_task().cancelling()) == (True, 0)
+
+
+@at_levels(9)
+async def test_failure_of_a_task_is_logged_with_its_context_variables(cluster, caplog, monkeypatch):
+    jobs, tenant, seen = Jobs(cluster.process()), contextvars.ContextVar("tenant"), []
+
+    @jobs.task(name="bill", max_tries=1)
+    async def bill():
+        tenant.set("a")
+        raise ValueError
+
+    filters = [lambda record: seen.append((record.levelno, tenant.get(None)))]
+    monkeypatch.setattr(caplog.handler, "filters", filters)
+    async with jobs:
+        await bill.enqueue()
+        await asyncio.sleep(5)
+    assert (logging.ERROR, "a") in seen

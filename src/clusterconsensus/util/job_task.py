@@ -17,8 +17,13 @@ class JobTask(asyncio.Task[None]):
     def __init__(self, work: Coroutine[Any, Any, None], context: Context | None) -> None:
         caller = asyncio.current_task()
         assert caller is not None
+        if context is None and isinstance(caller, JobTask):
+            context = caller.context  # it logs the job's failure, with the job's variables
         super().__init__(work, name=caller.get_name(), context=context)
         self.caller = caller
+        self.context: Context | None = context
+        self.owner: asyncio.Task[Any] = caller.owner if isinstance(caller, JobTask) else caller
+        """The task of the loop, which owns the job's locks."""
 
 
 def acts_for(task: asyncio.Task[Any] | None, other: asyncio.Task[Any] | None) -> bool:

@@ -22,6 +22,7 @@ from weakref import WeakSet
 
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.recipes.awaiting import awaiting
+from clusterconsensus.util.job_task import JobTask
 
 MAX_INHERITED = 64
 """A context remembers this many of its latest holds."""
@@ -30,11 +31,12 @@ _inherited: ContextVar[tuple[Hold, ...]] = ContextVar("clusterconsensus.holds", 
 
 
 def current_task() -> asyncio.Task[Any] | None:
-    """Return the running task, or None in a thread without one."""
+    """Return the running task, which for a job is its loop's; None in a thread without one."""
     try:
-        return asyncio.current_task()
+        task = asyncio.current_task()
     except RuntimeError:
         return None
+    return task.owner if isinstance(task, JobTask) else task
 
 
 def is_interruption(error: BaseException | None) -> bool:

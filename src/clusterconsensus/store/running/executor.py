@@ -102,7 +102,7 @@ class Executor:
 async def await_job(
     job: Callable[[ArgumentT], object], argument: ArgumentT, context: Context | None = None
 ) -> None:
-    """Run a job in a task of its own, by default in a copy of the context.
+    """Run a job in a task of its own.
 
     Only a cancellation of the caller is raised as one. The job's own timeouts and cancel scopes
     reach only the job's task, also if they outlive the job.
@@ -119,11 +119,13 @@ async def await_job(
 
     outcome: list[BaseException | None] = []
     task = JobTask(run(), context)
-    cancelling = task.caller.cancelling()
+    cancelling, owner_cancelling = task.caller.cancelling(), task.owner.cancelling()
     try:
         await task
     except asyncio.CancelledError as error:  # it came before the job's start, or after its end
-        if not outcome or task.caller.cancelling() > cancelling:
+        if outcome == [None]:  # the caller must first send the acknowledgement
+            task.get_loop().call_soon(_cancel_again, task.owner, owner_cancelling, error)
+        elif not outcome or task.caller.cancelling() > cancelling:
             outcome.append(error)
     failure = outcome.pop()
     if isinstance(failure, asyncio.CancelledError) and task.caller.cancelling() <= cancelling:
@@ -132,6 +134,13 @@ async def await_job(
         ) from failure
     if failure is not None:
         raise failure
+
+
+def _cancel_again(task: asyncio.Task[Any], cancelling: int, error: asyncio.CancelledError) -> None:
+    """Deliver a postponed cancellation, unless its source, such as a timeout, has withdrawn it."""
+    if task.cancelling() > cancelling:
+        task.uncancel()
+        task.cancel(*error.args[:1])
 
 
 async def call_async_job(job: Callable[[ArgumentT], object], argument: ArgumentT) -> None:
