@@ -28,7 +28,8 @@ class Run:
         self._codes.update(itertools.takewhile(lambda code: code is not call.__code__, stack))
         self._is_requesting = True
         # At no instruction, so that each function is monitored, even if a cleanup has called it.
-        self.stop.request([SimpleNamespace(f_code=code, f_lasti=-1) for code in self._codes])
+        fields = {"f_lasti": -1, "f_lineno": 0, "f_globals": {}, "f_back": None}
+        self.stop.request([SimpleNamespace(f_code=code, **fields) for code in self._codes])
         self._is_requesting = False
 
     def acquire(self):

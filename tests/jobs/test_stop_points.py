@@ -198,7 +198,7 @@ def test_call_within_its_limit_analyzes_nothing(pool):
 
 
 @pytest.mark.parametrize("waits_long", [False, True])
-def test_waiting_thread_costs_others_a_bounded_number_of_callbacks_and_is_still_stopped(
+def test_waiting_thread_is_stopped_beside_others_and_costs_them_little_once_it_hangs(
     pool, monkeypatch, waits_long
 ):
     def job(call, count):
@@ -215,17 +215,17 @@ def test_waiting_thread_costs_others_a_bounded_number_of_callbacks_and_is_still_
 
     stops, gate, clock = [], threading.Lock(), Mock(return_value=0)
     monkeypatch.setattr(thread_stop, "steady_seconds", clock)
-    monkeypatch.setattr(thread_stop, "MOVING_CALLS", 5000)
     with gate:
         hanging = pool.submit(hang)
         until(lambda: stops and stops[0].frames()[0].f_lineno == job.__code__.co_firstlineno + 2)
         request(0)
-        request(3600 if waits_long else 0)
+        request(3600 if waits_long else 1.9)
         job(int, 100_000)
         calls = sorted(thread_stop._monitored[id(job.__code__)].calls.values())
-        request(1)
+        if waits_long:
+            request(1)
     error = hanging.exception(PATIENCE)
     stops[0].withdraw()
     assert isinstance(error, thread_stop.JobStopped)
-    assert calls[-2:] == [1 + (thread_stop.WAITING_CALLS if waits_long else 5000)] * 2
-    assert max(calls[:-2]) == 1 + thread_stop.FAR_CALLS
+    near = [each for each in calls if each > 1 + thread_stop.FAR_CALLS]
+    assert near == ([1 + thread_stop.NEAR_CALLS] * 2 if waits_long else [])

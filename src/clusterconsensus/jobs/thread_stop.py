@@ -11,6 +11,7 @@ all threads down, and a process can change them only 2**24 times.
 Other threads that run those functions also pay for the callback. So each instruction has a budget
 of such calls, after which it is not monitored for the rest of ``BUDGET_SECONDS``. The instructions
 next to the stopped thread's position have a larger budget, because the thread reaches them first.
+Until the job counts as hanging, theirs is unlimited, because a missed stop would restart a worker.
 
 Python 3.11 can only be asked to raise it soon, and may then choose the start of an ``__exit__``.
 It waits for a cleanup only for ``PATIENCE_SECONDS``.
@@ -33,6 +34,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 from clusterconsensus.job_hooks import FRAGILE_PACKAGES
+from clusterconsensus.jobs.running_job import STAY_SECONDS
 from clusterconsensus.jobs.stop_points import stop_points
 from clusterconsensus.util.clock import steady_seconds
 from clusterconsensus.util.frames import frame_of, no_collection
@@ -43,9 +45,8 @@ such as ``__enter__``. Either may also contain the job's whole work."""
 
 BUDGET_SECONDS = 0.25
 
-FAR_CALLS, WAITING_CALLS, MOVING_CALLS = 50, 2_000, 40_000
-"""The budget of most instructions; of those next to a thread that has not moved for
-``PATIENCE_SECONDS``; and of those next to one that may only lack the interpreter lock."""
+FAR_CALLS, NEAR_CALLS = 50, 10_000
+"""The budget of most instructions, and of those next to a thread that hangs."""
 
 _TOOL_IDS = (4, 3)
 """Those that Python has not assigned to debuggers, coverage, profilers or optimizers."""
@@ -76,7 +77,7 @@ class _Monitored:
     code: CodeType
     safe: set[int]
     since: float
-    budgets: dict[int, int] = field(default_factory=dict)
+    budgets: dict[int, float]
     calls: Counter[int] = field(default_factory=Counter)
 
 
@@ -93,9 +94,9 @@ class ThreadStop:
         self._ident = threading.get_ident()
         self._codes: list[CodeType] = []
         self._patient_until = math.inf
-        self._position: tuple[int, int] | None = None
-        """The id of the innermost monitored function, and the thread's offset in it."""
-        self._moved_at = 0.0
+        self._near: list[tuple[int, int]] = []
+        """Where the stop will probably land: the id of a function, and an offset."""
+        self._hangs_at = math.inf
 
     def frames(self) -> list[FrameType]:
         """Return the frames of the limited function, from the innermost one."""
@@ -116,9 +117,8 @@ class ThreadStop:
                 if _is_in_cleanup(frame) or (self._is_patient() and _is_entering(frame)):
                     self._codes = []  # the functions that it has called run at full speed
                 self._codes.append(frame.f_code)
-            position = (id(self._codes[0]), frames[-len(self._codes)].f_lasti) if frames else None
-            if position != self._position:
-                self._position, self._moved_at = position, steady_seconds()
+            self._near = _near_points(frames[-len(self._codes) :])
+            self._hangs_at = min(self._hangs_at, steady_seconds() + STAY_SECONDS)
             _pending[self._ident] = self
             _update_events(tool)
         return bool(frames) and not is_in_cleanup and self._is_allowed()
@@ -176,26 +176,35 @@ def _update_events(tool: int | None) -> None:
     """Monitor exactly the functions that a pending stop needs."""
     wanted = {id(code): code for stop in _pending.values() for code in stop._codes}
     now = steady_seconds()
-    for key, entry in list(_monitored.items()):
-        # Only a new start of the monitoring enables the instructions that have used their budget.
-        if key not in wanted or (entry.calls and now - entry.since >= BUDGET_SECONDS):
-            _monitoring.set_local_events(tool, _monitored.pop(key).code, 0)
+    for key in _monitored.keys() - wanted.keys():
+        _monitoring.set_local_events(tool, _monitored.pop(key).code, 0)
+    budgets: dict[int, dict[int, float]] = {key: {} for key in wanted}
+    for stop in sorted(_pending.values(), key=lambda each: each._hangs_at):
+        for key, offset in stop._near:
+            budgets[key][offset] = math.inf if now < stop._hangs_at else NEAR_CALLS
     for key, code in wanted.items():
-        entry = _monitored.get(key) or _Monitored(code, stop_points(code).safe, now)
-        entry.budgets = dict(_near_budgets(entry, now))
-        if key not in _monitored:
-            _monitored[key] = entry
+        entry = _monitored.get(key)
+        if entry is None or (entry.calls and now - entry.since >= BUDGET_SECONDS):
+            _monitored[key] = _Monitored(code, stop_points(code).safe, now, budgets[key])
+            # Only a new start enables the instructions that have used their budget.
+            _monitoring.set_local_events(tool, code, 0)
             _monitoring.set_local_events(tool, code, _monitoring.events.INSTRUCTION)
+        else:
+            entry.budgets = budgets[key]
 
 
-def _near_budgets(entry: _Monitored, now: float) -> Iterator[tuple[int, int]]:
-    """Yield the safe offsets before and after each stopped thread, with ascending budgets."""
-    safe = sorted(entry.safe)
-    for stop in sorted(_pending.values(), key=lambda each: each._moved_at):
-        if stop._position is not None and stop._position[0] == id(entry.code):
-            budget = MOVING_CALLS if now - stop._moved_at < PATIENCE_SECONDS else WAITING_CALLS
-            after = bisect.bisect(safe, stop._position[1])
-            yield from ((offset, budget) for offset in safe[max(0, after - 1) : after + 1])
+def _near_points(frames: list[FrameType]) -> list[tuple[int, int]]:
+    """Return the safe instructions around a thread, in the innermost function that allows a stop.
+
+    The one before it matters at the end of a loop, and so not during a cleanup.
+    """
+    for index, frame in enumerate(frames):
+        if _is_safe(frames[index:]):
+            safe = sorted(stop_points(frame.f_code).safe)
+            after = bisect.bisect(safe, frame.f_lasti)
+            first = after if _is_in_cleanup(frame) else max(0, after - 1)
+            return [(id(frame.f_code), offset) for offset in safe[first : after + 1]]
+    return []
 
 
 def _on_instruction(code: CodeType, offset: int) -> object:
@@ -207,9 +216,10 @@ def _on_instruction(code: CodeType, offset: int) -> object:
     if stop is not None and not stop.was_raised:
         stop._raise_if_safe(list(_outwards(sys._getframe(1))))
         return None
+    if (budget := entry.budgets.get(offset, FAR_CALLS)) == math.inf:
+        return None
     entry.calls[offset] += 1
-    is_spent = entry.calls[offset] > entry.budgets.get(offset, FAR_CALLS)
-    return _monitoring.DISABLE if is_spent else None
+    return _monitoring.DISABLE if entry.calls[offset] > budget else None
 
 
 def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
