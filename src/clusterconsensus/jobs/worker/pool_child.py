@@ -61,6 +61,7 @@ class Pool:
             self.report(
                 started={"queues": queues, "schedules": schedules, "stop_seconds": stop_seconds},
                 can_retire=True,
+                max_lateness=runner.max_lateness(),  # infinity becomes null
             )
 
         def on_retired() -> None:

@@ -88,7 +88,7 @@ class _Child:
         """Whether it knows ``RETIRE``, unlike a child of 0.9.0 after a rollback."""
         self.signals: set[int] = set()
         """The forwarded signals that wait for the program's handlers."""
-        self.started_at = math.inf
+        self.created_at, self.started_at = steady_seconds(), math.inf
         self.is_stopping = False
         self.run: dict[str, Any] | None = None
         self.busy_since = math.inf
@@ -193,6 +193,8 @@ class _Pool:
         self._start_at, self._backoff = 0.0, BACKOFF_SECONDS
         self._long_ticks: dict[int, float] = {}
         """For each number of long ticks, when that many last ran at once."""
+        self._tick_patience = math.inf
+        """How long each tick may delay the others, if all are due and none may be skipped."""
         self._was_complete = False
         """Whether all children have once had the program loaded together."""
         self._most_ready = self._failed_rounds = 0
@@ -257,6 +259,9 @@ class _Pool:
         fields = child.receive()
         if "started" in fields:
             self._program, child.started_at = fields["started"], steady_seconds()
+            if lateness := fields.get("max_lateness"):
+                share = lateness / max(1, fields["started"][SCHEDULES])
+                self._tick_patience = share - (child.started_at - child.created_at)
         child.is_exiting |= "is_exiting" in fields
         child.is_retiring |= "is_retiring" in fields
         child.can_retire |= "can_retire" in fields
@@ -353,10 +358,12 @@ class _Pool:
             self._most_ready, self._failed_rounds = ready, 0
 
     def _recent_long_ticks(self, children: list[_Child]) -> int:
-        """Return the most long ticks that have run at once within ``SPARE_SECONDS``."""
-        now = steady_seconds()
-        self._long_ticks[sum(now - each.busy_since >= LONG_TICK_SECONDS for each in children)] = now
-        return max(count for count, time in self._long_ticks.items() if now - time < SPARE_SECONDS)
+        """Return the most long ticks that have recently run at once."""
+        now, long, spare = steady_seconds(), LONG_TICK_SECONDS, SPARE_SECONDS
+        if self._tick_patience < long:  # a tick could pass its ``max_lateness`` during the starts
+            long, spare = max(BEAT_SECONDS, self._tick_patience), math.inf
+        self._long_ticks[sum(now - each.busy_since >= long for each in children)] = now
+        return max(count for count, time in self._long_ticks.items() if now - time < spare)
 
     def _start(self, role: str) -> None:
         try:

@@ -47,6 +47,9 @@ class Loops(ABC):
         lease: Returns the lease of an entry or a tick.
     """
 
+    max_lateness = math.inf
+    """Seconds after which waiting work is skipped."""
+
     def __init__(
         self,
         store: KeyStore,
