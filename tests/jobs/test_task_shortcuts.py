@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from clusterconsensus.jobs import current_task
+from clusterconsensus.jobs import Jobs, current_task
 from clusterconsensus.store import WaitTimeoutError
 from tests.jobs.virtual_tasks import app, end_of, now, work
 from tests.store.virtual import at_levels, lagging
@@ -105,3 +105,21 @@ async def test_small_result_takes_less_than_a_kilobyte_of_the_quota(cluster):
     await task.enqueue_many([(3,)] * 10)
     await work(jobs)
     assert cluster.state.size_bytes - before < 10 * 960
+
+
+@at_levels(7)
+async def test_advancing_a_test_clock_wakes_the_consumer_after_a_lone_entry(cluster):
+    async def note(value: int):
+        seen.append(value)
+
+    jobs, seen = Jobs(cluster.process()), []
+    job, waits = jobs.queue("q", concurrency=2)(note), jobs.store.internals.clock_waits
+    async with jobs:
+        for number in range(4):
+            await job.put(number, delay=100)
+            await asyncio.sleep(0.2)
+            cluster.epoch += 100
+            waits.skipped += 100
+            waits.interrupt(())
+            await asyncio.sleep(0.2)
+            assert number in seen
