@@ -11,6 +11,7 @@ from decimal import Decimal
 from typing import Annotated, Any, Protocol, TypedDict
 from uuid import UUID
 
+import msgspec
 import pydantic
 import pytest
 from msgspec.structs import replace
@@ -220,6 +221,27 @@ def test_only_a_parameter_for_the_tick_receives_it(caplog, parameters, receiver)
     received = functions.for_ticks(names["job"])("TICK")
     assert next((key for key, value in received.items() if "TICK" in str(value)), None) == receiver
     assert ("'a' of job job receives the tick" in caplog.text) == (parameters == "a=None")
+
+
+def test_tick_is_passed_in_a_form_that_the_decorator_accepts():
+    def job(dry_run=False, *, tick=None):
+        return dry_run, tick
+
+    requiring = functools.wraps(job)(lambda due: job(tick=due))
+    positional = functools.wraps(job)(lambda *args: job(*args))
+    assert functions.for_ticks(requiring)("TICK") == (False, "TICK")
+    assert functions.for_ticks(positional)("TICK") == (False, None)
+
+
+def test_tick_does_not_replace_an_argument_of_a_partial():
+    assert functions.for_ticks(functools.partial(lambda tick: tick, tick=5))("TICK") == 5
+
+
+def test_raw_json_is_accepted_although_its_default_is_none(jobs):
+    def forward(body: msgspec.Raw = None):
+        pass
+
+    assert jobs.task(forward).enqueue(msgspec.Raw(b"1")).args == (msgspec.Raw(b"1"),)
 
 
 @pytest.mark.parametrize("wrap", [lambda task: task, functools.partial])

@@ -13,7 +13,9 @@ from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter
 from typing import Any, Optional
 
-from clusterconsensus.jobs.functions import Function, annotation_of, name_of
+from msgspec import Raw
+
+from clusterconsensus.jobs.functions import Function, annotation_of, name_of, wrappers_accept
 from clusterconsensus.jobs.tasks.conversion import ArgumentConversion, Conversion
 from clusterconsensus.jobs.tasks.records import MAX_JSON_BYTES, Record, checked_json
 from clusterconsensus.store.running.job_checks import signature_of
@@ -34,7 +36,7 @@ class Signature:
                 kind = tuple[kind, ...]  # type: ignore[valid-type]
             elif each.kind is Parameter.VAR_KEYWORD:
                 kind = dict[str, kind]  # type: ignore[valid-type]
-            elif each.default is None:  # as in ``name: str = None``
+            elif each.default is None and kind is not Raw:  # as in ``name: str = None``
                 kind = Optional[kind]  # noqa: UP045 - not every annotation supports ``|``
             self._conversions[each.name] = ArgumentConversion(
                 what, kind, is_plain=each.annotation is each.empty
@@ -79,9 +81,9 @@ class Signature:
             count += 1
         named = dict(zip(names[count:], args[count:], strict=False)) | kwargs
         written = args[:count], {key: named[key] for key in record.kwargs if key in named}
-        if _wrappers_accept(self._function, written):
+        if wrappers_accept(self._function, *written):
             return written
-        return (args, kwargs) if _wrappers_accept(self._function, (args, kwargs)) else written
+        return (args, kwargs) if wrappers_accept(self._function, args, kwargs) else written
 
     def _converted(
         self,
@@ -97,17 +99,6 @@ class Signature:
         for name, value in bound.arguments.items():
             bound.arguments[name] = convert(self._conversions[name], value)
         return bound
-
-
-def _wrappers_accept(function: Function, call: Arguments) -> bool:
-    """Return False if a decorator cannot take a call, such as one with only ``*args``."""
-    while inspect.isfunction(function) and hasattr(function, "__wrapped__"):
-        try:
-            signature_of(function, follow_wrapped=False).bind(*call[0], **call[1])
-        except TypeError:
-            return False
-        function = function.__wrapped__
-    return True
 
 
 def _type_of(function: Function, parameter: Parameter) -> Any:
