@@ -195,6 +195,32 @@ async def test_dead_letter_without_a_valid_record_is_discarded_once(cluster, rec
     assert sum(await asyncio.gather(task.queue.discard(), task.queue.discard())) == 1
 
 
+@at_levels(7)
+async def test_discarding_the_letter_of_a_rerun_task_does_not_write_its_record(cluster):
+    jobs, task = app(cluster, fail)
+    result, records = await task.enqueue(), task.internals.execution().records
+    await work(jobs)
+    await records.add((await records.load(result.id))[0].reopened(), 0)  # as Django's --retry does
+    before = await records.load(result.id)
+    assert await task.queue.discard() == 1
+    assert await records.load(result.id) == before
+
+
+@at_levels(7)
+async def test_sweep_in_a_full_store_continues_after_a_failure_that_does_not_fit(cluster):
+    (jobs, first), (_, second) = app(cluster, fail, queue="a"), app(cluster, queue="b")
+    requeued, other = await first.enqueue(), await second.enqueue()
+    await work(jobs)
+    await cluster.apply(SetQuota(100))
+    assert (
+        await first.queue.revive() == await first.queue.clear() == await second.queue.clear() == 1
+    )
+    await (execution := first.internals.execution()).close_orphans()
+    assert (await execution.records.load(other.id))[0].status == "FAILED"
+    await cluster.apply(SetQuota(100_000))
+    assert await end_of(requeued) == "failed"
+
+
 # -- unique keys
 
 

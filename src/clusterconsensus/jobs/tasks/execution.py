@@ -251,10 +251,8 @@ class Execution(ABC):
                 return None
             if record.token > entry.token or (record.finished_at and not record.is_abandoned):
                 return None
-            if record.errors and await records.entry_id(record.queue_name, id) not in (
-                "",
-                entry.id,
-            ):
+            entry_id = await records.entry_id(record.queue_name, id) if record.errors else ""
+            if entry_id not in ("", entry.id):
                 return None  # the task was rerun, with another entry
             if record.is_cancelled and not record.finished_at:
                 if await self._end(self.cancelled(record), revision, entry):
@@ -429,10 +427,8 @@ class Execution(ABC):
             entry_id = record.dead_letter or await records.entry_id(record.queue_name, id)
             status = await records.done(queue.status(entry_id))
             if record.finished_at:
-                if record.dead_letter and status in (
-                    "waiting",
-                    "taken",
-                ):  # an old client requeued it
+                # A client of 0.9.0 requeues a task without reopening its record.
+                if record.dead_letter and status in ("waiting", "taken"):
                     record = replace(record.reopened(), dead_letter=entry_id)
                 return record, revision
             if status in ("waiting", "taken"):
@@ -497,8 +493,8 @@ class Execution(ABC):
         """End the tasks that have lost their entry, so that they expire even if nobody asks."""
         for name in await self.records.busy_queues():
             for id in await self.records.orphans(name):
-                await self.inspect(id)
-                with contextlib.suppress(QuotaExceededError):  # a dead letter needs room
+                with contextlib.suppress(QuotaExceededError):  # a later sweep may find room
+                    await self.inspect(id)
                     await self.records.close(name, id)
 
 

@@ -31,11 +31,7 @@ from clusterconsensus.store.caller.connection import Consistency
 from clusterconsensus.store.model.atomic_operations import AppendMany, NewEntry
 from clusterconsensus.store.model.errors import QuotaExceededError, UnsupportedOperationError
 from clusterconsensus.store.model.layout import written_in
-from clusterconsensus.store.model.operations import (
-    Delete,
-    Operation,
-    Put,
-)
+from clusterconsensus.store.model.operations import Delete, Operation, Put
 from clusterconsensus.store.recipes.bulk_put import put_entries
 from clusterconsensus.store.recipes.dead_letters import DeadLetter
 from clusterconsensus.store.recipes.queue import Entry, Queue
@@ -121,6 +117,8 @@ class Record(Ticket, omit_defaults=True):
     """Whether a caller has asked to cancel it while it was running."""
     misses: int = 0
     """The consecutive deliveries to workers that could not run it."""
+    positional: int | None = None
+    """How many arguments the caller passed by position. Version 0.9.0 does not store it."""
     run_us: int | None = None
     """Microseconds from the first start to the success. It is shorter than ``started_at``."""
 
@@ -148,9 +146,6 @@ class Record(Ticket, omit_defaults=True):
         if self.status == "FAILED":
             return self.is_abandoned or not self.dead_letter
         return self.finished_at is None
-
-    positional: int | None = None
-    """How many arguments the caller passed by position. Version 0.9.0 does not store it."""
 
     @property
     def needs_report(self) -> bool:

@@ -56,7 +56,9 @@ class TaskLetter:
         keys, id, record = self._keys, self._id, _decode(found.value)
         if record.get("dead_letter") != self._entry.decode(errors="replace"):
             # A reader may be about to save the failure. A new revision makes it look again.
-            return [Put(found.key, ignore_value=True, ignore_lease=True)]
+            # A task that was rerun has another entry, whose worker relies on the revision.
+            touch = Put(found.key, ignore_value=True, ignore_lease=True)
+            return [Transaction((_has_value(keys.pointers + id, self._entry),), (touch,))]
         writes: list[Operation] = [Delete(keys.kept + id)]
         if requeue:  # the task is unfinished again, so none of its keys may expire
             for field in (*_OUTCOME_FIELDS, *_TRY_FIELDS):
@@ -93,8 +95,11 @@ def _without_arguments(found: KeyValue) -> Transaction:
 
 def if_held(id: bytes, write: Put | Delete) -> Transaction:
     """Return a write of a unique key that happens only if a task holds that key."""
-    is_held = Compare(write.key, CompareTarget.VALUE, CompareResult.EQUAL, value=id)
-    return Transaction((is_held,), (write,))
+    return Transaction((_has_value(write.key, id),), (write,))
+
+
+def _has_value(key: bytes, value: bytes) -> Compare:
+    return Compare(key, CompareTarget.VALUE, CompareResult.EQUAL, value=value)
 
 
 def take_if_free(key: bytes, id: bytes) -> Transaction:
