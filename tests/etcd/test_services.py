@@ -12,6 +12,7 @@ from clusterconsensus.store.model.operations import SetQuota
 from clusterconsensus.testing import TemporaryStore
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.etcd.direct import Port
+from tests.store.recorded import Requests
 from tests.store.virtual import started, stop
 from tests.store_client.rig import simulate
 from tests.transport.certificates import names_of, write
@@ -127,5 +128,16 @@ def test_alarm_names_its_member():
         await store.change(SetQuota(1))
         response = await Port(store)("Alarm")
         assert [each.memberID for each in response.alarms] == [response.header.member_id]
+
+    simulate(main)
+
+
+def test_write_has_the_timeout_of_etcd():
+    async def main(rig):
+        [store] = await rig.cluster("a")
+        requests = Requests(store)
+        await Port(store)("Put", key=b"key")
+        [(_, timeout, _)] = requests
+        assert timeout == 5 + 2 * store.participant.settings.election_timeout_seconds
 
     simulate(main)

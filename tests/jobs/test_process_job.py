@@ -3,7 +3,7 @@
 import asyncio
 import contextvars
 import math
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 from msgspec.structs import replace
@@ -50,7 +50,6 @@ async def test_queues_take_turns_with_one_job_at_a_time_and_respect_delays(clust
 
     jobs, starts = jobs_of(cluster, process), []
     first, second = jobs.queue("a")(work), jobs.queue("b", concurrency=2)(work)
-    process.permit.return_claim_slot = returned = Mock(wraps=process.permit.return_claim_slot)
     await first.put_many(["a"] * 2)
     await first.put("late", delay=10)
     async with jobs:
@@ -63,7 +62,6 @@ async def test_queues_take_turns_with_one_job_at_a_time_and_respect_delays(clust
         await asyncio.sleep(3)
     assert starts == [("a", 0), ("b", 1), ("a", 2), ("b", 3), ("late", 10)]
     assert process.permit.seats == {b"b": 2}
-    assert returned.call_count >= len(starts)
     assert not cluster.state.leases
 
 
@@ -190,3 +188,22 @@ def test_limit_of_a_thread_is_announced_and_withdrawn_only_if_it_stops(stops, mo
 
     assert contextvars.Context().run(run) == 7
     assert has_deadline == ([False, True, False, False] if stops else [False, False])
+
+
+@at_levels(9)
+async def test_parent_learns_the_backoff_of_a_task_for_the_case_of_a_crash(cluster, process):
+    jobs = jobs_of(cluster, process)
+    await jobs.task(backoff=100)(sleep).enqueue(2)
+    async with jobs:
+        await asyncio.sleep(1)
+        assert 50 <= orphaned_claims.report_of(process.attempt).failure.delay <= 100
+
+
+@at_levels(9)
+async def test_process_returns_its_claim_slot_before_the_job_runs(cluster, process):
+    jobs, calls = jobs_of(cluster, process), Mock()
+    process.permit.take_claim_slot, process.permit.return_claim_slot = calls.take, calls.give_back
+    await jobs.queue("q")(sleep).put(2)
+    async with jobs:
+        await asyncio.sleep(1)
+        assert calls.mock_calls[-1] == call.give_back(b"q")

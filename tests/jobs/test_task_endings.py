@@ -3,6 +3,9 @@
 import asyncio
 import contextlib
 import json
+import threading
+from collections.abc import Iterable
+from datetime import date
 
 import msgspec
 import pytest
@@ -14,10 +17,15 @@ from clusterconsensus.jobs.orphaned_claims import JobReport
 from clusterconsensus.jobs.tasks.records import Ticket
 from clusterconsensus.jobs.tasks.steps import drive
 from clusterconsensus.store import LeaseLostError
+from clusterconsensus.store.model.layout import parse_deliveries
+from clusterconsensus.store.model.operations import SetQuota
 from clusterconsensus.store.model.schedule_record import SCHEDULES, ScheduleRecord, parse_record
 from clusterconsensus.store.recipes.queue import failure_of
+from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
+from tests.harness.waiting import until
 from tests.jobs.virtual_tasks import app, end_of, fail, work
+from tests.patience import PATIENCE
 from tests.store.virtual import at_levels, only_at_levels
 
 
@@ -153,3 +161,47 @@ def test_delegated_tick_gets_the_outcome_of_its_task_in_either_order():
         ]:
             report_outcome(store, "s", token, outcome)
             assert parse_record(store.entry(SCHEDULES + b"s")).outcome == expected
+
+
+@at_levels(9)
+async def test_argument_that_is_annotated_as_an_iterable_keeps_the_type_of_its_items(cluster):
+    async def years(days: Iterable[date]):
+        return [day.year for day in days]
+
+    jobs, task = app(cluster, years, max_tries=1)
+    async with jobs:
+        assert await (await task.enqueue([date(2030, 1, 2)])).wait() == [2030]
+
+
+@at_levels(9)
+async def test_listing_running_tasks_does_not_read_the_waiting_ones(cluster):
+    (jobs, task), reads = app(cluster), []
+    for count in (1, 40):
+        await task.enqueue_many([()] * count)
+        cluster.reset_counts()
+        assert await jobs.results("running") == []
+        reads.append(cluster.reads)
+    assert reads[0] == reads[1]
+
+
+@at_levels(9)
+async def test_task_with_the_longest_names_ends_in_a_full_store(cluster):
+    jobs = Jobs(cluster.process())
+    result = await jobs.task(name="😀" * 200, queue="😀" * 200)(fail).enqueue()
+    await cluster.apply(SetQuota(100))
+    await work(jobs)
+    await result.refresh()
+    assert result.status == "failed"
+
+
+def test_thread_beyond_its_grace_gets_its_try_back_without_an_error(caplog):
+    began, gate = threading.Event(), threading.Event()
+    with BlockingTemporaryStore() as store, contextlib.ExitStack() as stack:
+        stack.callback(gate.set)
+        jobs = Jobs(store, grace=0)
+        job = jobs.queue("q", max_tries=1)(lambda value: began.set() or gate.wait(PATIENCE))
+        job.put("")
+        with jobs:
+            assert began.wait(PATIENCE)
+        until(lambda: parse_deliveries(*store.range(wrapped(job.queue).tries).kvs).tries == 0)
+    assert [each.message for each in caplog.records if each.levelname == "ERROR"] == []

@@ -7,11 +7,14 @@ import pytest
 
 from clusterconsensus import NoMasterError, ParticipantClosedError, ReadFailedError, WrongLoopError
 from clusterconsensus.store import WaitTimeoutError
+from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.lazy import LazyStore
 from clusterconsensus.store.model.atomic_operations import Claim
 from clusterconsensus.store.model.operations import RevokeLease
+from clusterconsensus.store.recipes import holders
+from clusterconsensus.store.recipes.tick_claimer import UnfinishedTicks, unfinished
 from clusterconsensus.testing import TemporaryStore
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import EPOCH, at_levels, hold, started, stop
 
 
 @at_levels(5)
@@ -167,3 +170,56 @@ async def test_closing_store_gives_no_new_work_to_a_loop_of_takes(cluster):
     await store.aclose()
     await stop(consuming)
     assert await cluster.process().queue("q").size() == 2
+
+
+@at_levels(5)
+async def test_first_claim_of_the_current_period_gets_its_tick(cluster):
+    await asyncio.sleep(20)
+    claimer = cluster.process().schedule("s", every=60).internals
+    tick = await claimer.claim_current(Deadline(1))
+    await claimer.finish(tick, "done")
+    assert (tick.time.timestamp(), await claimer.claim_current(Deadline(1))) == (EPOCH, None)
+
+
+@at_levels(5)
+async def test_repeated_tick_is_marked_and_logged(cluster, caplog):
+    first, second = cluster.process(), cluster.process()
+    left = unfinished(await first.schedule("s", every=5).internals.claim_next(Deadline(None)))
+    second.internals.singleton(UnfinishedTicks)[left.key] = left
+    async with second.schedule("s", every=5).claim() as tick:
+        assert (left.is_repeat, unfinished(tick).is_repeat) == (False, True)
+    assert "repeating the job" in caplog.text
+
+
+@at_levels(5)
+async def test_second_start_of_a_lazy_store_does_not_forget_its_locks(cluster):
+    async with LazyStore(cluster.process) as store:
+        store.now = store.started.now
+        async with store.lock("l"):
+            await store.start()
+            with pytest.raises(RuntimeError, match="not reentrant"):
+                await store.lock("l").acquire(timeout=0)
+
+
+@at_levels(5)
+async def test_closed_mirror_and_cancelled_close_leave_nothing_running(cluster):
+    store = cluster.process()
+    await hold(store.map("m", int).mirror(), 1)
+    assert len(cluster.state.watches) == 0
+    background = store.spawn(asyncio.sleep(60))
+    await stop(await started(store.aclose()))
+    await asyncio.sleep(0.1)
+    assert background.cancelled()
+
+
+@at_levels(5)
+async def test_child_task_sees_a_lock_after_many_others_were_released(cluster, monkeypatch):
+    async def is_held():
+        return lock.held
+
+    monkeypatch.setattr(holders, "MAX_INHERITED", 2)
+    store = cluster.process()
+    async with (lock := store.lock("outer")):
+        for _ in range(3):
+            await hold(store.lock("inner"), 0)
+        assert await asyncio.create_task(is_held())

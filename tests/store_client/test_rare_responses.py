@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -85,8 +86,11 @@ def test_watches_beyond_one_request_and_their_buffer_miss_nothing(monkeypatch):
 
     async def test(member, client):
         revisions = [await member.put("key", bytes(50)) for _ in range(5)]
+        bodies = []
+        client.disturb(lambda exchange: bodies.append(exchange.body))
         found = await asyncio.gather(*(take(client.watch("key", revision=1), 5) for _ in range(3)))
         assert [[revision for revision, _ in each] for each in found] == [revisions] * 3
+        assert max(len(json.loads(each)["add"]) for each in bodies) == 2
 
     with_client(test)
 
