@@ -65,18 +65,25 @@ class _FailureLog:
 
     def __init__(self) -> None:
         self._logged = -math.inf
+        self._timeout: _StillStartingError | None = None
 
-    def report(self, error: BaseException | None) -> None:
+    def report_start(self, error: BaseException | None) -> None:
+        """Log why a lazy store's start has failed, or else that a call has timed out during it."""
+        cause, self._timeout = error or self._timeout, None
+        if cause is not None:
+            self.report(cause)
+
+    def report(self, error: BaseException) -> None:
         """Log an error, unless one was logged within the last minute."""
-        if error is None or isinstance(error, _StillStartingError):
-            return
-        if (now := time.monotonic()) - self._logged >= LOG_SECONDS:
+        if isinstance(error, _StillStartingError):
+            self._timeout = error  # the start's own error would be the better explanation
+        elif (now := time.monotonic()) - self._logged >= LOG_SECONDS:
             self._logged = now
             _log.warning("the rate limiter failed to use the store: %s", error)
 
 
 class _StillStartingError(NoMasterError):
-    """A call timed out during a lazy store's start. The start continues, and logs its failure."""
+    """A call timed out during a lazy store's start. The start continues."""
 
     def __init__(self, timeout: float | None) -> None:
         super().__init__(f"the store did not start within the limiter's timeout of {timeout} s")
@@ -107,7 +114,7 @@ class _Counters:
 
     async def _wait_for_start(self, store: LazyStore) -> None:
         def report(start: asyncio.Task[BaseStore]) -> None:
-            self._failures.report(None if start.cancelled() else start.exception())
+            self._failures.report_start(None if start.cancelled() else start.exception())
 
         await enter_loop()
         start = asyncio.create_task(store.ready())
@@ -282,7 +289,7 @@ class Storage(limits.storage.Storage, limits.storage.SlidingWindowCounterSupport
 
     def _wait_for_start(self, store: LazyStore) -> None:
         # The bridge starts the store before it runs a call, and has no timeout for that.
-        start: Call[BaseStore] = Call(store.ready, lambda: self._failures.report(start.error))
+        start: Call[BaseStore] = Call(store.ready, lambda: self._failures.report_start(start.error))
         bridge_of(self._store).begin(start)
         if not start.done.wait(self._timeout):
             raise _StillStartingError(self._timeout)

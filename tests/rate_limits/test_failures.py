@@ -79,11 +79,10 @@ def test_slow_start_times_out_and_continues(caller_with, store, monkeypatch, cap
             call(name, *values)
     assert not call("check")
     gate.set()
-    until(lambda: causes(caplog) or wrapped(store).started)
-    if fails:
-        assert "the port is in use" in causes(caplog)[0]
-    else:
-        assert (caller_with(PATIENCE)("incr", "k", 60), causes(caplog)) == (1, [])
+    until(lambda: causes(caplog))
+    [cause] = causes(caplog)
+    assert ("the port is in use" if fails else "did not start within") in cause
+    assert fails or caller_with(PATIENCE)("incr", "k", 60) == 1
 
 
 def test_flask_limiter_shows_its_configuration():
