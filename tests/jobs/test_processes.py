@@ -11,6 +11,7 @@ import pytest
 
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.jobs.worker.pool_keeper import MEMBER_SCRIPT
+from clusterconsensus.store.shared.process.roster import LINGER_SECONDS
 from clusterconsensus.store.shared.process.spawn import BOOTSTRAP
 from tests.cluster_lifecycle.children import SOURCE
 from tests.cluster_lifecycle.releases import RELEASES, unpacked
@@ -432,6 +433,16 @@ def test_max_jobs_replaces_a_process_without_a_try_an_error_or_a_pause(site, is_
 
 
 @slow
+def test_ticks_that_outlast_a_max_lateness_get_a_further_process(site):
+    more = """
+for name in "ab":
+    jobs.schedule(name, every=1, max_lateness=0.9)(lambda: (note("ticks"), time.sleep(1.2)))
+"""
+    start(site, 1, more=more)
+    until(lambda: len(set(pids(site, "ticks"))) == 2)
+
+
+@slow
 def test_schedule_whose_ticks_crash_starves_no_other(site):
     more = """
 def crash(number):
@@ -749,6 +760,25 @@ def test_threads_are_refused_together_with_processes(site):
 def test_keeper_recognizes_the_script_of_a_member_also_as_bytecode():
     assert MEMBER_SCRIPT in os.fsencode(BOOTSTRAP)
     assert MEMBER_SCRIPT in os.fsencode(BOOTSTRAP + "c")
+
+
+@slow
+def test_member_outlasts_a_slow_replacement_of_the_only_process_but_not_the_worker(site):
+    [port] = free_ports(1)
+    store, directory = "sync.Store.from_env(lazy=True)", site.directory / "own"
+    variables = {"NAME": "a", "MEMBERS": f"a=127.0.0.1:{port}", "DIRECTORY": str(directory)}
+    site.environment |= {f"CLUSTERCONSENSUS_{name}": value for name, value in variables.items()}
+    site.callback(stop_member, directory)
+    more = f"if os.path.exists('slow'): time.sleep({LINGER_SECONDS + 1})"
+    worker = start(site, 1, store=store, more=more)
+    until_started(site, 1)
+    member = member_pid(directory)
+    site.write("slow", "")
+    os.kill(pids(site, "imports")[0], signal.SIGKILL)
+    until_started(site, 2)
+    assert member_pid(directory) == member
+    worker.terminate()
+    until(lambda: not is_alive(member))
 
 
 @slow

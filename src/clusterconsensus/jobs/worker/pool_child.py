@@ -28,6 +28,7 @@ from clusterconsensus.util.platforms import IS_WINDOWS
 
 if not IS_WINDOWS:
     from clusterconsensus.jobs.worker import pool_keeper, pool_parent
+    from clusterconsensus.store.shared.process.launcher import attach_paths
 
 _PARENT = """import sys
 sys.path.append(sys.argv[1])
@@ -61,6 +62,7 @@ class Pool:
             self.report(
                 started={"queues": queues, "schedules": schedules, "stop_seconds": stop_seconds},
                 can_retire=True,
+                members=[os.fsencode(path).hex() for path in attach_paths],  # need not be UTF-8
                 max_lateness=runner.max_lateness(),  # infinity becomes null
             )
 

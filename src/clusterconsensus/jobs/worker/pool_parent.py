@@ -23,6 +23,7 @@ from typing import Any
 
 from clusterconsensus.jobs.worker import pool_keeper, threads_parent
 from clusterconsensus.jobs.worker.threads_parent import log
+from clusterconsensus.transport.unix_paths import call_with_path
 from clusterconsensus.util import process_tree
 from clusterconsensus.util.clock import steady_seconds
 
@@ -184,6 +185,8 @@ class _Pool:
         self._program: dict[str, Any] | None = None
         """The latest child's ``started``. Until the first has sent it, there are no others."""
         self._claims: list[Any] = []
+        self._member_paths: set[str] = set()
+        self._member_sockets: list[socket.socket] = []
         self._stops: list[int] = []
         self._forwarded: set[int] = set()
         self._undelivered: set[int] = set()
@@ -219,6 +222,7 @@ class _Pool:
                     self._forward(child)
             if self._status is None:
                 self._hand_over()
+                self._keep_members()
                 self._resize()
         return -self._stops[2] if len(self._stops) > 2 else self._status
 
@@ -262,6 +266,7 @@ class _Pool:
             if lateness := fields.get("max_lateness"):
                 share = lateness / max(1, fields["started"][SCHEDULES])
                 self._tick_patience = share - (child.started_at - child.created_at)
+        self._member_paths |= {os.fsdecode(bytes.fromhex(x)) for x in fields.get("members", ())}
         child.is_exiting |= "is_exiting" in fields
         child.is_retiring |= "is_retiring" in fields
         child.can_retire |= "can_retire" in fields
@@ -331,6 +336,18 @@ class _Pool:
                 child.handed = child.unsettled() | {steady_seconds(): self._claims}
                 self._claims = []
 
+    def _keep_members(self) -> None:
+        """Stay connected to the shared members while no child is, or they would soon stop."""
+        if any(each.started_at < math.inf and not each.is_exiting for each in self._children):
+            while self._member_sockets:
+                self._member_sockets.pop().close()
+        elif not self._member_sockets:
+            for path in self._member_paths:
+                with contextlib.suppress(OSError):  # the next child starts the member again
+                    self._member_sockets.append(connection := socket.socket(socket.AF_UNIX))
+                    connection.setblocking(False)
+                    call_with_path(connection.connect, path)
+
     def _resize(self) -> None:
         """Start the missing children, and end those that are no longer needed."""
         if self._program is None:
@@ -367,7 +384,7 @@ class _Pool:
 
     def _start(self, role: str) -> None:
         try:
-            child = _Child(role, self._command, self._locks, self._sockets())
+            child = _Child(role, self._command, self._locks, self._sockets() + self._member_sockets)
         except OSError as error:
             log(f"failed to start a worker process: {error}")
             if self._program is None:

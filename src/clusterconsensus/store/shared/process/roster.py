@@ -40,6 +40,8 @@ class Roster:
         self._generation = generation
         self._network = messages.network()
         self.workers: dict[asyncio.StreamWriter, Hello] = {}
+        self.expected = 0
+        """The connections without a ``Hello``. A parent keeps one while it replaces its worker."""
         self._chosen: Hello | None = None
         self._changed = asyncio.Event()
         self.offered = asyncio.Event()
@@ -127,6 +129,8 @@ class Roster:
 
     async def _can_leave(self) -> bool:
         """Return whether no worker remains, or one of the best placed can start a successor."""
+        if self.expected:
+            return False
         local = {writer: each for writer, each in self.workers.items() if self.is_local(each)}
         asked = local or self.workers
         if not asked or not all(each.can_offer for each in asked.values()):
