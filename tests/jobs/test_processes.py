@@ -427,6 +427,7 @@ def test_max_jobs_replaces_a_process_without_a_try_an_error_or_a_pause(site, is_
         each.wait(timeout=PATIENCE)
     a, b, c = pids(site, "imports")
     assert noted(site, "done") == [(1, pid) for pid in (a, a, a, b, b, b, c)]
+    assert site.logged("has reached --max-jobs") == 2
     worker.terminate()
     assert worker.wait(PATIENCE) == 0
     assert [line for line in site.lines("log") if " INFO " not in line] == []

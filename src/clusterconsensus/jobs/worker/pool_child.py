@@ -21,7 +21,7 @@ from clusterconsensus.jobs import Jobs
 from clusterconsensus.jobs.orphaned_claims import JobReport, report_of
 from clusterconsensus.jobs.process_job import ProcessJob
 from clusterconsensus.jobs.runner import Runner
-from clusterconsensus.jobs.running_job import RunningJob
+from clusterconsensus.jobs.running_job import RunningJob, logger
 from clusterconsensus.jobs.worker import threads_child
 from clusterconsensus.store.running.permit import Permit
 from clusterconsensus.util.platforms import IS_WINDOWS
@@ -67,6 +67,8 @@ class Pool:
             )
 
         def on_retired() -> None:
+            reason = "is not needed" if self.job.jobs_left > 0 else "has reached --max-jobs"
+            logger.info("process %d of the worker %s, and stops", os.getpid(), reason)
             self.report(is_retiring=True)
             assert plan.on_end is not None
             plan.on_end(None)
