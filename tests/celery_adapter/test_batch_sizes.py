@@ -74,3 +74,13 @@ async def test_revocation_and_purge_remove_more_tickets_than_one_change_has(clus
         await remove()
         assert [kv.key.decode() for kv in (await store.range(revocations.TICKETS)).kvs] == [kept]
     assert await revocations.recent_revocations(store) == ids
+
+
+@at_levels(9)
+async def test_consumer_with_room_takes_each_message_that_arrives_alone(cluster):
+    store, consumer = cluster.process(), claims.Claims(lambda error: None)
+    await consumer.add(store, claims.Feed("a"))
+    for count in (1, 2, 3):
+        await store.queue("celery:a").put(message(b""))
+        await asyncio.sleep(1)
+        assert len(consumer.held) == count

@@ -59,7 +59,9 @@ def test_task_with_a_body_of_the_wrong_shape_becomes_a_dead_letter(app, store):
     assert len(store.queue("celery:celery").dead()) == len(errors)
 
 
-def test_starting_worker_learns_of_earlier_revocations(app):
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_starting_worker_learns_of_earlier_revocations(app, serializer):
+    app.conf.task_serializer = serializer
     app.control.revoke(id := uuid())
     with app.connection_for_read() as connection:
         app.control.mailbox.Node("worker").listen(connection.default_channel)

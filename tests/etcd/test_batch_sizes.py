@@ -85,3 +85,9 @@ def test_stream_renews_more_leases_than_can_be_pending(monkeypatch):
         assert [(each.ID, each.TTL) async for each in renewals] == [(1, 0), (2, 0), (3, 60)]
 
     simulate(main)
+
+
+@pytest.mark.parametrize("size", [127, 128, 129, 128**2 - 1, 128**2])
+def test_length_of_a_nested_response_is_encoded_as_protobuf_does(size):
+    prefix = responses._field_prefix(messages.KeyValue, "value", size)
+    assert prefix + bytes(size) == messages.KeyValue(value=bytes(size)).SerializeToString()

@@ -5,7 +5,7 @@ import itertools
 
 import pytest
 
-from clusterconsensus.etcd import watch
+from clusterconsensus.etcd import json_codec, watch
 from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.model.operations import Put
@@ -102,6 +102,7 @@ def test_every_combination_of_a_watchs_options_selects_its_events(monkeypatch):
             await store.transaction([], [Put(key, "new") for key in "abc"])
             await store.delete_range("")
             await asyncio.sleep(3)
+        assert len(store.state.watches) == 0
         for request in requests:
             created, *own = [each for each in responses if each.watch_id == request.watch_id]
             assert (created.created, created.header.revision) == (True, 2)
@@ -137,3 +138,8 @@ def test_lease_reports_its_ttl_and_on_request_its_keys():
             assert (await port("LeaseTimeToLive", ID=id)).TTL == -1
 
     simulate(main)
+
+
+def test_json_with_two_alternatives_of_one_field_is_refused():
+    with pytest.raises(EtcdError, match="must not be given together"):
+        json_codec.decode(messages.RequestOp, b'{"request_put": {}, "request_range": {}}')

@@ -90,6 +90,7 @@ def test_members_are_listed_moved_and_removed_by_their_numbers():
             assert (status.leader, status.errors, status.isLearner) == (members[name].ID, [], False)
         assert status.header.member_id == members["a"].ID
         assert status.raftIndex == status.raftAppliedIndex > 0
+        assert status.version.startswith("3.")
         assert status.raftTerm == status.header.raft_term
         await rig.stop("c")
         moved = await port("MemberUpdate", ID=members["c"].ID, peerURLs=["https://d:2/"])
@@ -139,5 +140,19 @@ def test_write_has_the_timeout_of_etcd():
         await Port(store)("Put", key=b"key")
         [(_, timeout, _)] = requests
         assert timeout == 5 + 2 * store.participant.settings.election_timeout_seconds
+
+    simulate(main)
+
+
+def test_alarm_after_a_refused_write_ends_with_a_higher_quota():
+    async def main(rig):
+        [store] = await rig.cluster("a")
+        port = Port(store)
+        await store.change(SetQuota(1000))
+        with pytest.raises(EtcdError, match="space exceeded"):
+            await port("Put", key=b"key", value=bytes(2000))
+        assert (await port("Alarm")).alarms
+        await store.change(SetQuota(10_000))
+        assert not (await port("Alarm")).alarms
 
     simulate(main)

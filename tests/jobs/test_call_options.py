@@ -2,12 +2,15 @@
 
 import asyncio
 import contextlib
+import contextvars
 import itertools
 from unittest.mock import Mock
 
 import pytest
 
 from clusterconsensus.jobs import Job, Jobs, Task
+from clusterconsensus.jobs.functions import in_context
+from clusterconsensus.jobs.running_job import RunningJob
 from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.store import BaseStore
 from clusterconsensus.store.model.atomic_operations import Append, AppendMany
@@ -212,3 +215,29 @@ async def test_job_that_ignores_its_limit_keeps_its_entry_only_on_request(cluste
     async with jobs:
         await asyncio.sleep(14)
         assert await job.queue.status(id) == status
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_context_holds_off_a_stop_only_while_it_is_entered_and_left(is_async):
+    def note(work=None):
+        shields.append(running.is_shielded)
+
+    @contextlib.contextmanager
+    def context():
+        note()
+        yield
+        note()
+
+    def run():
+        with running.running():
+            finish(done(in_context(note, is_async, lambda: context)(None)))
+
+    shields, running = [], RunningJob("job", None, 30, Mock(), Mock())
+    contextvars.Context().run(run)
+    assert shields == [True, False, True]
+
+
+@pytest.mark.parametrize("kind", [contextlib.contextmanager, contextlib.asynccontextmanager])
+def test_context_that_was_called_already_is_refused(kind):
+    with pytest.raises(TypeError, match="without parentheses"):
+        Jobs(Cluster(FEATURE_LEVEL).process(), context=kind(lambda: None)())

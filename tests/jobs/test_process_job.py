@@ -3,6 +3,7 @@
 import asyncio
 import contextvars
 import math
+from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock, call
 
 import pytest
@@ -10,7 +11,9 @@ from msgspec.structs import replace
 
 from clusterconsensus.jobs import Jobs, orphaned_claims, process_job, time_limit
 from clusterconsensus.jobs.running_job import RunningJob
+from clusterconsensus.jobs.thread_stop import JobStopped
 from clusterconsensus.store.running.permit import Permit
+from tests.harness.waiting import until
 from tests.jobs.virtual_tasks import now
 from tests.store.virtual import at_levels
 
@@ -207,3 +210,20 @@ async def test_process_returns_its_claim_slot_before_the_job_runs(cluster, proce
     async with jobs:
         await asyncio.sleep(1)
         assert calls.mock_calls[-1] == call.give_back(b"q")
+
+
+def test_thread_that_was_reported_as_hanging_is_still_stopped(monkeypatch):
+    def work():
+        until(lambda: running.hangs)
+        running.is_shielded = False
+        until(lambda: False)
+
+    def run():
+        with running.running():
+            time_limit.TimeLimit(0.01, "late", stops=True, is_async=False).call(work)
+
+    monkeypatch.setattr(time_limit, "STAY_SECONDS", 0)
+    running = RunningJob("job", None, 30, Mock(), Mock(), is_shielded=True)
+    with ThreadPoolExecutor(1) as thread:
+        error = thread.submit(contextvars.Context().run, run).exception()
+    assert (str(error), type(error.__context__)) == ("late", JobStopped)

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from clusterconsensus.rate_limits import RESET_STEP, AsyncStorage, Storage
+from clusterconsensus.rate_limits import CHECK_SECONDS, RESET_STEP, AsyncStorage, Storage
 from clusterconsensus.store.model.operations import Put
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
@@ -81,3 +81,5 @@ def test_timeout_reaches_every_request_of_every_method():
                 with requests.with_timeout():
                     storage.incr("key", 600)
                     method(**{each: values[each] for each in inspect.signature(method).parameters})
+        assert storage.check()
+        assert requests[-1][1] == CHECK_SECONDS

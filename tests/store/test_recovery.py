@@ -7,11 +7,13 @@ import pytest
 
 from clusterconsensus import NoMasterError, ParticipantClosedError, ReadFailedError, WrongLoopError
 from clusterconsensus.store import WaitTimeoutError
+from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.lazy import LazyStore
 from clusterconsensus.store.model.atomic_operations import Claim
 from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.store.recipes import holders
+from clusterconsensus.store.recipes.map_replica import Absent
 from clusterconsensus.store.recipes.tick_claimer import UnfinishedTicks, unfinished
 from clusterconsensus.testing import TemporaryStore
 from tests.store.virtual import EPOCH, at_levels, hold, started, stop
@@ -223,3 +225,42 @@ async def test_child_task_sees_a_lock_after_many_others_were_released(cluster, m
         for _ in range(3):
             await hold(store.lock("inner"), 0)
         assert await asyncio.create_task(is_held())
+
+
+@at_levels(5)
+async def test_lease_can_be_started_again_after_a_failed_start(cluster):
+    store = cluster.process()
+    lease, store.is_partitioned = store.lease(60), True
+    with pytest.raises(NoMasterError):
+        await lease.start(timeout=1)
+    store.is_partitioned = False
+    assert (await lease.start()).alive
+
+
+@at_levels(5)
+async def test_claim_does_not_wait_beyond_its_timeout_for_an_imminent_tick(cluster):
+    store = cluster.process()
+    await asyncio.sleep(55)
+    with pytest.raises(WaitTimeoutError):
+        await hold(store.schedule("s", every=60).claim(timeout=0), 0)
+    assert store.now() < 56
+
+
+@at_levels(7)
+async def test_finish_succeeds_although_the_lease_for_the_next_entry_fails(cluster, monkeypatch):
+    async def job(entry):
+        with monkeypatch.context() as patch:
+            patch.setattr(Acquisition, "_keep", Mock(side_effect=NoMasterError("no renewal")))
+            results.append(await queue.finish(entry, "key", "done", revision=0))
+
+    queue, results = cluster.process().queue("q"), []
+    await queue.put("")
+    await stop(await started(queue.run(job)))
+    assert results == [True]
+
+
+@at_levels(5)
+async def test_mirror_hides_a_key_whose_deletion_another_thread_is_applying(cluster):
+    async with cluster.process().map("m", int).mirror() as mirror:
+        mirror.internals.replica.values["key"] = Absent.ABSENT
+        assert (mirror.get("key"), dict(mirror)) == (None, {})

@@ -7,9 +7,14 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from clusterconsensus import ConsensusError, OutcomeUnknownError, ReadFailedError
+from clusterconsensus import (
+    ConsensusError,
+    OutcomeUnknownError,
+    ParticipantClosedError,
+    ReadFailedError,
+)
 from clusterconsensus.store import line
-from clusterconsensus.store.caller.remote import watch_feed, watches
+from clusterconsensus.store.caller.remote import line_client, watch_feed, watches
 from clusterconsensus.store.caller.remote.batching import BatchedCall, Batcher
 from clusterconsensus.store.caller.remote.line_connections import LoopLine
 from clusterconsensus.store.model import limits
@@ -140,3 +145,10 @@ def test_response_on_a_line_after_its_timeout_is_ignored():
         assert b"timely" in await asking
 
     simulate(main)
+
+
+def test_write_on_a_line_has_an_unknown_outcome_if_its_client_closes_meanwhile(monkeypatch):
+    closed = AsyncMock(side_effect=ParticipantClosedError("the store is closed"))
+    monkeypatch.setattr(line_client, "enter_loop", closed)
+    with pytest.raises(OutcomeUnknownError, match="closed during the call"):
+        asyncio.run(line_client.LineClient._repeat(Mock(), Mock(), Mock(), 0))
