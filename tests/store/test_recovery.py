@@ -16,7 +16,7 @@ from clusterconsensus.store.recipes import holders
 from clusterconsensus.store.recipes.map_replica import Absent
 from clusterconsensus.store.recipes.tick_claimer import UnfinishedTicks, unfinished
 from clusterconsensus.testing import TemporaryStore
-from tests.store.virtual import EPOCH, at_levels, hold, started, stop
+from tests.store.virtual import EPOCH, at_levels, hold, lagging, started, stop
 
 
 @at_levels(5)
@@ -264,3 +264,15 @@ async def test_mirror_hides_a_key_whose_deletion_another_thread_is_applying(clus
     async with cluster.process().map("m", int).mirror() as mirror:
         mirror.internals.replica.values["key"] = Absent.ABSENT
         assert (mirror.get("key"), dict(mirror)) == (None, {})
+
+
+@at_levels(5)
+async def test_mirror_whose_watch_is_slightly_behind_does_not_reload(cluster):
+    values = cluster.process().map("m", int)
+    for key in range(40):
+        await values.set(str(key), key)
+    async with lagging(cluster, 0.09).map("m", int).mirror():
+        for key in range(40):
+            await values.delete(str(key))
+            await asyncio.sleep(0.09)
+    assert cluster.watches == 1

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import sys
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -152,3 +153,15 @@ def test_write_on_a_line_has_an_unknown_outcome_if_its_client_closes_meanwhile(m
     monkeypatch.setattr(line_client, "enter_loop", closed)
     with pytest.raises(OutcomeUnknownError, match="closed during the call"):
         asyncio.run(line_client.LineClient._repeat(Mock(), Mock(), Mock(), 0))
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")
+def test_concurrent_calls_share_a_batch_with_eager_tasks():
+    async def main():
+        loop, send = asyncio.get_running_loop(), AsyncMock(side_effect=lambda sent, _: sent)
+        loop.set_task_factory(asyncio.eager_task_factory)
+        batcher, payloads = Batcher(send, 8), [b"1", b"2"]
+        calls = [batcher.run(BatchedCall(each, False), loop.time() + 600) for each in payloads]
+        assert (await asyncio.gather(*calls), send.call_count) == (payloads, 1)
+
+    asyncio.run(main())
