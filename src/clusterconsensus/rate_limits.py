@@ -71,13 +71,17 @@ class _FailureLog:
         """Log why a lazy store's start has failed, or else that a call has timed out during it."""
         cause, self._timeout = error or self._timeout, None
         if cause is not None:
-            self.report(cause)
+            self._write(cause)
 
     def report(self, error: BaseException) -> None:
         """Log an error, unless one was logged within the last minute."""
         if isinstance(error, _StillStartingError):
             self._timeout = error  # the start's own error would be the better explanation
-        elif (now := time.monotonic()) - self._logged >= LOG_SECONDS:
+        else:
+            self._write(error)
+
+    def _write(self, error: BaseException) -> None:
+        if (now := time.monotonic()) - self._logged >= LOG_SECONDS:
             self._logged = now
             _log.warning("the rate limiter failed to use the store: %s", error)
 
