@@ -11,7 +11,7 @@ from tests.manual.pages import Page, stated_output, tabs
 from tests.patience import PATIENCE
 
 GUIDES = ["keys.md", "locks.md", "maps.md", "queues.md", "schedules.md"]
-ONE_FORM = {"django.md", "etcd.md", "lock-command.md", "simulation.md", "threads.md"}
+ONE_FORM = {"celery.md", "django.md", "etcd.md", "lock-command.md", "simulation.md", "threads.md"}
 """These guides begin with settings or a command, or describe the blocking interface itself."""
 OVERDUE = ".schedules/report", '{"rule": "0 3 * * * Europe/Berlin"}'
 
