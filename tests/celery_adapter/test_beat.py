@@ -10,7 +10,7 @@ from celery.exceptions import OperationalError
 from celery.schedules import crontab
 
 from clusterconsensus.errors import OutcomeUnknownError, SettingsError
-from clusterconsensus.store import QuotaExceededError
+from clusterconsensus.store import RequestTooLargeError
 from tests.celery_adapter.backend_support import application, fail_next
 from tests.error_table import example
 from tests.harness.commands import run_process
@@ -82,6 +82,12 @@ def test_first_start_and_last_run_survive_restarts(hosts):
     assert beat.schedule["a"].total_run_count == 3
 
 
+def test_crontab_is_sent_once_across_restarts(hosts):
+    for hosts.seconds in 0, 149, 150, 151, DAY, 3 * DAY, 3 * DAY + 1:
+        hosts.start(crontab(minute=0, hour=9), timezone="Asia/Tokyo")
+    assert hosts.sent == [150, 3 * DAY]
+
+
 def test_beat_writes_nothing_between_ticks_and_tolerates_a_small_skew(hosts, store, caplog):
     hosts.start(skew=lambda: 2)
     revision = store.range().revision
@@ -124,11 +130,11 @@ def test_clock_far_ahead_is_reported_and_the_remedy_works(hosts, store, caplog, 
 
 def test_error_of_one_entry_is_logged_and_retried(hosts, monkeypatch, caplog):
     beat = hosts.start(names="ab")
-    fail_next(monkeypatch, "put_if", QuotaExceededError("the store is full"))
+    fail_next(monkeypatch, "put_if", RequestTooLargeError("the key is too long"))
     hosts.run(60, beat)
     hosts.run(70, beat)
     assert hosts.sent == [60, 70]
-    assert "the store is full" in caplog.text
+    assert "the key is too long" in caplog.text
 
 
 def test_wrong_variable_ends_the_beat(hosts, monkeypatch):

@@ -10,7 +10,7 @@ from celery.app.task import Context
 from clusterconsensus.celery import backend, chords
 from clusterconsensus.celery.stores import get_store
 from clusterconsensus.errors import NoMasterError, OutcomeUnknownError
-from clusterconsensus.store import RequestTooLargeError
+from clusterconsensus.store import QuotaExceededError, RequestTooLargeError
 from tests.celery_adapter.backend_support import application, fail_next
 from tests.error_table import example
 from tests.harness.waiting import until
@@ -62,6 +62,15 @@ def workers(store, monkeypatch):
     with application(result_expires=60) as app:
         yield Workers(app)
     assert all(kv.key.startswith(b"celery/results/") for kv in store.range().kvs)
+
+
+def test_part_waits_for_room_although_its_result_is_dropped(workers, monkeypatch, caplog):
+    workers.start(1)
+    fail_next(monkeypatch, "put_if", QuotaExceededError("full"))
+    fail_next(monkeypatch, "transaction", QuotaExceededError("full"))
+    workers.finish(0)
+    assert workers.sent == [[0]]
+    assert "dropped the state 'SUCCESS' of 'celery/results/part0': full" in caplog.text
 
 
 def test_repeated_parts_count_once(workers):

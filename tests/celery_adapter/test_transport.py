@@ -15,7 +15,7 @@ from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 
 from clusterconsensus import sync
-from clusterconsensus.celery import exchanges, outages, stores, transport
+from clusterconsensus.celery import exchanges, stores, transport
 from clusterconsensus.errors import NoMasterError, OutcomeUnknownError, SessionExpiredError
 from clusterconsensus.store.model.operations import RevokeLease
 from tests.celery_adapter.broker_site import application
@@ -193,7 +193,7 @@ def test_task_and_control_command_can_be_sent_from_an_event_loop(app, read):
 
 def lose_claims(store):
     for claim in held(store):
-        outages.in_loop(lambda store, lease: store.change(RevokeLease(lease)), claim.lease)
+        stores.in_loop(lambda store, lease: store.change(RevokeLease(lease)), claim.lease)
 
 
 def test_messages_of_consumers_that_died_repeatedly_are_still_prefetched_together(app, store, read):
@@ -288,13 +288,16 @@ def test_purge_removes_waiting_and_delayed_tasks_of_its_queues_only(app, store, 
 def test_exchange_routes_by_the_bindings_of_other_connections(app, read, kind, bound, expected):
     readers = [read(Queue(name, Exchange("x", kind), bound)) for name in "pq"]
     with app.producer_or_acquire() as producer:
+        producer.maybe_declare(Exchange("x", kind))
         for key in ["axb", "b.a.b", "a.c", "a.b"]:
-            producer.publish("", key, exchange="x", headers={"task": key})
+            is_bound = kind == "fanout" or key in expected
+            with contextlib.nullcontext() if is_bound else pytest.raises(OperationalError):
+                producer.publish("", key, exchange="x", headers={"task": key})
     for reader in readers:
         assert reader.finish(len(expected)) == expected
 
 
-def test_deleted_queue_leaves_no_key_and_a_task_without_a_route_is_logged(app, store, caplog):
+def test_deleted_queue_leaves_no_key_and_a_task_without_a_route_is_refused(app, store):
     with app.connection_for_write() as connection:
         queue = Queue("q", Exchange("x"), "k")(connection)
         queue.declare()
@@ -302,9 +305,22 @@ def test_deleted_queue_leaves_no_key_and_a_task_without_a_route_is_logged(app, s
         queue.delete(if_empty=True)
         assert queue.queue_declare(passive=True).message_count == 1
         queue.delete()
-        connection.Producer().publish("", "k", exchange="x", headers={"task": "a"})
+        with pytest.raises(OperationalError, match="no queue is bound to 'x' with 'k'"):
+            connection.Producer().publish("", "k", exchange="x", headers={"task": "a"})
     assert keys(store) == []
-    assert "no queue is bound to 'x'" in caplog.text
+
+
+def test_broadcast_without_a_consumer_is_only_logged(app, store, caplog):
+    app.send_task("a", queue=Broadcast("nobody"))
+    assert "no queue is bound to 'nobody'" in caplog.text
+    assert keys(store) == []
+
+
+def test_purge_of_any_queue_removes_the_keys_of_cleared_delayed_tasks(app, store):
+    app.send_task("a", countdown=WEEK), app.send_task("b", countdown=WEEK, queue="kept")
+    store.queue("celery:celery").clear()
+    app.select_queues(["unused"])
+    assert (app.control.purge(), len(keys(store, "celery/delayed/"))) == (0, 1)
 
 
 def test_broadcast_reaches_each_consumer_and_leaves_no_key(app, store, read):
@@ -408,7 +424,7 @@ def test_kombu_sends_a_message_again_only_if_the_store_cannot_have_it(app, store
 
 
 def test_task_waits_for_the_store_and_resends_in_the_same_session(app, store, monkeypatch):
-    monkeypatch.setattr(outages, "OUTAGE_RETRY_SECONDS", 0)
+    monkeypatch.setattr(stores, "OUTAGE_RETRY_SECONDS", 0)
     monkeypatch.setattr(type(app), "current_worker_task", object())
     unknown, down = OutcomeUnknownError("timed out", 1), NoMasterError("no master")
     expired = SessionExpiredError("expired", 1)

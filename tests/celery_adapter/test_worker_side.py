@@ -12,7 +12,7 @@ from celery.worker import state
 from kombu import Exchange, Queue, uuid
 
 from clusterconsensus import NoMasterError
-from clusterconsensus.celery import backend, exchanges, outages, result_watch
+from clusterconsensus.celery import backend, exchanges, result_watch, stores
 from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.store.wire import Events
 from clusterconsensus.sync.wrapper import wrapped
@@ -115,8 +115,8 @@ async def test_events_without_a_listener_are_not_written(cluster):
 async def test_consumer_outlasts_an_outage_with_pauses_and_one_warning(cluster, caplog):
     store, fail = cluster.process(), Mock()
     attempt = Mock(side_effect=[NoMasterError("none"), NoMasterError("none"), asyncio.sleep(0, 7)])
-    assert (await outages.outlast(attempt, fail), fail.called) == (7, False)
-    assert store.now() == pytest.approx(2 * outages.OUTAGE_RETRY_SECONDS)
+    assert (await stores.outlast(attempt, fail), fail.called) == (7, False)
+    assert store.now() == pytest.approx(2 * stores.OUTAGE_RETRY_SECONDS)
     assert [each.levelname for each in caplog.records].count("WARNING") == 1
 
 

@@ -15,10 +15,10 @@ from celery.backends.base import KeyValueStoreBackend
 from celery.result import ResultSet
 
 from clusterconsensus.celery.chords import Chord
-from clusterconsensus.celery.outages import logger, request
 from clusterconsensus.celery.result_watch import watch_values
-from clusterconsensus.celery.stores import get_store
+from clusterconsensus.celery.stores import get_store, logger, request
 from clusterconsensus.errors import ConsensusError
+from clusterconsensus.store import QuotaExceededError
 from clusterconsensus.store.caller.arguments import ATTEMPT_SECONDS
 from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS, is_transient
 from clusterconsensus.store.model.keys import Text, encoded
@@ -34,8 +34,8 @@ MIN_CHORD_SECONDS = 24 * 3600
 LATE_RESULT_SECONDS = 3.0
 """The time after an outage in which a process above its time limit can still store its result."""
 
-_storing: ContextVar[str | None] = ContextVar("storing", default=None)
-"""The state that ``store_result`` is writing, which Celery does not pass to ``set``."""
+_storing: ContextVar[tuple[str, bool] | None] = ContextVar("storing", default=None)
+"""The state that ``store_result`` is writing, and whether for a worker. ``set`` is not told."""
 
 
 class Backend(KeyValueStoreBackend):
@@ -59,16 +59,25 @@ class Backend(KeyValueStoreBackend):
 
     def set(self, key: Text, value: Text) -> None:
         """Write a key that expires. A task's success is never overwritten."""
-        store, key, state = get_store(), PREFIX + encoded(key), _storing.get()
+        store, key = get_store(), PREFIX + encoded(key)
+        state, is_of_worker = _storing.get() or (None, False)
         expires = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
         ttl = self.prepare_expires(self.expires if expires is None else expires, float) or None
+        put_if = partial(store.put_if, key, value, ttl=ttl)
 
         def put() -> None:
             found = None if state == states.SUCCESS else store.entry(key)  # usually the only state
-            while found is None or self.decode(found.value)["status"] != states.SUCCESS:
-                if store.put_if(key, value, revision=found.mod_revision if found else 0, ttl=ttl):
-                    return
-                found = store.entry(key)
+            try:
+                while found is None or self.decode(found.value)["status"] != states.SUCCESS:
+                    if put_if(revision=found.mod_revision if found else 0):
+                        return
+                    found = store.entry(key)
+            except QuotaExceededError as error:
+                # A worker must drain a full store. It would stall if it waited for room, and an
+                # exception would end the worker, or leave the task unacknowledged.
+                if not is_of_worker:
+                    raise exceptions.BackendStoreError(str(error)) from error
+                logger.error("dropped the state %r of %r: %s", state, key.decode(), error)
 
         _call(put if state else partial(store.put, key, value, ttl=ttl), is_patient=bool(state))
 
@@ -87,7 +96,7 @@ class Backend(KeyValueStoreBackend):
 
     def store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
         """Store the state of a task, however long an outage lasts."""
-        token = _storing.set(state)
+        token = _storing.set((state, kwargs.get("request") is not None))
         try:
             return super().store_result(task_id, result, state, *args, **kwargs)
         finally:

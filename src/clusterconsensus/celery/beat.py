@@ -13,8 +13,7 @@ from typing import Any
 import msgspec
 from celery import beat
 
-from clusterconsensus.celery.outages import logger, request
-from clusterconsensus.celery.stores import get_store
+from clusterconsensus.celery.stores import get_store, logger, request
 from clusterconsensus.errors import SettingsError
 
 KEY_TTL = timedelta(days=35)

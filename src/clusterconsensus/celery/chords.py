@@ -10,12 +10,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from clusterconsensus.celery.outages import request
-from clusterconsensus.celery.stores import get_store
+from clusterconsensus.celery.stores import get_store, request
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store import KeyValue, LeaseNotFoundError
-from clusterconsensus.store.model.keys import prefix_end
-from clusterconsensus.store.model.layout import written_in
+from clusterconsensus.store.model.layout import end_of_directory, written_in
 from clusterconsensus.store.model.operations import Put, Range, RenewLease, RevokeLease
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 
@@ -47,7 +45,7 @@ class Chord:
         if (head := self._store.entry(self._key)) is None:
             return None
         key, counted = _key(head, name), (_key(head, "parts/"), _key(head, "added/"))
-        reads = [Range(each, prefix_end(each), count_only=True) for each in counted]
+        reads = [Range(each, end_of_directory(each), count_only=True) for each in counted]
         reads.append(Range(_key(head, "size")))
         try:
             put = Put(key, value, head.lease)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from clusterconsensus.celery.messages import Payload, decode, queue_name
-from clusterconsensus.celery.outages import logger, outlast
+from clusterconsensus.celery.stores import logger, outlast
 from clusterconsensus.store import BaseStore, Delete, Range
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.caller.waiting import Deadline, read_at_least

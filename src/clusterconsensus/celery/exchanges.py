@@ -19,8 +19,7 @@ from celery import current_app
 
 from clusterconsensus.celery import revocations
 from clusterconsensus.celery.messages import Payload, decode, encode, queue_name, seconds_until_due
-from clusterconsensus.celery.outages import in_loop, logger, request
-from clusterconsensus.celery.stores import get_store
+from clusterconsensus.celery.stores import get_store, in_loop, logger, request
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store import BaseStore, CompactedError
 from clusterconsensus.store.model.layout import QueueKeys, entry_name
@@ -93,15 +92,16 @@ def enqueue(queue: str, payload: Payload, priority: int) -> None:
             in_loop(revocations.apply_earlier_revocation, headers.get("id"))
 
 
-def route(exchange: str, routing_key: str, payload: Payload, priority: int) -> None:
-    """Send a message to the queues and listeners whose bindings match."""
+def route(exchange: str, routing_key: str, payload: Payload, priority: int) -> bool:
+    """Send a message to the queues and listeners that match. Return whether a task had none."""
     bindings = [each for each in in_loop(_bindings, exchange) if each.matches(routing_key)]
     for queue in {each.queue for each in bindings if not each.is_listener}:
         enqueue(queue, payload, priority)
     if any(each.is_listener for each in bindings):
         in_loop(_broadcast, exchange, [(routing_key, encode(payload))], is_idempotent=False)
-    if not bindings and "task" in payload["headers"]:
+    if is_dropped := not bindings and "task" in payload["headers"]:
         logger.warning("dropped a task: no queue is bound to %r with %r", exchange, routing_key)
+    return is_dropped
 
 
 async def listen(store: BaseStore, binding: Binding, after: int) -> AsyncIterator[Payload]:

@@ -6,7 +6,6 @@ lasts as long as a worker would remember it, and workers read these records when
 """
 
 from urllib.parse import quote, unquote
-from uuid import uuid4
 
 from celery.worker import state
 from kombu.utils.functional import maybe_list
@@ -26,7 +25,7 @@ def _tickets_of(task_id: object) -> str:
 
 def new_ticket(task_id: object, queue: str) -> str:
     """Return the key of a ticket, whose value must be the entry's id. Each retry has its own."""
-    return f"{_tickets_of(task_id)}{uuid4().hex}/{quote(queue)}"
+    return f"{_tickets_of(task_id)}{BaseStore.chance.getrandbits(64):x}/{quote(queue)}"
 
 
 async def record_revocation(store: BaseStore, command: object) -> None:

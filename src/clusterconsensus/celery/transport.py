@@ -27,8 +27,7 @@ from clusterconsensus.celery import exchanges, revocations
 from clusterconsensus.celery.claims import LEASE_SECONDS, Claims, Feed
 from clusterconsensus.celery.exchanges import Binding
 from clusterconsensus.celery.messages import Payload, encode, queue_name
-from clusterconsensus.celery.outages import UnavailableError, in_loop, outlast, request
-from clusterconsensus.celery.stores import get_store
+from clusterconsensus.celery.stores import UnavailableError, get_store, in_loop, outlast, request
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.model.atomic_operations import Applied, PutExpiring, Verdict
 from clusterconsensus.store.recipes.lease_guard import obtain
@@ -152,13 +151,14 @@ class Channel(virtual.Channel):
                 mime = message["content-type"]
                 command = loads(message["body"], mime, message["content-encoding"], accept=[mime])
                 in_loop(revocations.record_revocation, command)
-            exchanges.route(exchange, routing_key, message, priority)
+            is_dropped = exchanges.route(exchange, routing_key, message, priority)
+            # An undeclared exchange may be that of a ``Broadcast``, which needs no consumer.
+            if is_dropped and self.typeof(exchange, default="fanout").type != "fanout":
+                raise OperationalError(f"no queue is bound to {exchange!r} with {routing_key!r}")
 
     # -- consuming
 
-    def basic_qos(
-        self, prefetch_size: int = 0, prefetch_count: int = 0, *_: Any, **__: Any
-    ) -> None:
+    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, *_: Any) -> None:
         in_loop(self._claims.set_limit, prefetch_count)
 
     def basic_consume(
@@ -266,12 +266,10 @@ class Transport(virtual.Transport):
         self._sockets = ()
 
     def notify(self, error: BaseException | None) -> None:
-        """From the store's event loop, wake the draining thread, which raises ``error``."""
-        self._error = self._error or error
+        """From any thread, wake the draining thread, which raises ``error``."""
+        if error and not self._error:
+            self._error = error
         self._arrival.set()
-        self._wake_hub()
-
-    def _wake_hub(self) -> None:
         with contextlib.suppress(IndexError, OSError):  # there is no hub, or it will wake anyway
             self._sockets[1].send(b".")
 
@@ -298,4 +296,4 @@ class Transport(virtual.Transport):
     def _on_readable(self) -> None:
         self._sockets[0].recv(4096)
         if self._deliver_one():  # only one, because the solo pool acknowledges between the calls
-            self._wake_hub()
+            self.notify(None)
