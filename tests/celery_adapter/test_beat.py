@@ -9,7 +9,7 @@ from celery.beat import Service
 from celery.exceptions import OperationalError
 from celery.schedules import crontab
 
-from clusterconsensus.errors import OutcomeUnknownError, SettingsError
+from clusterconsensus.errors import OutcomeUnknownError, SettingsError, StorageError
 from clusterconsensus.store import RequestTooLargeError
 from tests.celery_adapter.backend_support import application, fail_next
 from tests.error_table import example
@@ -137,8 +137,9 @@ def test_error_of_one_entry_is_logged_and_retried(hosts, monkeypatch, caplog):
     assert "the key is too long" in caplog.text
 
 
-def test_wrong_variable_ends_the_beat(hosts, monkeypatch):
-    fail_next(monkeypatch, "entry", SettingsError("the variable"))
+@pytest.mark.parametrize("error", [SettingsError, StorageError])
+def test_wrong_variable_ends_the_beat(hosts, monkeypatch, error):
+    fail_next(monkeypatch, "entry", error("the variable"))
     with pytest.raises(OperationalError, match="the variable"):
         hosts.start()
 

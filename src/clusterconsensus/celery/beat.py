@@ -14,7 +14,7 @@ import msgspec
 from celery import beat
 
 from clusterconsensus.celery.stores import get_store, logger, request
-from clusterconsensus.errors import SettingsError
+from clusterconsensus.errors import SettingsError, StorageError, WrongClusterError
 
 KEY_TTL = timedelta(days=35)
 """The key of a removed entry expires. The others are written again after ``REFRESH``."""
@@ -59,8 +59,8 @@ class Scheduler(beat.Scheduler):
             if known is not entry or not now < when <= now + MAX_WAIT_SECONDS:
                 try:
                     when = now + min(self._visit(entry), MAX_WAIT_SECONDS)
-                except Exception as error:
-                    if isinstance(error.__cause__, SettingsError):
+                except Exception as exc:
+                    if isinstance(exc.__cause__, SettingsError | StorageError | WrongClusterError):
                         raise
                     logger.exception("beat failed to schedule %r", name)
                     when = now + RETRY_SECONDS
