@@ -3,6 +3,7 @@
 import random
 import sys
 from datetime import UTC, datetime, timedelta
+from importlib.util import find_spec
 
 import pytest
 from celery.beat import Service
@@ -160,6 +161,10 @@ def test_backend_without_expiry_gets_its_cleanup(hosts, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(
+    sys.version_info >= (3, 12) and not find_spec("django_celery_beat"),
+    reason="the test extras install django-celery-beat only on Python 3.11",
+)
 def test_database_schedulers_send_periodic_and_one_off_tasks_once():
     command = [sys.executable, "-m", "tests.celery_adapter.django_beats"]
     done = run_process(command, cwd=ROOT, capture_output=True, text=True)
