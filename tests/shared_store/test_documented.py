@@ -89,7 +89,7 @@ def test_expiring_key_and_rate_limit(store):
     def is_allowed():
         return run(example("A rate limit", 1), store=store, user="ada")["allowed"]
 
-    assert run(example("Sessions and caches", 4), store=store)["quotes"].get(["EUR"]) == {}
+    assert run(example("Sessions and caches", 5), store=store)["quotes"].get(["EUR"]) == {}
     assert [is_allowed() for _ in range(101)] == [True] * 100 + [False]
     assert store.get("session/42") == b"ada"
     store.expire_leases()
