@@ -3,6 +3,7 @@
 import contextlib
 import sys
 import threading
+from importlib import import_module
 
 import pytest
 
@@ -96,6 +97,7 @@ def test_interrupted_watch_is_closed(monkeypatch):
 
 @pytest.mark.slow
 def test_client_works_after_an_interrupted_first_call(tmp_path):
+    import_module("celery.signals")  # the first call then also takes one of its locks
     with served(tmp_path) as (_, address):
         client = sync.StoreClient([address])
 

@@ -37,6 +37,12 @@ class ExitHook:
             multiprocessing.util.register_after_fork(self, ExitHook._follow_process_target)
         if multiprocessing.parent_process() is not None:
             self._follow_process_target()
+
+    def install_for_celery(self) -> None:
+        """Cover the exit of a Celery child. The caller must not be the main thread.
+
+        From Python 3.14 on, a signal handler's exception there could leave Celery's lock held.
+        """
         if (celery := sys.modules.get("celery.signals")) is not None:
             # Move to the end, so that the application's receivers can still make calls.
             celery.worker_process_shutdown.disconnect(self._on_celery_shutdown)
