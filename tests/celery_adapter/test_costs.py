@@ -1,4 +1,4 @@
-"""What Celery costs the store and its workers: log entries, keys, threads and memory."""
+"""The costs of Celery for the store and its workers: log entries, keys, threads and memory."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""What the broker and the backend do within a worker, tested without a worker's process."""
+"""The broker and the backend within a worker, tested without a worker's process."""
 
 import asyncio
 import contextlib

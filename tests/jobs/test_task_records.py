@@ -1,4 +1,4 @@
-"""What a task's record shows, and how it follows the changes of its queue."""
+"""The fields of a task's record, and how they follow the changes of its queue."""
 
 import asyncio
 import contextlib
