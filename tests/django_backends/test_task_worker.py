@@ -478,11 +478,20 @@ def test_discovered_queue_gets_its_turn_although_each_process_runs_one_task(site
     assert site.logged("running schedule") == site.logged("ERROR") == 0
 
 
+# On Python 3.11, patching in settings.py deadlocks Django's import of that module.
+MANAGE_UNDER_GEVENT = """
+from gevent import monkey
+monkey.patch_all()
+from django.core.management import execute_from_command_line
+execute_from_command_line()
+"""
+
+
 @pytest.mark.slow
 def test_worker_under_gevent_is_refused(site):
-    patch = "from gevent import monkey\nmonkey.patch_all()"
-    site.write("settings.py", "\n".join([patch, *site.lines("settings.py")]))
-    assert worker(site, "--processes", "2").wait(PATIENCE) == 1
+    site.write("manage.py", MANAGE_UNDER_GEVENT)
+    process = site.python("manage.py", "clusterconsensus_worker", "--processes", "2")
+    assert process.wait(PATIENCE) == 1
     assert site.logged("skip patch_all() in the worker") == 1
 
 
