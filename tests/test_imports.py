@@ -60,6 +60,12 @@ def test_kv_commands_load_no_member_code_and_no_slow_package(tmp_path):
     assert not loaded & (MEMBER_ONLY | SLOW_PACKAGES)
 
 
+@pytest.mark.slow
+def test_store_command_loads_no_jobs_and_no_participant():
+    loaded = modules_after("import clusterconsensus.cli.commands.store")
+    assert not loaded & {"clusterconsensus.jobs", "clusterconsensus.participant"}
+
+
 def test_submodules_are_attributes_without_an_explicit_import():
     names = ["settings", "consensus.types", "runtime.status", "storage.files", "transport.tcp"]
     loaded = modules_after("import clusterconsensus as c; " + "; ".join(f"c.{n}" for n in names))

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+import msgspec
 from rich.table import Table
 
 from clusterconsensus.cli.tables import plain_table, plain_text
-from clusterconsensus.cli.task_rows import TaskRow
 from clusterconsensus.listings import (
     DeadLetterRow,
     LeaseRow,
@@ -34,6 +34,21 @@ NUMERIC = {
     "ttl",
     "left",
 }
+
+
+class TaskRow(msgspec.Struct):
+    """One task, with the store's name of its queue. Times are seconds since the epoch."""
+
+    id: str
+    name: str
+    queue: str
+    status: str
+    tries: int
+    enqueued_at: float
+    started_at: float | None
+    finished_at: float | None
+    error: str | None
+    progress: Any
 
 
 def _lock(row: LockRow, now: float) -> Lines:

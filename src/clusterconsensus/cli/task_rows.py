@@ -3,32 +3,15 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 from urllib.parse import unquote_to_bytes
 
-import msgspec
-
+from clusterconsensus.cli.store_tables import TaskRow
 from clusterconsensus.jobs.tasks.listing import TaskPage, queue_names
 from clusterconsensus.jobs.tasks.records import STATUSES, Record
 from clusterconsensus.listings import Listing, display
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.model.tickets import TASK_QUEUES
 from clusterconsensus.util.printable import printable
-
-
-class TaskRow(msgspec.Struct):
-    """One task, with the store's name of its queue. Times are seconds since the epoch."""
-
-    id: str
-    name: str
-    queue: str
-    status: str
-    tries: int
-    enqueued_at: float
-    started_at: float | None
-    finished_at: float | None
-    error: str | None
-    progress: Any
 
 
 async def list_tasks(store: StoreClient, page: TaskPage, queue: bytes | None) -> Listing[TaskRow]:
