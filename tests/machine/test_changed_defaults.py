@@ -2,7 +2,7 @@
 
 import sys
 from asyncio import run
-from itertools import count
+from itertools import count, permutations
 from types import ModuleType
 
 import msgspec
@@ -25,7 +25,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, NamedTuple, TypedDict
+from typing import Any, NamedTuple, NotRequired, TypedDict, TypeVar
 from pydantic import BaseModel, Field, field_validator, model_validator
 from clusterconsensus import Machine
 
@@ -59,9 +59,11 @@ KINDS = {
     "attrs": ("@attrs.frozen\nclass Order", "attrs.Factory(factory)"),
     "model": ("class Order(BaseModel)", "Field(default_factory=factory)"),
     "tuple": ("class Order(NamedTuple)", "None"),
+    "dict": ("class Order(TypedDict)", "None"),
 }
-RECORDS = [kind for kind in KINDS if kind != "tuple"]
+RECORDS = [kind for kind in KINDS if kind not in ("tuple", "dict")]
 ORDER = {"name": "x"}
+OMITTED = object()
 CHANGED = ("int = 5", "int = 3")
 
 
@@ -89,11 +91,16 @@ def guard_of(app):
     return Guard(app.Shop(), lambda session: False)
 
 
-def applied(receiver, member, given):
-    """Return the result on a member of a call that another has received."""
-    data = screen(receiver.Shop(), CODEC, CODEC.encode_change(["show", [given], {}]))
+def applied(receiver, member, given, *, is_recorded=True):
+    """Return the result on a member of a call that another has received.
+
+    Without ``is_recorded``, the call has only its signature, as in a log of 0.9.0.
+    """
+    args = [] if given is OMITTED else [given]
+    data = screen(receiver.Shop(), CODEC, CODEC.encode_change(["show", args, {}]))
     method = base.method_of(receiver.Shop, "show")
-    signatures = msgspec.msgpack.encode(dict(signatures_of("show", method)))
+    items = signatures_of("show", method)
+    signatures = msgspec.msgpack.encode(dict(items if is_recorded else items[:1]))
     guard = guard_of(member)
     guard.check_call(CODEC.decode_change(data), signatures, FEATURE_LEVEL, 1, False)
     return guard.apply(CODEC.decode_change(data), Context(1, 0, 5.0, 1), signatures, verify=True)
@@ -198,6 +205,7 @@ def test_hook_sees_the_default_of_the_receiver(define, kind, hook):
         ("dataclass", "Sequence[int] = ()", "Sequence[int] = made(lambda: [1])", ""),
         ("dataclass", *(f"Sequence[int] = made(lambda: ({n},))" for n in ("LOW", "HIGH")), ""),
         ("struct", *(f"dict = made(lambda: defaultdict(int, a={n}))" for n in (1, 2)), ""),
+        ("struct", *(f"dict = made(lambda: defaultdict(lambda: {n}))" for n in (0, 1)), ""),
         ("struct", "Any = msgspec.UNSET", "Any = None", ""),
         ("struct", *(f"deque = made(lambda: deque([1], {n}))" for n in (2, 3)), ""),
         ("struct", *(f"defaultdict = made(lambda: defaultdict({f}))" for f in ("int", "list")), ""),
@@ -301,6 +309,15 @@ class Cart:
 """
 
 
+def test_default_record_can_gain_and_lose_a_bounded_deque(define):
+    second = "first: deque[int] = made(lambda: deque(maxlen=1))"
+    none = HISTORY.replace("last:", "# last:").format("size: int = 1")
+    one, two = HISTORY.format("size: int = 1"), HISTORY.format("size: int = 1; " + second)
+    apps = [define("dataclass", "int", each, "Cart") for each in (none, one, two)]
+    for receiver, member in permutations(apps, 2):
+        assert applied(receiver, member, {}) == applied(member, member, {})
+
+
 def test_default_record_with_a_bounded_deque_can_gain_and_lose_a_field(define):
     old, new, changed = (
         define("dataclass", "int", HISTORY.format(field), "Cart")
@@ -312,11 +329,86 @@ def test_default_record_with_a_bounded_deque_can_gain_and_lose_a_field(define):
         applied(new, changed, {})
 
 
-def test_new_field_does_not_inherit_the_default_that_another_record_had(define):
+def with_moved_field(define, inner, outer):
     cart = "\nclass Cart(msgspec.Struct):\n    order: Order"
-    old = define("struct", "int = 1", "    tags: list[str] = made(list[str])" + cart, "Cart")
-    new = define("struct", "int = 1", cart + "\n    tags: int = 0", "Cart")
+    return (
+        define("struct", "int = 1", f"    tags: {inner}{cart}", "Cart"),
+        define("struct", "int = 1", f"{cart}\n    tags: {outer}", "Cart"),
+    )
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+@pytest.mark.parametrize("constant", ["int = 0", "list = made(lambda: [1])"])
+def test_new_field_does_not_inherit_the_default_of_another_record(define, constant, is_recorded):
+    empty, given = "list[str] = made(list[str])", {"order": ORDER}
+    outwards = with_moved_field(define, empty, constant)
+    inwards = reversed(with_moved_field(define, constant, empty))
+    for old, new in (outwards, inwards):
+        assert applied(old, new, given, is_recorded=is_recorded) == applied(new, new, given)
+
+
+def test_constant_that_both_moves_and_changes_is_refused(define):
+    for old, new in permutations(with_moved_field(define, *CHANGED)):
+        with pytest.raises(ReplayError, match=STEPS):
+            applied(old, new, {"order": ORDER})
+
+
+def test_field_can_move_out_of_a_removed_record(define):
+    cart = "    tags: list[str] = made(list[str])\nclass Cart(msgspec.Struct):\n    order: Order"
+    old = define("struct", "int = 1", cart, "Cart")
+    cart = "class Cart(msgspec.Struct):\n    order: Order\n    tags: int = 0"
+    new = define("struct", "int = 1", cart, "Cart", name="Sale")
     assert applied(old, new, {"order": ORDER}) == applied(new, new, {"order": ORDER})
+
+
+@pytest.mark.parametrize("before", ["list = made(list[int])", "bool = made(bool)"])
+def test_empty_default_that_was_not_recorded_is_not_replaced(define, before):
+    after = "list = made(lambda: [1])" if "list" in before else "bool = True"
+    with pytest.raises(ReplayError, match=STEPS):
+        applied(define("struct", before), define("struct", after), ORDER, is_recorded=False)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "default", "plain", "is_recorded"),
+    [
+        ("int", "5", 5, False),
+        ("str | None", "None", None, False),
+        ("bool", "True", True, True),
+        ("list[str]", "made(list[str])", [], True),
+    ],
+)
+def test_optional_key_can_become_a_field(define, annotation, default, plain, is_recorded):
+    old = define("dict", f"'NotRequired[{annotation}]'")
+    new = define("dataclass", f"{annotation} = {default}")
+    assert applied(old, new, ORDER, is_recorded=is_recorded) == applied(new, new, ORDER)
+    assert applied(new, old, ORDER) == applied(old, old, ORDER | {"value": plain})
+
+
+@pytest.mark.parametrize("other", ["defaultdict(ZERO)", "defaultdict(UNKNOWN)", "Counter()"])
+def test_defaultdict_can_get_an_equivalent_factory(define, other):
+    more = "ZERO, UNKNOWN = lambda: 0, lambda: abs(0)"
+    values = [f"dict = made(lambda: {each})" for each in ("defaultdict(int)", other)]
+    for old, new in permutations(define("struct", each, more) for each in values):
+        assert applied(old, new, ORDER) == applied(new, new, ORDER)
+
+
+@pytest.mark.parametrize("kind", ["dataclass", "struct", "model"])
+def test_record_that_bounds_a_type_variable_gets_the_default_of_the_receiver(define, kind):
+    old, new = (define(kind, each, "T = TypeVar('T', bound=Order)", "list[T]") for each in CHANGED)
+    assert_agree(old, new, [ORDER])
+
+
+@pytest.mark.parametrize("taken", ["Path = Path('{}')", "deque[str] = deque('{}')"])
+def test_parameter_gets_the_path_or_deque_of_the_receiver(define, taken):
+    old, new = (define("struct", "int", taken=taken.format(each)) for each in "ab")
+    assert_agree(old, new, OMITTED)
+    assert applied(old, new, OMITTED, is_recorded=False) == applied(new, new, OMITTED)
+
+
+@pytest.mark.parametrize("taken", ["Path = Path('{}'), /", "int = Path('{}')"])
+def test_local_path_that_cannot_be_passed_is_not_refused(define, taken):
+    one, other = (define("struct", "int", taken=taken.format(each)) for each in "ab")
+    assert applied(one, other, OMITTED) == applied(other, other, OMITTED)
 
 
 PARSES = """

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from copy import deepcopy
-from typing import Any
+from typing import Any, is_typeddict
 
 import msgspec
 
@@ -18,7 +18,13 @@ from clusterconsensus.codec.canonical import force_setattr
 from clusterconsensus.codec.models import convert
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import has_hook, is_model, omits_defaults
-from clusterconsensus.machine.calls.recorded_defaults import Default, Defaults, default_of, rebuild
+from clusterconsensus.machine.calls.recorded_defaults import (
+    ABSENT,
+    Default,
+    Defaults,
+    default_of,
+    rebuild,
+)
 from clusterconsensus.machine.calls.sameness import (
     attributes,
     encode_value,
@@ -26,10 +32,12 @@ from clusterconsensus.machine.calls.sameness import (
     is_same,
     parts,
 )
-from clusterconsensus.machine.fields import Field
+from clusterconsensus.machine.fields import Field, Fields, Records, record_fields
 from clusterconsensus.machine.snapshots.evolution import Adapter, as_array, changed_default
 from clusterconsensus.machine.snapshots.slots import Record, Slot
 from clusterconsensus.machine.snapshots.writer import Writer
+
+_EMPTY = (encode_value([]), encode_value({}), encode_value(False))
 
 _decode = msgspec.msgpack.Decoder().decode
 
@@ -75,6 +83,8 @@ class CallAdapter(Adapter):
                 self.refusal = changed_default(record, key)
                 if omits_defaults(record.kind) and default.data and not default.options:
                     data = data | {key: _decode(default.data)}  # the caller may have given it
+                elif is_typeddict(record.kind) and (default.is_exact or key in self._written):
+                    data = data | ({key: _decode(default.data)} if default.data else {})
                 elif default.is_exact:
                     changed[key] = default.data
                 else:
@@ -145,31 +155,82 @@ class CallAdapter(Adapter):
             return [each for name, each in defaults if name not in common]  # it may be renamed
 
         old, new = candidates(before), candidates(now)
-        if old == new or all(self._is_current(each, field) for each in old):
+        if old == new or all(each == ABSENT or self._is_current(each, field) for each in old):
             return None
+        is_moved = _may_have_moved(record.name, field.key, self._writer.fields, self._own)
+        if is_moved and record.name not in common:
+            return self._change_in_signature(record, field)
         return old[0] if len(set(old)) == 1 else Default()
 
     def _is_current(self, old: Default, field: Field) -> bool:
         """Return whether a default is this version's, apart from added and removed fields."""
-        own, data = default_of(field), old.data
-        if own.options and data != own.data:
+        own, data = default_of(field, is_constant=bool(old.options)), old.data
+        if old.options and data != own.data:
             with suppress(Exception):  # validators may raise anything
                 adapter = Adapter(self._writer, field.annotation)
                 adapted = adapter.adapt(_decode(data), field.annotation)
-                adapter.check()
                 data = encode_value(convert(adapted, field.annotation))
-        return (data, old.options) == (own.data, own.options)
+        results = zip(self._options(old, bytes), self._options(own, bytes), strict=False)
+        if any(before and now and _decode(before) != _decode(now) for before, now in results):
+            return False
+        return data == own.data and self._options(old, int) == self._options(own, int)
+
+    def _options(self, default: Default, kind: type) -> list[Any]:
+        """Return the options of one type, for the fields that both versions have."""
+        common = {"", *self._writer.fields} & {"", *self._own}
+        return [each for key, each in default.options if key in common and type(each) is kind]
 
     def _change_in_signature(self, record: Record, field: Field) -> Default | None:
         writer = self._writer
         if not (found := writer.changed_defaults(record, field)):
             return None
         is_only = len(writer.fields.get(field.key, ())) == 1 and not writer.surplus(field.key)
-        is_certain = is_only or record.name in writer.records
+        is_moved = _may_have_moved(record.name, field.key, writer.fields, self._own)
+        is_certain = (is_only and not is_moved) or record.name in writer.records
         # Releases up to 0.9.0 did not record whether a default is exact, so judge by the new one.
         own = default_of(field)
         is_exact = is_certain and (own.is_exact or not own.data)
         return Default(found[0], is_exact) if len(found) == 1 else Default()
+
+
+def lost_defaults(fields: Fields, records: Records, kinds: list[Any], own: Defaults) -> Defaults:
+    """Return, as unknown, the defaults that a signature of 0.9.0 lacks and that have changed.
+
+    That release left out ``list[str]`` and other empty defaults, and named all other constants.
+    """
+    lost: Defaults = {}
+    for kind in kinds:
+        for field in record_fields(kind) or ():
+            name, key = kind.__name__, field.key
+            is_only = fields.get(key) == [b""] and len(own[key]) == 1
+            is_lost = is_only and not any(each.get(key) for each in records.values())
+            if is_lost and _could_be_empty(field) and not _may_have_moved(name, key, fields, own):
+                lost[key] = [(name, Default())]
+    return lost
+
+
+def _could_be_empty(field: Field) -> bool:
+    """Return whether a field accepts an empty value, but has another constant as its default."""
+    for empty in _EMPTY if field.full_default not in (b"", *_EMPTY) else ():
+        with suppress(Exception):  # validators may raise anything
+            if encode_value(convert(_decode(empty), field.annotation)) == empty:
+                return True
+    return False
+
+
+def _may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
+    """Return whether a field of the named record may belong to another in a signature.
+
+    A signature names no records, but it lists their fields in order.
+    """
+
+    def preceding_record(keys: list[str]) -> str:
+        common = [each for each in keys[: keys.index(key)] if each in written and each in own]
+        return own[common[-1] if common else next(iter(own))][0][0]
+
+    if key not in written or key not in own:
+        return False
+    return preceding_record([*written]) not in (name, preceding_record([*own]))
 
 
 def _build(record: Record, data: Data, defaults: dict[str, bytes]) -> Any:

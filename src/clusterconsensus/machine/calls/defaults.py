@@ -31,8 +31,8 @@ from clusterconsensus.machine.calls.methods import CODEC_ERRORS, Arguments, Meth
 from clusterconsensus.machine.calls.recorded_defaults import (
     TIMES_AND_IDS,
     constant_of,
+    has_option,
     must_log,
-    options_in,
 )
 from clusterconsensus.machine.calls.sameness import (
     attributes,
@@ -89,7 +89,7 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
 
     def can_log_complete(is_equal: Comparison) -> bool:
         with suppress(Exception):  # validators may raise anything
-            return not options_in(wanted) and is_equal(arrived(complete), wanted)
+            return not has_option(wanted) and is_equal(arrived(complete), wanted)
         return False
 
     filler, wanted = _Filler(is_as_sent), ((None, *bound[0][1:]), bound[1])

@@ -30,10 +30,11 @@ from clusterconsensus.codec.records import is_model
 from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.errors import ApplyError
 from clusterconsensus.levels import COLLECTIONS_LEVEL, EXACT_RESULTS_LEVEL
-from clusterconsensus.machine.calls.changed_defaults import CallAdapter
-from clusterconsensus.machine.calls.recorded_defaults import Default, Defaults, defaults_in
+from clusterconsensus.machine.calls.changed_defaults import CallAdapter, lost_defaults
+from clusterconsensus.machine.calls.recorded_defaults import Defaults, default_of, defaults_in
 from clusterconsensus.machine.calls.results import loose_defaults, with_fields, with_level_4_fields
 from clusterconsensus.machine.fields import (
+    Field,
     Fields,
     Records,
     encode_default,
@@ -53,7 +54,8 @@ CODEC_ERRORS = (*DECODE_ERRORS, OverflowError, RecursionError)
 QUERY_MARK = "_clusterconsensus_query"
 """The attribute of a function that is marked with ``@query``."""
 
-_MAY_BE_EMPTY = (b"", encode([]), encode({}), encode(False))
+_PARAMETERS = "()"
+"""The key in ``Defaults`` of the parameters whose default a signature lacks, such as a path."""
 
 _decode = msgspec.msgpack.Decoder().decode
 
@@ -149,7 +151,7 @@ class Method:
         self._returns_plain_data = any(map(_needs_plain_data, returned))
         self._returns_collections = any_collection(returned)
         self._has_collections = has_collections
-        taken = types_in(*self.annotations.values())
+        taken = self._taken = types_in(*self.annotations.values())
         self.takes_collections = any_collection(taken)
         # The arguments of a generic base class are not among these types.
         self.takes_defaults = TypeVar in map(type, taken) or any(
@@ -184,9 +186,12 @@ class Method:
         self.own_signatures = (self.encoded_signature, msgspec.msgpack.encode(self.signature))
         """The encodings that this version of the method has in the log."""
         self._defaults, self.recorded_defaults = defaults_in(*self.annotations.values())
+        for each in parameters:
+            if each.default is not each.empty and each.name not in self.signature.defaults:
+                self._record_default(each, self.annotations.get(each.name, Any))
         self.encoded_defaults = encode(self.recorded_defaults) if self.recorded_defaults else b""
         """The defaults that are logged beside the signature, which does not describe them."""
-        self._takes_models = any(map(is_model, taken))
+        self._takes_models = any(map(is_model, types_in(*taken, with_bounds=True)))
         self._positional_types = [self.annotations.get(name) for name in self.signature.positional]
         self._simple_counts = set()
         """The numbers of positional arguments that make a valid call by themselves."""
@@ -195,9 +200,16 @@ class Method:
                 self._python.bind(None, *range(count))
                 self._simple_counts.add(count)
 
+    def _record_default(self, parameter: inspect.Parameter, annotation: Any) -> None:
+        """Record a default if any version can pass it by name. A record's fields may change."""
+        default = default_of(Field("", "", annotation, b"", plain_default=parameter.default))
+        has_name = parameter.kind is not parameter.POSITIONAL_ONLY
+        if default.is_exact and has_name and not fields_in(annotation):
+            self.recorded_defaults.setdefault(_PARAMETERS, []).append((parameter.name, default))
+
     def _detailed_signature(self) -> Signature:
         arguments = GenericAlias(tuple, tuple(self.annotations.values()))
-        records = self._records = records_in(arguments, full_defaults=True)
+        records = records_in(arguments, full_defaults=True)
         has_arrays = any(
             getattr(getattr(kind, "__struct_config__", None), "array_like", False)
             for kind in types_in(arguments)
@@ -262,6 +274,9 @@ class Method:
             TypeError, msgspec.ValidationError: the call would fail or change its meaning.
         """
         check_order(written, self.signature, len(args))
+        own = dict(self.recorded_defaults.get(_PARAMETERS, ()))
+        other = {key: old.data for key, old in defaults.get(_PARAMETERS, ()) if old != own.get(key)}
+        written = msgspec.structs.replace(written, defaults=written.defaults | other)
         named = {**named, **self.changed_defaults(written, args, named)}
         adapter = self._adapter_for(written, defaults)
         bound = self._bind_plain(adapter, machine, args, named)
@@ -307,18 +322,8 @@ class Method:
             raise adapter.refusal
 
     def lost_defaults(self, written: DetailedSignature) -> Defaults:
-        """Return, as unknown, the defaults that a signature of 0.9.0 lacks and that have changed.
-
-        That release left out ``list[str]`` and other empty defaults, and named all other constants.
-        """
-        lost: Defaults = {}
-        for name, fields in self._records.items():
-            for key, default in fields.items():
-                before = [each.get(key) for each in written.arguments.values()]
-                is_only = written.fields.get(key) == [b""] and len(self._defaults[key]) == 1
-                if is_only and not any(before) and default not in _MAY_BE_EMPTY:
-                    lost[key] = [(name, Default())]
-        return lost
+        """Return the changed defaults that a signature of 0.9.0 lacks."""
+        return lost_defaults(written.fields, written.arguments, self._taken, self._defaults)
 
     def _adapter_for(self, written: Signature, defaults: Defaults) -> CallAdapter:
         records = written.arguments if isinstance(written, DetailedSignature) else None
