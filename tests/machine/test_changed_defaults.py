@@ -205,7 +205,6 @@ def test_hook_sees_the_default_of_the_receiver(define, kind, hook):
         ("dataclass", "Sequence[int] = ()", "Sequence[int] = made(lambda: [1])", ""),
         ("dataclass", *(f"Sequence[int] = made(lambda: ({n},))" for n in ("LOW", "HIGH")), ""),
         ("struct", *(f"dict = made(lambda: defaultdict(int, a={n}))" for n in (1, 2)), ""),
-        ("struct", *(f"dict = made(lambda: defaultdict(lambda: {n}))" for n in (0, 1)), ""),
         ("struct", "Any = msgspec.UNSET", "Any = None", ""),
         ("struct", *(f"deque = made(lambda: deque([1], {n}))" for n in (2, 3)), ""),
         ("struct", *(f"defaultdict = made(lambda: defaultdict({f}))" for f in ("int", "list")), ""),
@@ -382,6 +381,12 @@ def test_optional_key_can_become_a_field(define, annotation, default, plain, is_
     new = define("dataclass", f"{annotation} = {default}")
     assert applied(old, new, ORDER, is_recorded=is_recorded) == applied(new, new, ORDER)
     assert applied(new, old, ORDER) == applied(old, old, ORDER | {"value": plain})
+
+
+def test_defaultdict_whose_factory_returns_another_value_is_refused(define):
+    old, new = (define("struct", f"dict = made(lambda: defaultdict(lambda: {n}))") for n in (0, 1))
+    with pytest.raises(ReplayError, match=STEPS):
+        applied(old, new, ORDER)
 
 
 @pytest.mark.parametrize("other", ["defaultdict(ZERO)", "defaultdict(UNKNOWN)", "Counter()"])
