@@ -3,6 +3,7 @@
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import celery
 import pytest
@@ -225,3 +226,71 @@ def test_many_threads_wait_through_one_backend(app):
         for result in results:
             app.backend.mark_as_done(result.id, result.id)
         assert list(values) == [result.id for result in results]
+
+
+def test_outage_fails_the_writes_that_store_no_state(app, monkeypatch):
+    for method, call in [
+        ("put", app.GroupResult("g", []).save),
+        ("delete", app.AsyncResult("a").forget),
+    ]:
+        fail_next(monkeypatch, method, example(OutcomeUnknownError))
+        with pytest.raises(exceptions.BackendStoreError) as raised:
+            call()
+        assert "the message" not in str(raised.value)
+
+
+def test_options_of_a_state_reach_celery(app, monkeypatch):
+    fail_next(monkeypatch, "get", NoMasterError())  # storing a state needs no such read
+    app.backend.mark_as_done("ignored", 1, store_result=False)
+    app.backend.mark_as_failure("a", KeyError(), traceback="its traceback")
+    with pytest.raises(exceptions.BackendGetMetaError):
+        app.backend.get("a")
+    assert app.AsyncResult("ignored").state == states.PENDING
+    assert app.AsyncResult("a").traceback == "its traceback"
+    assert isinstance(app.AsyncResult("a").get(timeout=PATIENCE, propagate=False), KeyError)
+
+
+def test_success_outlasts_the_time_limit_of_gevent(app, monkeypatch):
+    fail_next(monkeypatch, "put_if", type("Timeout", (BaseException,), {})())
+    app.backend.mark_as_done("a", 1)
+    assert app.AsyncResult("a").result == 1
+
+
+def test_hard_time_limit_fails_a_started_task(app, monkeypatch):
+    monkeypatch.setattr(backend_module, "LATE_RESULT_SECONDS", 0)
+    app.backend.mark_as_started("a")
+    app.backend.mark_as_failure("a", exceptions.TimeLimitExceeded(1))
+    assert app.AsyncResult("a").state == states.FAILURE
+
+
+@pytest.fixture
+def waits(monkeypatch):
+    """Provide the seconds of each wait for results, on a virtual clock. The first read takes 0."""
+
+    def wait(seconds):
+        waits.append(seconds if waits else 0)
+        assert len(waits) < 10
+        raise TimeoutError
+
+    waits = []
+    monkeypatch.setattr(backend_module, "Stream", lambda *_: Mock(next=wait))
+    monkeypatch.setattr(backend_module, "time", Mock(monotonic=lambda: 100 + sum(waits)))
+    return waits
+
+
+@pytest.mark.parametrize("options", [{}, {"on_message": print}])
+def test_get_calls_back_once_per_interval_until_its_timeout(app, waits, options):
+    with pytest.raises(exceptions.TimeoutError):
+        app.backend.wait_for_pending(
+            app.AsyncResult("a"),
+            timeout=5,
+            interval=2,
+            on_interval=lambda: waits.append(0),
+            **options,
+        )
+    assert waits == [0, 2, 0, 2, 0, 1]
+
+
+def test_wait_without_a_timeout_ends_after_its_iterations(app, waits):
+    assert list(app.backend.get_many(["a"], max_iterations=3)) == []
+    assert waits == [0, 0.5, 0.5, 0.5]

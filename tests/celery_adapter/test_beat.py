@@ -3,14 +3,23 @@
 import random
 import sys
 from datetime import UTC, datetime, timedelta
-from importlib.util import find_spec
+from importlib.util import find_spec, module_from_spec
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from celery.beat import Service
 from celery.exceptions import OperationalError
 from celery.schedules import crontab
 
-from clusterconsensus.errors import OutcomeUnknownError, SettingsError, StorageError
+from clusterconsensus.celery import beat as beat_module
+from clusterconsensus.errors import (
+    NoMasterError,
+    OutcomeUnknownError,
+    SettingsError,
+    StorageError,
+    WrongClusterError,
+)
 from clusterconsensus.store import RequestTooLargeError
 from tests.celery_adapter.backend_support import application, fail_next
 from tests.error_table import example
@@ -138,8 +147,9 @@ def test_error_of_one_entry_is_logged_and_retried(hosts, monkeypatch, caplog):
     assert "the key is too long" in caplog.text
 
 
-@pytest.mark.parametrize("error", [SettingsError, StorageError])
+@pytest.mark.parametrize("error", [SettingsError, StorageError, WrongClusterError])
 def test_wrong_variable_ends_the_beat(hosts, monkeypatch, error):
+    monkeypatch.setattr(WrongClusterError, "is_permanent", True)
     fail_next(monkeypatch, "entry", error("the variable"))
     with pytest.raises(OperationalError, match="the variable"):
         hosts.start()
@@ -169,3 +179,60 @@ def test_database_schedulers_send_periodic_and_one_off_tasks_once():
     command = [sys.executable, "-m", "tests.celery_adapter.django_beats"]
     done = run_process(command, cwd=ROOT, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_beat_reads_only_when_due_and_then_waits_for_an_outage(hosts, monkeypatch):
+    beat = hosts.start(DAY, beat_max_loop_interval=200)
+    monkeypatch.setattr(beat, "key_of", visits := Mock(wraps=beat.key_of))
+    for hosts.seconds, sleep, count in [(0, 200, 0), (299, 1, 0), (300, 200, 1), (250, 200, 2)]:
+        assert (beat.tick(), visits.call_count) == (sleep, count)
+    fail_next(monkeypatch, "entry", NoMasterError())
+    hosts.run(DAY, beat)
+    assert hosts.sent == [DAY]
+
+
+def test_replaced_entry_is_visited_at_once_and_sent_with_the_beats_producer(hosts):
+    beat = hosts.start(DAY)
+    beat.add(name="a", task="a", schedule=10)
+    beat.app.send_task = send = Mock()
+    hosts.run(10, beat)
+    assert send.call_args.kwargs["producer"] is beat.producer
+
+
+def test_time_of_a_slow_send_is_not_slept_again(hosts):
+    beat = hosts.start()
+    beat.app.send_task = lambda *_, **options: setattr(hosts, "seconds", 65)
+    hosts.seconds = 60
+    assert [beat.tick(), beat.tick()] == [0, 55]
+
+
+@pytest.mark.parametrize(("skew", "sleep"), [(0.5, 0.5), (100, beat_module.RETRY_SECONDS)])
+def test_last_run_in_the_future_is_read_again_soon(hosts, skew, sleep):
+    hosts.start(skew=lambda: skew)
+    assert hosts.start().tick() == sleep
+
+
+def test_entry_that_is_never_due_again_is_no_error(hosts):
+    beat = hosts.start(beat_max_loop_interval=200)
+    beat.is_due, hosts.seconds = lambda entry: (False, None), 60
+    assert beat.tick() == 200
+
+
+@pytest.mark.parametrize("zone", [None, UTC])
+def test_database_scheduler_keeps_its_rows_in_step(monkeypatch, zone):
+    class Base:
+        __init__, apply_entry = object.__init__, Mock()
+
+    package = SimpleNamespace(schedulers=SimpleNamespace(DatabaseScheduler=Base))
+    monkeypatch.setitem(sys.modules, "django_celery_beat", package)
+    spec = find_spec("clusterconsensus.celery.django_beat")
+    spec.loader.exec_module(module := module_from_spec(spec))
+    beat, entry = module.DatabaseScheduler(), Mock(default_now=lambda: START.replace(tzinfo=zone))
+    entry.name, entry.model.date_changed = "a", START
+    for entry.model.one_off, suffix in [(False, ""), (True, f"/{START.isoformat()}")]:
+        assert beat.key_of(entry) == f"celery/beat/a{suffix}"
+    beat.adopt(entry, START, 3)
+    assert (entry.model.last_run_at, entry.model.total_run_count) == (entry.default_now(), 3)
+    beat.apply_entry(entry, "producer")
+    Base.apply_entry.assert_called_once_with(entry, "producer")
+    entry.is_due.assert_called_once()

@@ -249,3 +249,59 @@ def test_only_the_last_part_reads_the_others(workers, monkeypatch):
         workers.finish(4)
     workers.finish(4)
     assert workers.sent == [[0, 1, 2, 3, 4]]
+
+
+@pytest.mark.parametrize("expires", [None, 3 * DAY])
+def test_chord_lasts_as_long_as_its_results(workers, store, expires):
+    workers.app.conf.result_expires = expires
+    workers.start(1)
+    store.advance(2 * DAY)
+    workers.finish(0)
+    assert workers.sent == [[0]]
+
+
+def test_part_without_an_index_is_last_and_one_without_an_id_or_group_is_ignored(workers):
+    workers.start(3)
+    for id, group in [(None, "g"), ("x", None), ("b", "g"), ("a", "g")]:
+        workers.app.backend.on_chord_part_return(Context(id=id, group=group), states.SUCCESS, id)
+    workers.finish(0)
+    assert workers.sent == [[0, "b", "a"]]
+
+
+def test_header_that_is_generated_is_not_consumed(workers):
+    class Generated(list):
+        __iter__ = None
+
+    workers.app.backend.apply_chord(("g", Generated()), workers.callback)
+    workers.start(1, [workers.app.AsyncResult("replaced by part0")])
+    workers.finish(0)
+    assert workers.sent == [[0]]
+
+
+def test_chord_waits_for_its_lock_and_for_its_close(workers, monkeypatch):
+    def failing_once(method):
+        errors = [NoMasterError()]
+        return lambda *arguments: raising(errors.pop())() if errors else method(*arguments)
+
+    def fail_close():
+        monkeypatch.setattr(chords.Chord, "_change", failing_once(chords.Chord._change))
+
+    lock = type(get_store().lock("any"))
+    monkeypatch.setattr(lock, "acquire", failing_once(lock.acquire))
+    monkeypatch.setattr("clusterconsensus.celery.stores.OUTAGE_RETRY_SECONDS", 0)
+    monkeypatch.setattr(chords, "time", None)  # only a takeover pauses
+    workers.start(1)
+    workers.before_send = [fail_close]
+    workers.finish(0)
+    assert workers.sent == [[0]]
+
+
+def test_broker_is_retried_with_a_pause_and_each_failure_is_logged(workers, monkeypatch, caplog):
+    pauses = []
+    monkeypatch.setattr(backend, "time", SimpleNamespace(sleep=pauses.append))
+    workers.start(1)
+    workers.before_send = [raising(exceptions.OperationalError("down")), raising(TypeError("bad"))]
+    workers.finish(0)
+    assert (workers.sent, len(pauses)) == ([], 1)
+    assert str(workers.app.AsyncResult("callback").result) == "failed to send: TypeError('bad')"
+    assert ("retrying: down" in caplog.text, "TypeError: bad" in caplog.text) == (True, True)

@@ -1,0 +1,186 @@
+"""Claims, events and watches in the store's event loop, through outages and in virtual time."""
+
+import asyncio
+from contextlib import aclosing
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+
+from clusterconsensus import SettingsError
+from clusterconsensus.celery import claims, exchanges, messages, result_watch, revocations, stores
+from clusterconsensus.store import CompactedError
+from clusterconsensus.store.model.atomic_operations import Verdict
+from clusterconsensus.store.model.operations import RevokeLease
+from tests.error_table import example
+from tests.store.virtual import at_levels, started, stop
+
+LISTENER = exchanges.Binding("events", "monitor", ".*", True)
+
+
+def message(body=b"", **fields):
+    form = {"body": body, "headers": {}, "properties": {"delivery_info": {}}}
+    return messages.encode(form | fields)
+
+
+async def consumer_of(store, limit, **sizes):
+    """Fill queues, and return their consumer and its feeds."""
+    consumer, feeds = claims.Claims(lambda error: None), [*map(claims.Feed, sizes)]
+    await consumer.set_limit(store, limit)
+    for feed in feeds:
+        await store.queue(f"celery:{feed.queue}").put_many([message()] * sizes[feed.queue])
+    for feed in feeds:
+        await consumer.add(store, feed)
+    return consumer, *feeds
+
+
+@at_levels(9)
+async def test_backlog_fills_the_prefetch_count_in_few_rounds_and_without_surplus(cluster):
+    store = cluster.process()
+    store.response_seconds = 1
+    consumer, _ = await consumer_of(store, 12, a=20)
+    cluster.reset_counts()
+    await asyncio.sleep(0.5)
+    for count in (1, 3, 7, 12, 12):
+        await asyncio.sleep(1)
+        assert len(consumer.held) == count
+    assert len(cluster.changes) == 12
+
+
+@at_levels(9)
+async def test_queues_take_turns_without_a_pause(cluster, monkeypatch):
+    store, order = cluster.process(), ""
+    consumer, *_ = await consumer_of(store, 1, a=3, b=3, c=3)
+    await asyncio.sleep(1)
+    monkeypatch.setattr(claims, "REFILL_SECONDS", 60)
+    for _ in range(6):
+        [tag] = consumer.held
+        order += tag[0]
+        await consumer.settle(store, tag, Verdict.DONE)
+        await asyncio.sleep(1)
+    assert (sorted(order[:3]), order[3:]) == (["a", "b", "c"], order[:3])
+
+
+@at_levels(9)
+async def test_lower_prefetch_count_and_a_removed_queue_get_no_more_messages(cluster):
+    consumer, feed = await consumer_of(store := cluster.process(), 3, a=6)
+    await asyncio.sleep(1)
+    await consumer.set_limit(store, 1)
+    for count in (2, 1, 1):
+        await consumer.settle(store, next(iter(consumer.held)), Verdict.DONE)
+        await asyncio.sleep(1)
+        assert len(consumer.held) == len(cluster.state.leases) == count
+    await consumer.remove(store, feed)
+    await asyncio.sleep(1)
+    assert (consumer.held, await store.queue("celery:a").size()) == ({}, 3)
+
+
+@at_levels(9)
+@pytest.mark.parametrize("ticket", [None, "ticket"])
+async def test_acknowledgement_in_an_outage_returns_and_is_made_later(cluster, ticket):
+    store, consumer = cluster.process(), claims.Claims(lambda error: None)
+    await store.queue("celery:a").put(message(ticket=ticket), id_key=ticket)
+    tag = (await consumer.get(store, "a"))["properties"]["delivery_tag"]
+    store.is_partitioned = True
+    await consumer.settle(store, tag, Verdict.DONE)
+    assert round(store.now()) == claims.CONFIRM_SECONDS
+    store.is_partitioned = False
+    await asyncio.sleep(15)
+    assert ((await store.range()).kvs, len(cluster.state.leases)) == ((), 0)
+
+
+@at_levels(9)
+async def test_message_of_a_closed_store_counts_as_redelivered(cluster):
+    await cluster.process().queue("celery:a").put(message())
+    for expected in (False, True):
+        payload = await claims.Claims(Mock()).get(store := cluster.process(), "a")
+        assert payload["properties"]["delivery_info"]["redelivered"] == expected
+        await store.aclose()
+
+
+@at_levels(9)
+async def test_delayed_task_that_its_earlier_holder_removes_is_not_taken_for_revoked(cluster):
+    store, other = cluster.process(), cluster.process()
+    await store.queue("celery:a").put(message(ticket="ticket"), id_key="ticket")
+    await (earlier := claims.Claims(Mock())).get(other, "a")
+    await cluster.apply(RevokeLease(*cluster.state.leases))
+    store.response_seconds = 0.5
+    getting = await started(claims.Claims(Mock()).get(store, "a"))
+    await earlier.settle(other, *earlier.held, Verdict.DONE)
+    assert await getting is None
+
+
+@at_levels(9)
+async def test_events_are_dropped_in_an_outage_and_beyond_their_limit(cluster, monkeypatch):
+    monkeypatch.setattr(exchanges, "MAX_EVENTS", 2)
+    store = cluster.process()
+    revision = await store.put(LISTENER.key, msgspec.json.encode(LISTENER))
+    for store.is_partitioned, bodies in [(True, "ab"), (False, "cde")]:
+        for body in bodies:
+            await exchanges.send_event(store, "events", "any\nkey", message(body))
+        await asyncio.sleep(1)
+    async with aclosing(exchanges.listen(store, LISTENER, revision)) as stream:
+        assert [(await anext(stream))["body"] for _ in range(2)] == [b"d", b"e"]
+
+
+@at_levels(9)
+async def test_listener_goes_on_after_a_compaction_and_a_foreign_value(cluster):
+    def watch(key, revision):
+        if revision:
+            raise example(CompactedError)
+        return cluster.process().watch(key)
+
+    async with aclosing(exchanges.listen(Mock(watch=watch), LISTENER, 1)) as stream:
+        reading = await started(anext(stream))
+        for value in (b"foreign", message("new")):
+            await exchanges._broadcast(cluster.process(), "events", [("key", value)])
+        assert (await reading)["body"] == b"new"
+
+
+@at_levels(9)
+async def test_wait_for_results_pauses_in_an_outage_and_ends_at_a_lasting_error(cluster):
+    store = cluster.process()
+    store.is_partitioned, store.ask_all = True, Mock(wraps=store.ask_all)
+    waiting = await started(anext(result_watch.watch_values(store, [b"a"])))
+    assert store.ask_all.call_count <= 1 + 0.1 / result_watch.RETRY_SECONDS
+    store.ask_all.side_effect = error = SettingsError("wrong")
+    with pytest.raises(SettingsError):
+        await waiting
+    for each in (error, KeyError()):
+        assert await stores.outlast(Mock(side_effect=each), lambda error: error) is each
+
+
+@at_levels(9)
+@pytest.mark.parametrize(("count", "watches"), [(3, 3), (result_watch.MAX_WATCHES + 1, 1)])
+async def test_wait_for_results_closes_its_few_watches(cluster, count, watches):
+    class Watch:
+        def __init__(self, keys):
+            opened.append(self)
+
+        async def __anext__(self):
+            await asyncio.Future()
+
+        async def aclose(self):
+            opened.remove(self)
+
+    store, opened = cluster.process(), []
+    store.watch_range = Watch
+    await anext(stream := result_watch.watch_values(store, [b"%d" % n for n in range(count)]))
+    waiting = await started(anext(stream))
+    assert len(opened) == watches
+    await stop(waiting)
+    assert opened == []
+
+
+@at_levels(9)
+async def test_revocations_have_the_limits_of_a_worker_and_spare_longer_ids(cluster, monkeypatch):
+    monkeypatch.setattr(revocations, "state", Mock(REVOKE_EXPIRES=5, REVOKES_MAX=2))
+    store = cluster.process()
+    await store.put(ticket := revocations.new_ticket("a/b", "q"), "entry")
+    for ids in ("a", ["b", "c", "b"], None):
+        command = {"method": "terminate", "arguments": {"task_id": ids}}
+        await revocations.record_revocation(store, command)
+    for seconds, count in [(4, 2), (3, 0)]:
+        await asyncio.sleep(seconds)
+        assert len(await revocations.recent_revocations(store)) == count
+    assert await store.get(ticket)

@@ -1,0 +1,367 @@
+"""What each step does to the record of a task, also when a write fails or comes too late."""
+
+import asyncio
+import contextlib
+import itertools
+import json
+from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from clusterconsensus import (
+    NoMasterError,
+    OutcomeUnknownError,
+    ParticipantClosedError,
+    SettingsError,
+)
+from clusterconsensus.jobs import Jobs, RetryLater, TaskFailedError, current_task
+from clusterconsensus.jobs.running_job import STAY_SECONDS
+from clusterconsensus.jobs.tasks import execution, listing, registered, steps
+from clusterconsensus.jobs.tasks.execution import MARGIN_SECONDS, Limits, TaskTry
+from clusterconsensus.jobs.tasks.records import Record, Records, checked_json
+from clusterconsensus.store import QuotaExceededError, WaitTimeoutError
+from tests.error_table import example
+from tests.jobs.virtual_tasks import app, bury, end_of, fail, keys, now, work
+from tests.store.virtual import at_levels
+
+TIME = datetime(2030, 1, 1, tzinfo=UTC)
+NEW = Record("0" * 32, "t", "default", 0, None, [1], {"key": 2}, TIME, result_ttl=60)
+ERRORS = [{"cause": "OSError"}]
+FAILED = replace(NEW, status="FAILED", finished_at=TIME, errors=ERRORS)
+
+
+async def sleep(seconds: float):
+    await asyncio.sleep(seconds)
+
+
+def before_first(monkeypatch, method, action):
+    """Await ``action`` before the first call of a method of ``Records``."""
+
+    async def call(*arguments, **options):
+        monkeypatch.setattr(Records, method, real)
+        await action()
+        return await real(*arguments, **options)
+
+    real = getattr(Records, method)
+    monkeypatch.setattr(Records, method, call)
+
+
+async def rewrite(task, id, **fields):
+    """Change a record as another process would."""
+    records = task.internals.execution().records
+    record, _ = await records.load(id)
+    await records.store.put(records.key(id), replace(record, **fields).padded())
+
+
+# -- records
+
+
+def test_reopened_record_keeps_only_its_call_and_its_errors():
+    counts = {"retries": 2, "misses": 3, "is_cancelled": True, "progress": 4}
+    dead = replace(FAILED, is_abandoned=True, dead_letter="entry", **counts)
+    assert dead.reopened() == replace(NEW, errors=ERRORS)
+    assert replace(NEW, **counts).reopened() == replace(NEW, **counts)
+
+
+def test_record_is_new_only_until_something_happens():
+    changes = [{}, {"status": "CANCELLED"}, {"token": 1}, {"errors": ERRORS}]
+    assert [replace(NEW, **each).is_new for each in changes] == [True, False, False, False]
+
+
+def test_failed_task_can_run_again_unless_its_dead_letter_is_gone():
+    changes = [{}, {"dead_letter": "entry", "is_abandoned": True}, {"dead_letter": "entry"}]
+    assert [replace(FAILED, **each).can_run_again for each in changes] == [True, True, False]
+
+
+def test_cause_is_the_end_of_the_last_traceback_or_its_class():
+    for text, cause in [("E: x", "E: x"), ("E: old\nE: new\n", "E: new"), ("E\n", "E")]:
+        error = {"traceback": text, "exception_class_path": "app.errors.E"}
+        assert replace(NEW, errors=[*ERRORS, error]).cause() == cause
+
+
+def test_padding_covers_a_start_and_a_brief_error_whatever_the_size_of_the_record():
+    start = {"status": "RUNNING", "started_at": TIME, "worker_ids": ["host:1"], "token": 10**9}
+    long = "x" * 3000
+    for fields in ({}, {"args": [long]}, {"kwargs": {"key": long}}, {"errors": [{"cause": long}]}):
+        record = replace(NEW, **fields)
+        started = replace(record, errors=record.errors or ERRORS, **start)
+        assert len(started.padded()) == len(record.padded()) < len(record.encode()) + 1500
+
+
+def test_value_can_have_exactly_the_limit():
+    assert checked_json("the value", "abc", 5) == '"abc"'
+    with pytest.raises(ValueError, match="6 bytes of JSON exceed the limit of 5"):
+        checked_json("the value", "abcd", 5)
+
+
+@at_levels(9)
+async def test_endings_keep_only_what_a_result_shows(cluster):
+    steps, later = app(cluster)[1].internals.execution(), TIME + timedelta(seconds=5)
+    steps.now = lambda: later
+    cancelled = steps.cancelled(replace(FAILED, return_value=1, dead_letter="entry"))
+    assert cancelled == replace(NEW, status="CANCELLED", finished_at=later, args=[], kwargs={})
+    run = TaskTry(
+        replace(NEW, started_at=TIME, result_ttl=0),
+        1,
+        steps.resolve(replace(NEW, kwargs={})),
+        Mock(),
+    )
+    succeeded = steps.succeeded(run, object())
+    assert (succeeded.first_start, succeeded.return_value) == (TIME, None)
+    assert steps.started(replace(NEW, misses=3, worker_ids=["a"]), "b") == replace(
+        NEW, worker_ids=["b"]
+    )
+    for error, is_brief in [(OSError, False), (registered.TaskAbandonedError, True)]:
+        size = len(json.dumps(steps.failed(NEW, error("x" * 400)).cause()))
+        assert (registered.BRIEF_BYTES // 2 < size <= registered.BRIEF_BYTES) == is_brief
+
+
+# -- limits
+
+
+def test_entry_is_released_only_after_a_limit_that_does_not_stop():
+    limits = [Limits(*each, 1, 0, 0) for each in itertools.product((None, 5), (False, True))]
+    assert [each.stops for each in limits] == [False, False, False, True]
+    assert [each.release_after() for each in limits] == [None, None, 5 + MARGIN_SECONDS, None]
+
+
+@at_levels(9)
+@pytest.mark.parametrize(
+    ("stops", "delay", "seconds"), [(False, 0, 8), (False, 2.5, 6), (False, 9, 4), (True, 9, 8)]
+)
+async def test_slow_start_shortens_a_try_by_at_most_half(
+    cluster, monkeypatch, stops, delay, seconds
+):
+    monkeypatch.setattr(execution, "steady_seconds", lambda: 100 + delay)
+    monkeypatch.setattr(execution, "TimeLimit", limit := Mock())
+    _, task = app(cluster, time_limit=8, stop_at_limit=stops)
+    task.internals.execution()._call(TaskTry(NEW, 1, None, None, 100), print, is_async=False)
+    assert (limit.call_args.args[0], limit.call_args.kwargs["stops"]) == (seconds, stops)
+
+
+@at_levels(9)
+@pytest.mark.parametrize("kind", ["queue", "task"])
+@pytest.mark.parametrize("seconds", [1, 3, 6])
+async def test_async_job_is_reported_only_once_it_hangs(cluster, caplog, kind, seconds):
+    async def stubborn(until: int):
+        while now() < until:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(0.5)
+
+    jobs, options = (
+        Jobs(cluster.process()),
+        {"time_limit": 2, "stop_at_limit": True, "max_tries": 1},
+    )
+    if kind == "task":
+        await jobs.task(**options)(stubborn).enqueue(seconds)
+    else:
+        await jobs.queue("q", **options)(stubborn).put(seconds)
+    await work(jobs, 7)
+    hangs = [each for each in caplog.records if "hangs after its time limit" in each.message]
+    assert [each.exc_info[0] for each in hangs] == [TimeoutError] * (seconds > 2 + STAY_SECONDS)
+    assert all(each.message.startswith("task ") == (kind == "task") for each in hangs)
+
+
+@at_levels(9)
+async def test_async_task_that_ignores_a_limit_without_a_stop_loses_its_entry(cluster, caplog):
+    async def stubborn():
+        while now() < 15:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(1)
+
+    jobs, task = app(cluster, stubborn, time_limit=1, ttl=2, backoff=100)
+    jobs.task(time_limit=1, stop_at_limit=True)(sleep)
+    result = await task.enqueue()
+    async with jobs:
+        await asyncio.sleep(14)
+        await result.refresh()
+        await asyncio.sleep(2)
+    assert (result.status, "hangs after" in caplog.text) == ("waiting", False)
+
+
+# -- failed and late writes
+
+
+@at_levels(9)
+@pytest.mark.parametrize("error", [NoMasterError, OutcomeUnknownError, QuotaExceededError])
+@pytest.mark.parametrize("method", ["start", "acknowledge"])
+async def test_write_is_repeated_each_second_with_one_warning(
+    cluster, monkeypatch, caplog, method, error
+):
+    def write(*arguments, **options):
+        if now() < 1.5:
+            raise example(error)
+        return real(*arguments, **options)
+
+    (jobs, task), real = app(cluster, max_tries=1), getattr(Records, method)
+    monkeypatch.setattr(Records, method, write)
+    async with jobs:
+        assert (await end_of(await task.enqueue()), round(now())) == ("succeeded", 2)
+    assert caplog.text.count("is waiting for the store") == 1
+
+
+@at_levels(9)
+@pytest.mark.parametrize(("error", "is_held"), [(NoMasterError, False), (SettingsError, True)])
+async def test_write_is_not_repeated_after_a_lost_entry_or_a_lasting_error(cluster, error, is_held):
+    steps = app(cluster)[1].internals.execution()
+    with pytest.raises(error):
+        await steps._patiently(Mock(held=is_held), Mock(side_effect=[example(error)]))
+
+
+@at_levels(9)
+@pytest.mark.parametrize("fields", [{"token": 10**6}, {"status": "READY"}, None], ids=str)
+@pytest.mark.parametrize("fails", [False, True])
+async def test_try_writes_nothing_after_its_record_was_taken_over(cluster, caplog, fields, fails):
+    async def slow():
+        await asyncio.sleep(1)
+        current_task().report("stale")
+        await asyncio.sleep(1)
+        if fails:
+            raise OSError
+
+    jobs, task = app(cluster, slow, backoff=60)
+    id = (await task.enqueue()).id
+    async with jobs:
+        await asyncio.sleep(0.5)
+        await (
+            rewrite(task, id, **fields) if fields else jobs.store.delete(f"jobs-tasks/results/{id}")
+        )
+        before = (await jobs.store.range("jobs-tasks/")).kvs
+        await asyncio.sleep(2)
+    assert (await jobs.store.range("jobs-tasks/")).kvs == before
+    assert ("is dropped: its entry was lost" in caplog.text) != fails
+
+
+@at_levels(9)
+@pytest.mark.parametrize(
+    "fields",
+    [{"token": 10**6}, {"status": "SUCCESSFUL", "finished_at": TIME}],
+    ids=["newer", "ended"],
+)
+async def test_task_is_not_started_if_a_newer_try_or_an_end_comes_first(
+    cluster, monkeypatch, fields
+):
+    jobs, task = app(cluster, sleep)
+    id = (await task.enqueue(60)).id
+    before_first(monkeypatch, "start", lambda: rewrite(task, id, **fields))
+    await work(jobs)
+    assert await task.queue.size() == 0
+
+
+@at_levels(9)
+async def test_cancelled_task_does_not_start_although_its_first_end_is_refused(
+    cluster, monkeypatch
+):
+    jobs, task = app(cluster)
+    await rewrite(task, id := (await task.enqueue()).id, is_cancelled=True)
+    before_first(monkeypatch, "acknowledge", lambda: rewrite(task, id))
+    await work(jobs)
+    assert (await jobs.get_result(id)).status == "cancelled"
+
+
+@at_levels(9)
+@pytest.mark.parametrize(("method", "delay"), [("finish", 60), ("write", 0)])
+async def test_cancel_is_repeated_if_the_record_changes(cluster, monkeypatch, method, delay):
+    async def attentive():
+        current_task().report("old")
+        await asyncio.sleep(2)
+        current_task().report(current_task().is_cancelled)
+        await asyncio.sleep(2)
+
+    jobs, task = app(cluster, attentive)
+    result = await task.using(delay=delay).enqueue()
+    async with jobs:
+        await asyncio.sleep(1)
+        before_first(monkeypatch, method, lambda: rewrite(task, result.id))
+        assert (await result.cancel(), result.status) == (
+            (True, "cancelled") if delay else (False, "running")
+        )
+        cluster.reset_counts()
+        assert (await result.cancel(), cluster.changes) == (bool(delay), [])
+        await asyncio.sleep(2)
+        assert (await jobs.get_result(result.id)).progress is (None if delay else True)
+        with pytest.raises(TaskFailedError, match="was cancelled"):
+            await result.wait()
+    assert (await keys(jobs), await task.queue.size()) == (["results"], 0)
+    await jobs.store.delete_range("jobs-tasks/")
+    assert await result.cancel() is False
+
+
+# -- what users are told
+
+
+@at_levels(9)
+async def test_each_failed_try_is_logged_with_its_number_and_traceback(cluster, caplog):
+    async def broken():
+        raise errors.pop(0)
+
+    errors = [
+        OSError("first"),
+        RetryLater(timedelta(seconds=1)),
+        OSError("second"),
+        OSError("last"),
+    ]
+    jobs, task = app(cluster, broken, max_tries=3, backoff=1)
+    result = await task.enqueue()
+    await work(jobs, 6)
+    await result.refresh()
+    found = [(x.message[:5], str(x.exc_info[1])) for x in caplog.records if x.levelname == "ERROR"]
+    assert found == [("try 1", "first"), ("try 2", "second"), ("task ", "last")]
+    [letter] = await task.queue.dead_letters()
+    assert (letter.tries, letter.error, letter.time) == (3, "OSError: last", result.finished_at)
+    assert letter.host
+
+
+@at_levels(9)
+async def test_task_without_an_entry_gets_its_own_reason_and_is_logged_once(cluster, caplog):
+    jobs, task = app(cluster)
+    cleared = await task.enqueue()
+    await jobs.store.delete_range(task.queue.entries)
+    buried = await task.enqueue()
+    await bury(task)
+    [listed] = await jobs.results("failed")
+    assert ("crashed" in listed.error, listed.finished_at.year > 2020) == (True, True)
+    for result, reason in [(cleared, "cancelled, cleared or discarded"), (buried, "after 1 tries")]:
+        caplog.clear()
+        await asyncio.gather(result.refresh(), result.refresh())
+        assert (reason in result.error, caplog.text.count("has failed")) == (True, 1)
+
+
+@at_levels(9)
+async def test_timeout_of_a_wait_names_an_outage(cluster):
+    jobs, task = app(cluster)
+    result = await task.using(delay=60).enqueue()
+    jobs.store.is_partitioned, jobs.store.ask_all = True, Mock(wraps=jobs.store.ask_all)
+    with pytest.raises(WaitTimeoutError, match="seen waiting; the store had failed: partitioned"):
+        await result.wait(3)
+    assert jobs.store.ask_all.call_count < 10
+
+
+@at_levels(9)
+async def test_running_task_is_listed_behind_a_whole_batch_of_backoffs(cluster, monkeypatch):
+    monkeypatch.setattr(listing, "CLAIMS_BATCH", 2)
+    jobs, task = app(cluster, sleep)
+    await task.using(priority=0).enqueue(0)
+    await bury(task)
+    await task.using(priority=1, delay=60).enqueue_many([(0,)] * 3)
+    running = await task.enqueue(60)
+    async with jobs:
+        await asyncio.sleep(1)
+        assert [each.id for each in await jobs.results("running")] == [running.id]
+
+
+@pytest.mark.parametrize("loop", [None, Mock(is_running=lambda: False)])
+def test_thread_that_outlives_the_event_loop_gets_an_error(loop):
+    with pytest.raises(ParticipantClosedError, match="event loop of the store has ended"):
+        steps.drive(steps.StoreCalls(object(), loop).done(call := fail()))
+    assert call.cr_frame is None
+
+
+def test_thread_pauses_without_an_event_loop_and_cannot_await(monkeypatch):
+    monkeypatch.setattr(steps, "time", clock := Mock())
+    steps.drive(steps.StoreCalls(object()).pause(3))
+    clock.sleep.assert_called_once_with(3)
+    with pytest.raises(RuntimeError, match="suspended outside an event loop"):
+        steps.drive(asyncio.sleep(0))
