@@ -2,7 +2,9 @@
 
 import os
 import signal
+import time
 
+from billiard.pool import Worker
 from celery import signals
 
 from clusterconsensus.celery import chords
@@ -27,3 +29,14 @@ def die_at_the_first_callback(sender, **_):
     if sender == "count" and not (HOME / "killed").exists():
         (HOME / "killed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+def hold_the_lock_until_killed(self, completed, poll=Worker._ensure_messages_consumed):
+    """Widen a race: an exiting process takes its pool's lock just when SIGKILL follows SIGTERM."""
+    if (HOME / "widen-race").exists() and self.on_ready_counter.value < completed:
+        with self.on_ready_counter.get_lock():
+            time.sleep(5)
+    return poll(self, completed)
+
+
+Worker._ensure_messages_consumed = hold_the_lock_until_killed

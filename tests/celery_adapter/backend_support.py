@@ -24,4 +24,4 @@ def fail_next(monkeypatch, method, *errors, is_applied=False):
         raise remaining.pop(0)
 
     monkeypatch.setitem(vars(get_store()), method, call)
-    monkeypatch.setattr(stores, "OUTAGE_RETRY_SECONDS", 0)
+    monkeypatch.setattr(stores.waiting, "OUTAGE_RETRY_SECONDS", 0)

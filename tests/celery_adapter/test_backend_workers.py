@@ -60,6 +60,7 @@ def test_task_that_returns_in_an_outage_succeeds_despite_its_time_limits(tmp_pat
         site.wait_until_empty()
         site.served.kill("a")
         (tmp_path / "go").touch()
+        (tmp_path / "widen-race").touch()
         time.sleep(6)  # the outage must be longer than both limits
         site.served.start("a")
         assert result.get(PATIENCE) == "a"

@@ -3,16 +3,18 @@
 import asyncio
 import contextlib
 import select
-from unittest.mock import Mock
+import signal
+from unittest.mock import Mock, call
 
 import pytest
-from celery import exceptions, states
+from celery import exceptions, signals, states
 from celery.app.task import Context
 from celery.worker import state
 from kombu import Exchange, Queue, uuid
 
 from clusterconsensus import NoMasterError
 from clusterconsensus.celery import backend, exchanges, result_watch, stores
+from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS
 from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.store.wire import Events
 from clusterconsensus.sync.wrapper import wrapped
@@ -104,6 +106,26 @@ def test_hard_time_limit_without_an_outage_is_stored_without_a_pause(store, monk
     assert (app.backend.get_state("id"), clock.sleep.called) == (states.FAILURE, False)
 
 
+@pytest.mark.parametrize(
+    ("started", "has_hub", "is_killed"), [(89, True, True), (89.9, True, False), (89, False, False)]
+)
+def test_delayed_hard_time_limit_kills_only_the_process_of_the_running_try(
+    store, monkeypatch, started, has_hub, is_killed
+):
+    monkeypatch.setattr(backend, "time", Mock(monotonic=lambda: 0, time=lambda: 100))
+    consumer, id = Mock(hub=has_hub), uuid()
+    requests = [
+        Mock(id=id, time_start=1, worker_pid="of an earlier try"),
+        Mock(id=id, time_start=started, worker_pid="running"),
+        Mock(id=id, time_start=None, worker_pid=None),
+        Mock(id=uuid(), time_start=1, worker_pid="of another task"),
+    ]
+    for request in requests:
+        signals.task_received.send(sender=consumer, request=request)
+    backend_support.application().backend.mark_as_failure(id, exceptions.TimeLimitExceeded(10))
+    assert consumer.pool.mock_calls == [call.terminate_job("running", signal.SIGKILL)] * is_killed
+
+
 @at_levels(9)
 async def test_events_without_a_listener_are_not_written(cluster):
     await exchanges.send_event(cluster.process(), "events", "key", b"event")
@@ -116,7 +138,7 @@ async def test_consumer_outlasts_an_outage_with_pauses_and_one_warning(cluster, 
     store, fail = cluster.process(), Mock()
     attempt = Mock(side_effect=[NoMasterError("none"), NoMasterError("none"), asyncio.sleep(0, 7)])
     assert (await stores.outlast(attempt, fail), fail.called) == (7, False)
-    assert store.now() == pytest.approx(2 * stores.OUTAGE_RETRY_SECONDS)
+    assert store.now() == pytest.approx(2 * OUTAGE_RETRY_SECONDS)
     assert [each.levelname for each in caplog.records].count("WARNING") == 1
 
 

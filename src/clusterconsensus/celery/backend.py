@@ -5,11 +5,12 @@ import math
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from functools import cache, partial
 from typing import Any
+from weakref import WeakKeyDictionary
 
-from celery import current_task, exceptions, states
+from celery import current_task, exceptions, platforms, signals, states
 from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import ResultSet
@@ -36,6 +37,9 @@ LATE_RESULT_SECONDS = 3.0
 
 _storing: ContextVar[tuple[str, bool] | None] = ContextVar("storing", default=None)
 """The state that ``store_result`` is writing, and whether for a worker. ``set`` is not told."""
+
+_pools: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+"""The pool of each request. Celery forgets a request before it reports its hard time limit."""
 
 
 class Backend(KeyValueStoreBackend):
@@ -96,11 +100,9 @@ class Backend(KeyValueStoreBackend):
 
     def store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
         """Store the state of a task, however long an outage lasts."""
-        token = _storing.set((state, kwargs.get("request") is not None))
-        try:
-            return super().store_result(task_id, result, state, *args, **kwargs)
-        finally:
-            _storing.reset(token)
+        context = copy_context()
+        context.run(_storing.set, (state, kwargs.get("request") is not None))
+        return context.run(super().store_result, task_id, result, state, *args, **kwargs)
 
     def mark_as_done(
         self, task_id: str, result: Any, request: Any = None, *args: Any, **kwargs: Any
@@ -122,12 +124,13 @@ class Backend(KeyValueStoreBackend):
 
     def mark_as_failure(self, task_id: str, exc: BaseException, *args: Any, **kwargs: Any) -> Any:
         """Record a failure, unless only storing a success has exceeded the hard time limit."""
-        if isinstance(exc, exceptions.TimeLimitExceeded):
+        if isinstance(exc, exceptions.TimeLimitExceeded) and not current_task:
             began, key = time.monotonic(), PREFIX + self.get_key_for_task(task_id)
             read = partial(_call, lambda: get_store().get(key), is_patient=True)
             read()
             if time.monotonic() - began > OUTAGE_RETRY_SECONDS:
                 time.sleep(LATE_RESULT_SECONDS)  # Celery kills the process only after this call
+            _kill_if_overdue(task_id, exc)
             if (meta := self.decode(read())) and meta["status"] == states.SUCCESS:
                 return self.mark_as_done(task_id, meta["result"], kwargs.get("request"))
         return super().mark_as_failure(task_id, exc, *args, **kwargs)
@@ -252,6 +255,23 @@ class Backend(KeyValueStoreBackend):
                     raise
                 logger.warning("failed to send the callback %s, retrying: %s", callback.id, error)
             time.sleep(OUTAGE_RETRY_SECONDS)
+
+
+@signals.task_received.connect  # type: ignore[untyped-decorator]
+def _remember_pool(sender: Any, request: Any, **_: Any) -> None:
+    if sender.hub:  # without one, the pool reads its processes' reports in another thread
+        _pools[request] = sender.pool
+
+
+def _kill_if_overdue(task_id: str, error: BaseException) -> None:
+    """Kill the prefork process of a task whose hard time limit an outage has delayed.
+
+    The task may have returned meanwhile. After Celery's SIGTERM, its process would take a lock of
+    the pool every 0.1 s. SIGKILL follows after the same time, and can thus deadlock the worker.
+    """
+    tries = [each for each in _pools if each.id == task_id and each.time_start]
+    if tries and time.time() - tries[-1].time_start > error.args[0] + OUTAGE_RETRY_SECONDS:
+        _pools[tries[-1]].terminate_job(tries[-1].worker_pid, platforms.signals.signum("KILL"))
 
 
 def _nested_ids(results: Iterable[Any]) -> list[Any]:

@@ -44,10 +44,9 @@ async def _events(store: BaseStore, keys: list[bytes], start: int) -> AsyncGener
         while found := await store.internals.next_events(Range(keys[0], revision=start)):
             yield list(found.events)
             start = found.revision + 1
-    if len(keys) > MAX_WATCHES:
+    ranges = [Range(key, revision=start) for key in keys]
+    if len(ranges) > MAX_WATCHES:
         ranges = [Range(min(keys), max(keys) + b"\0", revision=start)]
-    else:
-        ranges = [Range(key, revision=start) for key in keys]
     watches = [store.watch_range(each) for each in ranges]
     reads = {asyncio.ensure_future(anext(watch)): watch for watch in watches}
     try:
@@ -57,8 +56,5 @@ async def _events(store: BaseStore, keys: list[bytes], start: int) -> AsyncGener
             for watch in map(reads.pop, done):
                 reads[asyncio.ensure_future(anext(watch))] = watch
     finally:
-        for read in reads:
-            read.cancel()
+        await asyncio.gather(*(watch.aclose() for watch in watches))  # which ends their reads
         await asyncio.gather(*reads, return_exceptions=True)
-        for watch in watches:
-            await watch.aclose()

@@ -1,6 +1,5 @@
 """Calls on the adapter's store. If it fails, they wait, or raise an error that Celery knows."""
 
-import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable
@@ -12,7 +11,7 @@ from kombu.exceptions import OperationalError
 
 from clusterconsensus import sync
 from clusterconsensus.errors import ConsensusError, OutcomeUnknownError
-from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS, is_transient, may_pass
+from clusterconsensus.store.caller import waiting
 from clusterconsensus.sync.base_store import call_blocking
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 
@@ -46,7 +45,7 @@ def request(call: Callable[[], Any], is_idempotent: bool = True, is_patient: boo
             return call_blocking(store, attempt)
         except ConsensusError as error:
             waits = is_patient or current_app.current_worker_task
-            if not (may_pass(error) if waits else is_transient(error)):
+            if not (waiting.may_pass(error) if waits else waiting.is_transient(error)):
                 raise OperationalError(str(error)) from error
             unknown = error if isinstance(error, OutcomeUnknownError) else None
             if not waits:
@@ -56,7 +55,7 @@ def request(call: Callable[[], Any], is_idempotent: bool = True, is_patient: boo
             resends = not is_idempotent and error.retryable  # in its session, so at most once
             attempt = partial(store.retry, unknown) if unknown and resends else call
             logger.warning("a request is waiting for the store: %s", error)
-        time.sleep(OUTAGE_RETRY_SECONDS)
+        time.sleep(waiting.OUTAGE_RETRY_SECONDS)
 
 
 def in_loop(function: Callable[..., Any], *arguments: object, is_idempotent: bool = True) -> Any:
@@ -67,13 +66,10 @@ def in_loop(function: Callable[..., Any], *arguments: object, is_idempotent: boo
 
 async def outlast(attempt: Callable[[], Awaitable[Any]], fail: Callable[[Exception], None]) -> Any:
     """Repeat background work until it succeeds, or pass its permanent error to ``fail``."""
-    level = logging.WARNING
+    outage = waiting.Outage(logger, "the broker")
     while True:
         try:
             return await attempt()
         except Exception as error:
-            if not (isinstance(error, ConsensusError) and may_pass(error)):
+            if not await outage.pause_after(error):
                 return fail(error)
-            logger.log(level, "the broker is waiting for the store: %s", error)
-            level = logging.DEBUG
-        await asyncio.sleep(OUTAGE_RETRY_SECONDS)

@@ -16,9 +16,8 @@ from functools import partial
 from typing import Any, ClassVar
 
 import msgspec
-from celery.exceptions import ImproperlyConfigured
+from celery.exceptions import ImproperlyConfigured, OperationalError
 from celery.worker import state
-from kombu.exceptions import OperationalError
 from kombu.serialization import loads
 from kombu.transport import TRANSPORT_ALIASES, virtual
 from kombu.utils.compat import detect_environment

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
@@ -54,6 +55,24 @@ def may_pass(error: ConsensusError) -> bool:
     if isinstance(error, WrongClusterError):
         return not error.is_permanent
     return is_transient(error) or isinstance(error, (LeaseLostError, QuotaExceededError))
+
+
+class Outage:
+    """The pauses of a background loop that starts over after errors. It warns of the first one."""
+
+    def __init__(self, logger: logging.Logger, label: str) -> None:
+        self._logger, self._label = logger, label
+        self.has_warned = False
+
+    async def pause_after(self, error: Exception) -> bool:
+        """Pause if an error may pass, and return whether the loop should start over."""
+        if not (isinstance(error, ConsensusError) and may_pass(error)):
+            return False
+        if not self.has_warned:
+            self._logger.warning("%s is waiting for the store: %s", self._label, error)
+        self.has_warned = True
+        await asyncio.sleep(OUTAGE_RETRY_SECONDS)
+        return True
 
 
 class Deadline:

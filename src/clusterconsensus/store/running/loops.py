@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
-from clusterconsensus.errors import ConsensusError, ParticipantClosedError
+from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.job_hooks import reporting_scope
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.caller.arguments import Duration, duration
@@ -25,7 +25,7 @@ from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.drain import LoopGroup
 from clusterconsensus.store.caller.keeper import CLOSED
 from clusterconsensus.store.caller.redirectable import STATEFUL
-from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS, may_pass
+from clusterconsensus.store.caller.waiting import Outage
 from clusterconsensus.store.running.executor import Executor
 from clusterconsensus.store.running.frames import release_frames
 from clusterconsensus.store.running.permit import Permit
@@ -70,22 +70,18 @@ class Loops(ABC):
             raise ParticipantClosedError(CLOSED)
         enable_loggers()
         async with loop.running(self.store.internals.drain, self.group, *groups):
-            is_outage = False
+            outage = Outage(logger, self.label)
             while loop.goes_on():
                 await executor.until_ready()
                 try:
                     with reporting_scope():  # a failure is logged with the user of an async job
                         await self._run_next(loop, executor)
-                    is_outage = False
+                    outage.has_warned = False
                 except Exception as error:
                     if loop.is_stopping:
                         return
-                    if not (isinstance(error, ConsensusError) and may_pass(error)):
+                    if not await outage.pause_after(error):
                         raise
-                    if not is_outage:
-                        logger.warning("%s is waiting for the store: %s", self.label, error)
-                    is_outage = True
-                    await asyncio.sleep(OUTAGE_RETRY_SECONDS)
 
     async def _run_next(self, loop: JobLoop, executor: Executor) -> None:
         """Claim work, run its job and acknowledge it. Only a failure to claim is raised."""
