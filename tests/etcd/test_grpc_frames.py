@@ -9,7 +9,7 @@ import pytest
 from h2.connection import H2Connection
 from h2.events import DataReceived, StreamReset
 
-from clusterconsensus.etcd import grpc, http2
+from clusterconsensus.etcd import dispatch, grpc, http2
 from clusterconsensus.etcd.access import Access
 from clusterconsensus.etcd.dispatch import Dispatcher, Peer
 from clusterconsensus.etcd.errors import Code
@@ -171,5 +171,43 @@ def test_stop_lets_a_short_call_finish_and_does_not_wait_for_a_stream():
         await client.flush()
         assert (client.status(put), client.status(watch)) == (Code.OK, Code.UNAVAILABLE)
         await stopping
+
+    simulate(main)
+
+
+def test_only_a_stream_that_requires_a_leader_ends_without_one():
+    async def main(rig):
+        client = Client((await rig.cluster("ab"))[0])
+        headers = {"hasleader": "true"}, {}
+        ids = [await client.call("Watch/Watch", b"", each, ends=False) for each in headers]
+        await rig.stop("b")
+        for seconds, status in [(2, None), (8, Code.UNAVAILABLE)]:
+            await asyncio.sleep(seconds * client.dispatcher.backend.election_seconds)
+            assert list(map(client.status, ids)) == [status, None]
+        await client.dispatcher.stop()
+
+    simulate(main)
+
+
+def test_refusal_names_the_unknown_call_or_the_exceeded_limit(monkeypatch):
+    monkeypatch.setattr(dispatch, "BACKLOG_BYTES_PER_CONNECTION", 100)
+
+    async def main(rig):
+        [store] = await rig.cluster("a")
+        overhead = len(PUT) - store.participant.settings.max_change_bytes
+        monkeypatch.setattr(grpc, "OVERHEAD_BYTES", overhead + 30)
+        client, largest = Client(store), PUT + b"\x20\0" * 15  # repeats the field prev_kv
+        for path, body, text in [
+            ("KV/Other", b"", b"unknown method Other for service etcdserverpb.KV"),
+            ("Other/Put", b"", b"unknown service etcdserverpb.Other"),
+            ("KV/Put", bytes(101), b"limit of 100 bytes"),
+            ("KV/Put", framed(largest), b"accepted"),
+            ("KV/Put", framed(largest + b" "), b"message larger than max"),
+            ("KV/Put", framed(gzip.compress(largest), True), b"accepted"),
+            ("KV/Put", framed(gzip.compress(largest + b" "), True), b"after decompression"),
+        ]:
+            id = await client.call(path, body, GZIP)
+            assert text in client.headers[id].get(b"grpc-message", b"accepted")
+        assert ((await store.entry("key")).version, client.dispatcher.backlog.used) == (2, 0)
 
     simulate(main)

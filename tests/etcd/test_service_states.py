@@ -12,6 +12,7 @@ import pytest
 from clusterconsensus import DeniedError, Member, NoMasterError, OutcomeUnknownError
 from clusterconsensus.etcd import leases, maintenance, monitoring
 from clusterconsensus.etcd.errors import EtcdError
+from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.model.operations import SetQuota
 from tests.etcd.direct import Port
@@ -244,5 +245,29 @@ def test_watch_stream_responds_to_each_request_and_never_reuses_an_id():
         await store.put("other", "")
         await check([(-1, 4, {})])
         await stop(receiving)
+
+    with_port(test)
+
+
+def test_member_can_be_removed_right_after_it_was_added():
+    async def main(rig):
+        [store] = await rig.cluster("a")
+        port = Port(store)
+        await rig.start("b", "ab")
+        store.now = lambda now=rig.world.now: now  # a cached status never gets old
+        await port("Status")
+        await store.participant.add_participant(Member("b", "b:1"), learner=True)
+        _, added = (await Port(store)("MemberList")).members
+        assert len((await port("MemberRemove", ID=added.ID)).members) == 1
+
+    simulate(main)
+
+
+def test_front_announces_the_members_host_for_a_wildcard_but_keeps_the_users_urls():
+    async def test(port, store):
+        for given, expected in [((), "http://a:7"), (("http://own:1",), "http://own:1")]:
+            store.client_addresses = given
+            EtcdFront(store, "0.0.0.0:7", plain_text=True)._announce()  # without listening
+            assert store.client_addresses == (expected,)
 
     with_port(test)

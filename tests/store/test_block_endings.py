@@ -259,3 +259,46 @@ async def test_only_an_outage_refunds_the_try_of_a_lost_entry(cluster, loss):
     await asyncio.sleep(5)
     async with queue.take(timeout=0) as entry:
         assert entry.tries == (1 if loss == "outage" else 2)
+
+
+@at_levels(5)
+async def test_lock_in_the_cleanup_of_a_cancelled_task_reports_its_loss(cluster):
+    async def work():
+        try:
+            await asyncio.sleep(60)
+        finally:
+            await hold(store.lock("x"))
+
+    store = cluster.process()
+    task = await started(work())
+    task.cancel()
+    await asyncio.sleep(0.1)
+    await store.delete_range("lock/")
+    with pytest.raises(LeaseLostError):
+        await task
+
+
+@at_levels(5)
+async def test_task_that_runs_the_acquire_of_another_may_release(cluster):
+    async def use(acquiring):
+        assert await acquiring
+        await lock.release()
+
+    lock = cluster.process().lock("x")
+    await asyncio.create_task(use(lock.acquire()))
+    assert await lock.contenders() == []
+
+
+@at_levels(9)
+async def test_job_can_stop_its_queue_or_close_its_store_without_waiting_for_itself(cluster):
+    async def job(entry):
+        await (queue.stop() if entry.value == b"stop" else store.aclose())
+        ended.append(entry.value)
+
+    ended = []
+    for value in ("stop", "close"):
+        store = cluster.process()
+        queue = store.queue(value)
+        await queue.put_many([value] * 2)
+        await asyncio.wait_for(queue.run(job), 1)
+    assert ended == [b"stop", b"close"]

@@ -22,6 +22,7 @@ from clusterconsensus.store.model import errors
 from clusterconsensus.store.model.operations import Event, KeyValue, Put, Range, RevokeLease
 from clusterconsensus.store.recipes import dead_letters, map_replica
 from clusterconsensus.store.recipes.cache import replace_entry
+from tests.store.recorded import Requests
 from tests.store.virtual import at_levels, hold, run, started, stop
 
 
@@ -244,3 +245,55 @@ def test_steps_for_old_members_report_only_what_is_certain():
             await perform(atomic.Release(b"key", 1), atomic.Applied)
 
     run(main, OLDEST_LEVEL)
+
+
+def test_steps_for_old_members_share_the_timeout_of_their_call():
+    async def main(cluster):
+        store = cluster.process()
+        requests, store.response_seconds = Requests(store), 2
+        for timeout, left in [(5, 3), (1, 0.001)]:
+            await store.put("key", "", ttl=60, timeout=timeout)
+            assert requests[-1][1] == pytest.approx(left, rel=0.01)
+
+    run(main, OLDEST_LEVEL)
+
+
+@at_levels(9)
+async def test_refund_after_a_stop_applies_only_to_the_own_claim(cluster):
+    store = cluster.process()
+    queue = store.queue("q")
+    await queue.put("")
+    async with queue.take() as entry:
+        [own], before = store.leases, await store.entry(queue.tries + entry.name)
+        for lease in (7, own):
+            await queue.internals._refund(entry, lease)
+            assert (await store.entry(before.key) != before) == (lease == own)
+
+
+@at_levels(9)
+async def test_party_whose_key_was_just_deleted_begins_the_round_only_after_rejoining(cluster):
+    store = cluster.process()
+    after_next_read(store, lambda: store.delete_range("group/"))
+    await hold(store.double_barrier("x", 1, "a"), 0)
+    _, [began] = await anext(store.watch("barrier/x/ready", revision=1))
+    assert (await store.range("group/", revision=began.kv.mod_revision)).kvs
+
+
+@at_levels(9)
+async def test_map_replaces_a_key_only_in_the_revision_that_was_read(cluster):
+    values = cluster.process().map("m", int)
+    for number, expected in enumerate([(None, 0), (0, 2), (1, 3)]):
+        assert await values.get_with_revision("k") == expected
+        assert [await values.replace("k", number, expected[1]) for _ in range(2)] == [True, False]
+    assert [await values.delete("k") for _ in range(2)] == [True, False]
+
+
+@at_levels(9)
+async def test_single_try_is_not_repeated_after_an_older_consumer_died_with_it(cluster):
+    store = cluster.process()
+    queue = store.queue("q", max_tries=1)
+    await queue.put_many(["tried", "new"])
+    await store.change(atomic.Take(b"q", 1, 7, 60, isolates=True))
+    await store.change(RevokeLease(7))
+    async with queue.take(timeout=0) as entry:
+        assert (entry.value, await queue.dead()) == (b"new", [b"tried"])

@@ -6,18 +6,18 @@ import gc
 import pytest
 
 from clusterconsensus import ReadFailedError
+from clusterconsensus.store.recipes import resumable
 from clusterconsensus.store.recipes.resumable import LINGER_SECONDS, Resumable
+from tests.store.virtual import stop
 from tests.store_client.rig import simulate
 
 
-async def polled(events, error=None):
+async def polled(events):
     """Return a watch whose second read has timed out, and would end in 0.4 s."""
 
     async def resume():
         try:
             await asyncio.sleep(0.5)
-            if error:
-                raise error("failed")
             yield "first"
             await asyncio.sleep(3 * LINGER_SECONDS)
             yield "second"
@@ -63,12 +63,26 @@ def test_closing_and_throwing_end_the_read():
     simulate(main)
 
 
-def test_error_that_no_caller_reads_is_not_reported_to_the_event_loop():
-    async def main(rig):
-        await polled(events := [], ReadFailedError)
-        await asyncio.sleep(2 * LINGER_SECONDS)
-        gc.collect()  # the simulation fails if it finds a task with an unread exception
-        await asyncio.sleep(1)
-        assert events == ["ended"]
+def test_error_that_no_caller_reads_is_not_logged_when_the_program_ends(caplog, monkeypatch):
+    async def resume():
+        started.set()
+        await may_fail.wait()
+        failed.set()
+        raise ReadFailedError("the unread error")
+        yield
 
-    simulate(main)
+    async def main():
+        watch = Resumable(resume)
+        for _ in range(2):
+            started.clear()
+            reading = asyncio.create_task(anext(watch))
+            await started.wait()
+            await stop(reading)
+        may_fail.set()
+        await failed.wait()
+
+    monkeypatch.setattr(resumable, "LINGER_SECONDS", 3600)
+    started, may_fail, failed = (asyncio.Event() for _ in range(3))
+    asyncio.run(main())
+    gc.collect()
+    assert "the unread error" not in caplog.text

@@ -264,3 +264,14 @@ def test_closed_watch_is_removed_once_while_its_stream_continues():
         assert found == [(True, 1, []), (False, 1, []), (False, 0, [2])]
 
     with_client(test)
+
+
+def test_read_reaches_the_member_with_its_consistency():
+    async def test(member, client):
+        sent = []
+        client.disturb(lambda exchange: sent.append(json.loads(exchange.body)))
+        for consistency in ("linearizable", "lease", "local"):
+            await asyncio.gather(client.get("key", consistency=consistency), return_exceptions=True)
+            assert sent.pop().get("consistency", "linearizable") == consistency
+
+    with_client(test)
