@@ -14,7 +14,7 @@ from clusterconsensus import (
     ParticipantClosedError,
     ReadFailedError,
 )
-from clusterconsensus.levels import OLDEST_LEVEL
+from clusterconsensus.levels import OLDEST_LEVEL, SINGLE_TRY_LEVEL
 from clusterconsensus.store import LeaseLostError, WaitTimeoutError, lazy, wire
 from clusterconsensus.store.caller import waiting
 from clusterconsensus.store.model import atomic_operations as atomic
@@ -288,12 +288,14 @@ async def test_map_replaces_a_key_only_in_the_revision_that_was_read(cluster):
     assert [await values.delete("k") for _ in range(2)] == [True, False]
 
 
-@at_levels(9)
-async def test_single_try_is_not_repeated_after_an_older_consumer_died_with_it(cluster):
-    store = cluster.process()
-    queue = store.queue("q", max_tries=1)
-    await queue.put_many(["tried", "new"])
-    await store.change(atomic.Take(b"q", 1, 7, 60, isolates=True))
-    await store.change(RevokeLease(7))
-    async with queue.take(timeout=0) as entry:
-        assert (entry.value, await queue.dead()) == (b"new", [b"tried"])
+def test_single_try_is_not_repeated_after_an_older_consumer_died_with_it():
+    async def main(cluster):
+        store = cluster.process()
+        queue = store.queue("q", max_tries=1)
+        await queue.put_many(["tried", "new"])
+        await store.change(atomic.Take(b"q", 1, 7, 60, isolates=True))
+        await store.change(RevokeLease(7))
+        async with queue.take(timeout=0) as entry:
+            assert (entry.value, await queue.dead()) == (b"new", [b"tried"])
+
+    run(main, SINGLE_TRY_LEVEL - 1)  # from that level on, the members prevent it
