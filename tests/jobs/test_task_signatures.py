@@ -7,6 +7,7 @@ import functools
 import sys
 from datetime import date
 from types import SimpleNamespace
+from typing import Annotated, Literal
 
 import pydantic
 import pytest
@@ -194,3 +195,11 @@ def test_misuse_is_refused(misuse, message):
     task = jobs.task(name="t", ttl=5)(lambda: None)
     with pytest.raises((TypeError, ValueError), match=message):
         misuse(jobs, task)
+
+
+def test_annotation_can_have_mixed_literals_or_unhashable_metadata(jobs):
+    @jobs.task
+    def export(pages: Literal["all", 1], size: Annotated[int | None, {"unit": "mm"}] = None):
+        pass
+
+    assert export.enqueue("all", None).args == ("all", None)

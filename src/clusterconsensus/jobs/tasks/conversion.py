@@ -120,7 +120,10 @@ def _types_in(value: object) -> Iterator[type]:
 
 def _has_untyped_part(kind: Any) -> bool:
     """Return whether an annotation leaves the type of some part open, as ``dict`` does."""
-    parts: list[Any] = [type_info(kind)]
+    try:
+        parts: list[Any] = [type_info(kind)]
+    except TypeError:  # msgspec 0.19 decodes ``Literal["a", None]``, but cannot describe it
+        return True
     seen: set[int] = set()  # a record can contain itself
     for part in parts:
         if isinstance(part, AnyType) or (isinstance(part, CustomType) and part.cls is object):

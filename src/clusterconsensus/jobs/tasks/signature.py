@@ -7,6 +7,7 @@ from positions, so the record also counts the arguments that the caller passed b
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -37,7 +38,8 @@ class Signature:
             elif each.kind is Parameter.VAR_KEYWORD:
                 kind = dict[str, kind]  # type: ignore[valid-type]
             elif each.default is None and kind is not Raw:  # as in ``name: str = None``
-                kind = Optional[kind]  # noqa: UP045 - not every annotation supports ``|``
+                with contextlib.suppress(TypeError):  # Python 3.11 needs hashable metadata
+                    kind = Optional[kind]  # noqa: UP045 - not every annotation supports ``|``
             self._conversions[each.name] = ArgumentConversion(
                 what, kind, is_plain=each.annotation is each.empty
             )
