@@ -108,6 +108,33 @@ async def test_clearing_frees_the_arguments_in_a_full_store(cluster):
 
 
 @at_levels(7)
+async def test_clear_and_discard_work_while_the_history_refuses_puts(cluster, monkeypatch):
+    jobs, task = app(cluster, fail)
+    await task.enqueue()
+    await work(jobs)
+    cleared = await task.enqueue(7)
+    monkeypatch.setattr("clusterconsensus.store.replicated.draft.MIN_HISTORY_QUOTA_BYTES", 0)
+    await cluster.apply(SetQuota(100))
+    assert (await task.queue.clear(), await task.queue.discard()) == (1, 1)
+    assert (await task.queue.size(), await task.queue.dead_letters()) == (0, [])
+    await cluster.apply(SetQuota(1_000_000))
+    assert (await end_of(cleared), cleared.args) == ("failed", None)
+
+
+@at_levels(7)
+@pytest.mark.parametrize("end", ["cancelled", "failed"])
+async def test_task_that_is_requeued_in_a_full_store_can_be_cancelled_or_cleared(cluster, end):
+    jobs, task = app(cluster, fail)
+    results = await task.enqueue_many([()] * 3)
+    await work(jobs)
+    await cluster.apply(SetQuota(100))
+    assert await task.queue.revive() == 3
+    for result in results:
+        await (result.cancel() if end == "cancelled" else task.queue.clear())
+        assert await end_of(result) == end
+
+
+@at_levels(7)
 async def test_clearing_keeps_the_arguments_of_a_task_that_a_worker_holds(cluster):
     jobs, task = app(cluster)
     held, _ = await task.enqueue_many([(1,), (2,)])
@@ -207,8 +234,11 @@ async def test_discarding_the_letter_of_a_rerun_task_does_not_write_its_record(c
 
 
 @at_levels(7)
-async def test_sweep_in_a_full_store_continues_after_a_failure_that_does_not_fit(cluster):
+async def test_sweep_in_a_full_store_continues_after_a_failure_that_does_not_fit(
+    cluster, monkeypatch
+):
     (jobs, first), (_, second) = app(cluster, fail, queue="a"), app(cluster, queue="b")
+    monkeypatch.setattr("clusterconsensus.store.recipes.task_records.ROOM_BYTES", 0)
     requeued, other = await first.enqueue(), await second.enqueue()
     await work(jobs)
     await cluster.apply(SetQuota(100))

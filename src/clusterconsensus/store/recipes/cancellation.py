@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.waiting import Deadline
-from clusterconsensus.store.model.errors import WaitTimeoutError
+from clusterconsensus.store.model.errors import QuotaExceededError, WaitTimeoutError
 from clusterconsensus.store.model.layout import QueueKeys, end_of_directory, parse_timed_name
 from clusterconsensus.store.model.limits import MAX_OPERATIONS, MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import (
@@ -77,19 +77,23 @@ class Cancellation:
                     raise WaitTimeoutError(
                         f"timed out after removing {count} entries of {self._label}"
                     )
-                count += await self._apply(await self._removals(page))
+                count += await self._remove_page(page)
         return count
 
-    async def _removals(self, page: list[bytes]) -> list[Transaction]:
+    async def _remove_page(self, page: list[bytes]) -> int:
         removals = [self._removal_by_key(key) for key in page]
         if self._task_keys is None:
-            return removals
+            return await self._apply(removals)
         entries = [each.compare[0].key for each in removals]  # the first condition names the entry
         writes = await argument_removals(self._store, self._task_keys, entries, self._deadline)
-        return [
+        with_writes = [
             replace(removal, success=(*removal.success, *own))
             for removal, own in zip(removals, writes, strict=True)
         ]
+        try:
+            return await self._apply(with_writes)
+        except QuotaExceededError:  # a long history refuses puts; a sweep frees the arguments later
+            return await self._apply(removals)
 
     async def _find_timer(self, name: bytes) -> bytes | None:
         """Return the timer of a delayed entry. Its name tells the time, except for a backoff."""

@@ -6,11 +6,13 @@ Any client can do that through a plain ``Queue``, so this module edits the recor
 
 from __future__ import annotations
 
+import contextlib
 import json
 from typing import Any
 
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.waiting import Deadline
+from clusterconsensus.store.model.errors import QuotaExceededError
 from clusterconsensus.store.model.layout import written_in
 from clusterconsensus.store.model.operations import (
     Compare,
@@ -26,6 +28,9 @@ from clusterconsensus.store.model.operations import (
 )
 from clusterconsensus.store.model.tickets import TaskKeys, task_of
 
+ROOM_BYTES = 600
+"""Pads a requeued record, so that a full store can save its cancellation or its abandonment."""
+
 _OUTCOME_FIELDS = "status", "finished_at", "is_abandoned", "dead_letter"
 _TRY_FIELDS = "retries", "misses", "is_cancelled", "progress"
 """``Record.reopened`` resets these fields, and those of the outcome."""
@@ -38,11 +43,24 @@ class TaskLetter:
         self._store, self._keys, self._id, self._entry = store, keys, id.encode(), entry
 
     async def remove(self, removal: Transaction, deadline: Deadline, *, requeue: bool) -> bool:
-        """Apply the letter's removal with the task's writes, and return whether it succeeded."""
+        """Apply the letter's removal with the task's writes, and return whether it succeeded.
+
+        A store that refuses those writes still removes the letter. Readers then infer the rest.
+        """
+        for room in (ROOM_BYTES, 0) if requeue else (0,):
+            with contextlib.suppress(QuotaExceededError):
+                return await self._apply(removal, deadline, requeue, room)
+        store, timeout = self._store, deadline.request_timeout
+        result = await store.transaction(removal.compare, removal.success, timeout=timeout)
+        return result.succeeded
+
+    async def _apply(
+        self, removal: Transaction, deadline: Deadline, requeue: bool, room: int
+    ) -> bool:
         store, key = self._store, self._keys.records + self._id
         while True:
             found = await store.entry(key, timeout=deadline.request_timeout)
-            writes = self._writes(found, requeue) if found else []
+            writes = self._writes(found, requeue, room) if found else []
             result = await store.transaction(
                 [written_in(key, found.mod_revision if found else 0)],
                 [Transaction(removal.compare, (*removal.success, *writes))],
@@ -52,7 +70,7 @@ class TaskLetter:
                 [inner] = result.responses
                 return isinstance(inner, TransactionResult) and inner.succeeded
 
-    def _writes(self, found: KeyValue, requeue: bool) -> list[Operation]:
+    def _writes(self, found: KeyValue, requeue: bool, room: int) -> list[Operation]:
         keys, id, record = self._keys, self._id, _decode(found.value)
         if record.get("dead_letter") != self._entry.decode(errors="replace"):
             # A reader may be about to save the failure. A new revision makes it look again.
@@ -63,7 +81,8 @@ class TaskLetter:
         if requeue:  # the task is unfinished again, so none of its keys may expire
             for field in (*_OUTCOME_FIELDS, *_TRY_FIELDS):
                 record.pop(field, None)
-            writes += [Put(found.key, _encode(record)), Put(keys.pointers + id, self._entry)]
+            padded = _encode(record) + b" " * room
+            writes += [Put(found.key, padded), Put(keys.pointers + id, self._entry)]
             if unique := record.get("unique"):
                 writes.append(take_if_free(keys.unique + unique.encode(), id))
         elif "result_ttl" in record:  # not Django's, whose command can still run the task again
