@@ -199,6 +199,16 @@ def test_replaced_entry_is_visited_at_once_and_sent_with_the_beats_producer(host
     assert send.call_args.kwargs["producer"] is beat.producer
 
 
+def test_entry_keeps_the_last_run_that_another_scheduler_has_saved(hosts):
+    beat = hosts.start(names="")
+    beat.add(
+        name="a", task="a", schedule=60, last_run_at=START - timedelta(0, 50), total_run_count=3
+    )
+    for seconds in 0, 10:
+        hosts.run(seconds, beat)
+    assert (hosts.sent, beat.schedule["a"].total_run_count) == ([10], 4)
+
+
 def test_time_of_a_slow_send_is_not_slept_again(hosts):
     beat = hosts.start()
     beat.app.send_task = lambda *_, **options: setattr(hosts, "seconds", 65)

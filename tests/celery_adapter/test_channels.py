@@ -82,6 +82,17 @@ def test_deleted_temporary_queue_can_be_declared_as_a_lasting_one_with_one_write
     assert (written.lease, bindings(store)) == (0, (written,))
 
 
+def test_binding_without_a_routing_key_is_removed_by_another_channel(connection, store):
+    connection.channel().queue_bind("q", "x", None)
+    connection.channel().queue_unbind("q", "x", None)
+    assert not bindings(store)
+
+
+def test_message_without_headers_is_invalid():
+    with pytest.raises(ValueError, match="not a message of this broker"):
+        messages.decode(messages.encode(message("") | {"headers": None}))
+
+
 def test_stored_temporary_queue_does_not_watch_broadcasts(connection, monkeypatch):
     monkeypatch.setattr(exchanges, "listen", listen := Mock())
     (queue := Queue("q", Exchange("x"), auto_delete=True)(connection)).declare()

@@ -152,6 +152,7 @@ def test_delegated_tick_gets_the_outcome_of_its_task_in_either_order():
     with BlockingTemporaryStore() as store:
         assert latest_tick(store, "s") == (0, 0)
         store.put(SCHEDULES + b"s", msgspec.json.encode(ScheduleRecord(tick=60, token=7)))
+        assert latest_tick(store, "s") == (60, 7)
         for token, outcome, expected in [
             (7, "enqueued", "enqueued"),
             (6, "done", "enqueued"),

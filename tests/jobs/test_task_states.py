@@ -16,15 +16,18 @@ from clusterconsensus import (
     ParticipantClosedError,
     SettingsError,
 )
+from clusterconsensus.errors import SessionExpiredError
 from clusterconsensus.jobs import Jobs, RetryLater, TaskFailedError, current_task
+from clusterconsensus.jobs.orphaned_claims import JobReport
 from clusterconsensus.jobs.running_job import STAY_SECONDS
 from clusterconsensus.jobs.tasks import execution, listing, registered, steps
 from clusterconsensus.jobs.tasks.execution import MARGIN_SECONDS, Limits, TaskTry
 from clusterconsensus.jobs.tasks.records import Record, Records, checked_json
 from clusterconsensus.store import QuotaExceededError, WaitTimeoutError
+from clusterconsensus.testing import BlockingTemporaryStore
 from tests.error_table import example
 from tests.jobs.virtual_tasks import app, bury, end_of, fail, keys, now, work
-from tests.store.virtual import at_levels
+from tests.store.virtual import at_levels, started
 
 TIME = datetime(2030, 1, 1, tzinfo=UTC)
 NEW = Record("0" * 32, "t", "default", 0, None, [1], {"key": 2}, TIME, result_ttl=60)
@@ -86,8 +89,8 @@ def test_padding_covers_a_start_and_a_brief_error_whatever_the_size_of_the_recor
     long = "x" * 3000
     for fields in ({}, {"args": [long]}, {"kwargs": {"key": long}}, {"errors": [{"cause": long}]}):
         record = replace(NEW, **fields)
-        started = replace(record, errors=record.errors or ERRORS, **start)
-        assert len(started.padded()) == len(record.padded()) < len(record.encode()) + 1500
+        running = replace(record, errors=record.errors or ERRORS, **start)
+        assert len(running.padded()) == len(record.padded()) < len(record.encode()) + 1500
 
 
 def test_value_can_have_exactly_the_limit():
@@ -185,7 +188,7 @@ async def test_async_task_that_ignores_a_limit_without_a_stop_loses_its_entry(cl
 
 
 @at_levels(9)
-@pytest.mark.parametrize("error", [NoMasterError, OutcomeUnknownError, QuotaExceededError])
+@pytest.mark.parametrize("error", [NoMasterError, SessionExpiredError, QuotaExceededError])
 @pytest.mark.parametrize("method", ["start", "acknowledge"])
 async def test_write_is_repeated_each_second_with_one_warning(
     cluster, monkeypatch, caplog, method, error
@@ -289,7 +292,86 @@ async def test_cancel_is_repeated_if_the_record_changes(cluster, monkeypatch, me
     assert await result.cancel() is False
 
 
+@at_levels(9)
+async def test_failure_becomes_a_dead_letter_only_after_its_entry_has_left(cluster):
+    _, task = app(cluster)
+    id = (await task.enqueue()).id
+    await rewrite(task, id, status="FAILED", finished_at=TIME, errors=ERRORS)
+    await task.internals.execution().records.close("default", id)
+    assert not await task.queue.dead_letters()
+
+
+@at_levels(9)
+async def test_outcome_whose_response_was_lost_is_closed_and_logged(cluster, monkeypatch, caplog):
+    async def unanswered(records, record, revision, entry):
+        if await records.finish(record, revision):
+            raise example(OutcomeUnknownError)
+
+    caplog.set_level("INFO", "clusterconsensus.jobs.finished")
+    monkeypatch.setattr(Records, "acknowledge", unanswered)
+    jobs, task = app(cluster)
+    await task.enqueue()
+    await work(jobs, 2)
+    assert (await keys(jobs), caplog.text.count("succeeded in")) == (["results"], 1)
+
+
+@at_levels(9)
+async def test_task_that_an_old_client_requeued_is_waiting_and_can_be_cancelled(cluster):
+    jobs, task = app(cluster)
+    result = await task.enqueue()
+    await jobs.store.delete_range("jobs-tasks/unfinished/")
+    with contextlib.suppress(OSError):
+        async with task.queue.take() as entry:
+            ending = {"status": "FAILED", "finished_at": TIME, "is_abandoned": True}
+            await rewrite(task, result.id, dead_letter=entry.id, **ending)
+            await result.refresh()
+            raise OSError
+    assert (result.status, await result.cancel(), await task.queue.size()) == ("waiting", True, 0)
+
+
+@at_levels(9)
+async def test_read_that_misses_the_progress_of_an_ending_task_gets_its_end(cluster):
+    async def get(key):
+        if b"/progress/" in key:
+            await asyncio.sleep(2)
+        return await cluster.process().get(key)
+
+    (jobs, task), (reader, _) = app(cluster, sleep), app(cluster)
+    reader.store.get, result = get, await task.enqueue(2)
+    async with jobs:
+        await asyncio.sleep(1)
+        assert (await reader.get_result(result.id)).status == "succeeded"
+
+
+def test_crash_of_a_task_whose_record_has_expired_is_left_to_its_queue():
+    with BlockingTemporaryStore() as store:
+        steps = Jobs(store).task(sleep).internals.execution()
+        assert steps.fail_blocked(JobReport("task", "", id=NEW.id), TimeoutError()) is False
+
+
 # -- what users are told
+
+
+@at_levels(9)
+async def test_listing_shows_the_reason_of_a_postponement_and_of_a_timeout(cluster, caplog):
+    (jobs, task), older = app(cluster, sleep, time_limit=1, max_tries=1), Jobs(cluster.process())
+    older.task(fail)
+    await task.enqueue(seconds=60)
+    await work(older, 0.5)
+    [waiting] = await older.results("waiting")
+    assert (waiting.args, waiting.kwargs) == ((), {"seconds": 60})
+    assert ("has no task 't'" in waiting.error, "is postponed" in caplog.text) == (True, True)
+    await work(jobs, 3)
+    [failed] = await older.results("failed")
+    assert failed.error == "TimeoutError: the task exceeded its time limit of 1 s"
+
+
+@at_levels(9)
+async def test_wait_ends_at_once_when_a_new_task_is_cancelled(cluster):
+    _, task = app(cluster)
+    waiting = await started(end_of(result := await task.enqueue()))
+    await rewrite(task, result.id, status="CANCELLED", finished_at=TIME)
+    assert await asyncio.wait_for(waiting, 1) == "cancelled"
 
 
 @at_levels(9)
@@ -327,6 +409,7 @@ async def test_task_without_an_entry_gets_its_own_reason_and_is_logged_once(clus
         caplog.clear()
         await asyncio.gather(result.refresh(), result.refresh())
         assert (reason in result.error, caplog.text.count("has failed")) == (True, 1)
+    assert (cleared.args, buried.args) == (None, ())
 
 
 @at_levels(9)

@@ -6,12 +6,16 @@ import os
 import socket
 import sys
 from signal import SIG_DFL, SIGINT, SIGKILL, SIGTERM
-from unittest.mock import ANY, Mock
+from unittest.mock import ANY, AsyncMock, Mock
 
+import msgspec
 import pytest
 
-from clusterconsensus.jobs import Jobs, process_job, time_limit
+from clusterconsensus.jobs import Jobs, process_job, runner, time_limit
+from clusterconsensus.jobs.orphaned_claims import JobReport
 from clusterconsensus.jobs.running_job import STAY_SECONDS, RunningJob
+from clusterconsensus.jobs.tasks import registered
+from clusterconsensus.jobs.tasks.execution import MARGIN_SECONDS
 from clusterconsensus.jobs.worker import pool_child, process, threads_child
 from clusterconsensus.jobs.worker.process import CLOSE_SECONDS, REPLACE_SECONDS
 from tests.jobs.imitated_system import arguments_of, imitate, line_of, messages_in
@@ -208,7 +212,7 @@ async def test_hang_gets_a_successor_after_the_other_jobs_or_their_grace(
 
 
 @at_levels(9)
-async def test_worker_takes_work_again_when_a_hang_ends(cluster, worker):
+async def test_worker_takes_work_again_when_a_hang_ends(cluster, worker, caplog):
     jobs = worker.connect(cluster, "threads")
     await jobs.queue("hangs", max_tries=1, **STOPS)(hang).put(5)
     await (other := jobs.queue("other", concurrency=2)(sleep)).put_many([9, 4, 0])
@@ -219,6 +223,7 @@ async def test_worker_takes_work_again_when_a_hang_ends(cluster, worker):
     worker.reports()
     await asyncio.sleep(1)
     assert [len(each["runs"]) for each in worker.reports()] == [1, 1]
+    assert "replacing the worker unless it ends" in caplog.text
     worker.hear(b".")
     assert await serving == 0
 
@@ -294,6 +299,61 @@ async def test_child_exits_after_a_stopped_job_and_leaves_its_claim(
     assert run == {"claim": ANY, "ends_at": about(1 + 2), "max_silence": 4, "is_overdue": True}
     assert (run["claim"]["is_logged"], bool(run["claim"]["id"])) == (True, kind == "task")
     assert "time limit of 1 s" in run["claim"]["reason"]
+
+
+@at_levels(9)
+@pytest.mark.parametrize("options", [{}, {"time_limit": 1}, STOPS], ids="+".join)
+async def test_child_reports_a_tasks_backoff_and_limit_and_outlives_it(
+    cluster, worker, monkeypatch, options
+):
+    monkeypatch.setattr("clusterconsensus.jobs.tasks.execution.steady_seconds", now)
+    await worker.connect(cluster, "queues").task(backoff=100, **options)(sleep).enqueue(0.15)
+    serving = await worker.start()
+    run = worker.reports()[-1]["run"]
+    ends_at = 1 + (process_job.END_SECONDS if options == STOPS else MARGIN_SECONDS + GRACE)
+    assert run["ends_at"] == (about(ends_at) if options else None)
+    assert msgspec.convert(run["claim"], JobReport).failure.delay >= 50
+    await asyncio.sleep(1)
+    *saving, idle = [each["run"] for each in worker.reports()]
+    assert [each["ends_at"] for each in saving] == ([None] if options == STOPS else [])
+    assert (idle, serving.done()) == (None, False)
+    worker.hear(b"null\n")
+    await serving
+
+
+@at_levels(9)
+@pytest.mark.parametrize(
+    ("role", "has_schedule", "sweeps"),
+    [("queues", False, True), ("queues", True, False), ("schedules", True, True)],
+)
+async def test_sweep_runs_unreported_with_the_schedules_if_there_are_any(
+    cluster, worker, monkeypatch, role, has_schedule, sweeps
+):
+    monkeypatch.setattr(registered, "SWEEP_SECONDS", 1)
+    monkeypatch.setattr(registered.TaskExecution, "close_orphans", sweep := AsyncMock())
+    (jobs := worker.connect(cluster, role)).task(sleep)
+    worker.parent.job.jobs_left = 1
+    if has_schedule:
+        jobs.schedule("s", every=3600)(sleep)
+    serving = await worker.start()
+    await asyncio.sleep(1.5)
+    assert (sweep.await_count, worker.parent.job.jobs_left) == (sweeps, 1)
+    assert not any(each["run"] for each in worker.reports())
+    worker.hear(b"null\n")
+    await serving
+
+
+@at_levels(9)
+async def test_jobs_are_active_neither_in_a_fork_nor_after_their_stop(cluster, monkeypatch):
+    (jobs := Jobs(cluster.process())).queue("q")(sleep)
+    async with jobs:
+        with monkeypatch.context() as fork:
+            imitate(fork, runner, "os", getpid=lambda: 0)
+            jobs.queue("in a fork")(sleep)
+        with pytest.raises(RuntimeError, match="before the jobs are started"):
+            jobs.queue("later")(sleep)
+    assert "jobs" not in [each.get_name() for each in asyncio.all_tasks()]
+    jobs.queue("later")(sleep)
 
 
 @pytest.mark.parametrize(("tree", "expected"), [([1], False), ([1, 2], True)])
