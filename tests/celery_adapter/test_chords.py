@@ -288,7 +288,7 @@ def test_chord_waits_for_its_lock_and_for_its_close(workers, monkeypatch):
 
     lock = type(get_store().lock("any"))
     monkeypatch.setattr(lock, "acquire", failing_once(lock.acquire))
-    monkeypatch.setattr("clusterconsensus.celery.stores.OUTAGE_RETRY_SECONDS", 0)
+    monkeypatch.setattr("clusterconsensus.store.caller.waiting.OUTAGE_RETRY_SECONDS", 0)
     monkeypatch.setattr(chords, "time", None)  # only a takeover pauses
     workers.start(1)
     workers.before_send = [fail_close]
