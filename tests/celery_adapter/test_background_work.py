@@ -153,23 +153,17 @@ async def test_wait_for_results_pauses_in_an_outage_and_ends_at_a_lasting_error(
 @at_levels(9)
 @pytest.mark.parametrize(("count", "watches"), [(3, 3), (result_watch.MAX_WATCHES + 1, 1)])
 async def test_wait_for_results_closes_its_few_watches(cluster, count, watches):
-    class Watch:
-        def __init__(self, keys):
-            opened.append(self)
-
-        async def __anext__(self):
-            await asyncio.Future()
-
-        async def aclose(self):
-            opened.remove(self)
+    def watch_range(keys):
+        opened.append(open_watch(keys))
+        return opened[-1]
 
     store, opened = cluster.process(), []
-    store.watch_range = Watch
+    open_watch, store.watch_range = store.watch_range, watch_range
     await anext(stream := result_watch.watch_values(store, [b"%d" % n for n in range(count)]))
     waiting = await started(anext(stream))
     assert len(opened) == watches
     await stop(waiting)
-    assert opened == []
+    assert all(each.has_ended for each in opened)
 
 
 @at_levels(9)
