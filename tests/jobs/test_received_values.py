@@ -237,8 +237,9 @@ def test_tick_does_not_replace_an_argument_of_a_partial():
     assert functions.for_ticks(functools.partial(lambda tick: tick, tick=5))("TICK") == 5
 
 
-def test_raw_json_is_accepted_although_its_default_is_none(jobs):
-    def forward(body: msgspec.Raw = None):
+@pytest.mark.parametrize("kind", [msgspec.Raw, Annotated[msgspec.Raw, "a note"]])
+def test_raw_json_is_accepted_although_its_default_is_none(jobs, kind):
+    def forward(body: kind = None):
         pass
 
     assert jobs.task(forward).enqueue(msgspec.Raw(b"1")).args == (msgspec.Raw(b"1"),)

@@ -37,7 +37,8 @@ class Signature:
                 kind = tuple[kind, ...]  # type: ignore[valid-type]
             elif each.kind is Parameter.VAR_KEYWORD:
                 kind = dict[str, kind]  # type: ignore[valid-type]
-            elif each.default is None and kind is not Raw:  # as in ``name: str = None``
+            elif each.default is None and getattr(kind, "__origin__", kind) is not Raw:
+                # As in ``name: str = None``. ``Raw``, also if annotated, works in no union.
                 with contextlib.suppress(TypeError):  # Python 3.11 needs hashable metadata
                     kind = Optional[kind]  # noqa: UP045 - not every annotation supports ``|``
             self._conversions[each.name] = ArgumentConversion(
