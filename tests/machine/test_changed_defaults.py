@@ -439,3 +439,18 @@ def test_model_that_plain_data_does_not_show_gets_no_other_default(define, more,
         applied(old, new, given)
     extended = define("model", CHANGED[0], more, f"{taken}, count: int = 1")
     assert applied(old, extended, given) == applied(old, old, given)
+
+
+def test_defaultdict_whose_keys_follow_the_hash_order_is_unchanged(define):
+    value = "dict = made(lambda: defaultdict(int, dict.fromkeys({!r}, 1)))"
+    one, same, other = (define("struct", value.format(keys)) for keys in ("ab", "ba", "ac"))
+    assert applied(one, same, ORDER) == applied(same, same, ORDER)
+    with pytest.raises(ReplayError, match=STEPS):
+        applied(one, other, ORDER)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the syntax of type parameters")
+def test_bound_may_exist_only_for_type_checkers(define):
+    box = "@dataclasses.dataclass\nclass Box[T: Missing]:\n    item: T"
+    app = define("struct", "int", box, "Box[int]")
+    assert applied(app, app, {"item": 1}) == "[Box(item=1), False]"

@@ -170,6 +170,8 @@ class CallAdapter(Adapter):
                 adapter = Adapter(self._writer, field.annotation)
                 adapted = adapter.adapt(_decode(data), field.annotation)
                 data = encode_value(convert(adapted, field.annotation))
+            with suppress(msgspec.DecodeError):  # the order of keys may come from a set
+                data = own.data if _decode(data) == _decode(own.data) else data
         results = zip(self._options(old, bytes), self._options(own, bytes), strict=False)
         if any(before and now and _decode(before) != _decode(now) for before, now in results):
             return False
