@@ -62,6 +62,16 @@ async def test_queues_take_turns_without_a_pause(cluster, monkeypatch):
 
 
 @at_levels(9)
+async def test_turn_of_an_empty_queue_does_not_block_another(cluster):
+    consumer, *_ = await consumer_of(store := cluster.process(), 1, a=1, b=3)
+    for _ in range(4):
+        await asyncio.sleep(1)
+        [tag] = consumer.held
+        await consumer.settle(store, tag, Verdict.DONE)
+    assert await store.queue("celery:b").size() == 0
+
+
+@at_levels(9)
 async def test_lower_prefetch_count_and_a_removed_queue_get_no_more_messages(cluster):
     consumer, feed = await consumer_of(store := cluster.process(), 3, a=6)
     await asyncio.sleep(1)

@@ -80,6 +80,16 @@ def test_permissions_follow_from_the_request_and_the_certificate(tmp_path):
     run(main())
 
 
+def test_loopback_port_with_tls_serves_any_host_name(tmp_path):
+    async def main():
+        client = write(tmp_path / "client", [CLIENT_NAME.format(permission="read")])
+        async with ours(tmp_path, tls=write(tmp_path / "tls", names_of("a"))) as here:
+            here.session.headers["Host"] = "tunnel.example"
+            assert (await request(here, client, "/v3/kv/range", KEY))[0] == 200
+
+    run(main())
+
+
 def test_tls12_needs_the_option_which_the_log_names(tmp_path, caplog):
     async def main():
         tls, old = write(tmp_path / "tls", names_of("a")), ssl.TLSVersion.TLSv1_2

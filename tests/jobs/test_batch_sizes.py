@@ -6,7 +6,7 @@ import pytest
 
 from clusterconsensus.jobs import RetryLater
 from clusterconsensus.jobs.tasks import listing, records, registered, result
-from clusterconsensus.store.recipes import bulk_put, dead_letters
+from clusterconsensus.store.recipes import bulk_put, cancellation, dead_letters
 from tests.jobs.virtual_tasks import app, fail, keys
 from tests.store.virtual import at_levels
 
@@ -91,3 +91,12 @@ async def test_failure_beyond_the_allowance_is_not_kept(cluster, limit, value, m
     async with jobs:
         await asyncio.sleep(5)
     assert [bool(await jobs.get_result(each.id)) for each in added] == [True, True, False]
+
+
+@at_levels(9)
+async def test_clear_frees_the_arguments_of_tasks_one_page_at_a_time(cluster):
+    (jobs, task), count = app(cluster), cancellation.TASKS_PAGE + 1
+    await task.enqueue_many([("argument",)] * count)
+    cluster.reset_counts()
+    assert (await task.queue.clear(), len(cluster.changes)) == (count, 2)
+    assert not any(b"argument" in kv.value for kv in (await jobs.store.range()).kvs)

@@ -227,3 +227,12 @@ def test_thread_that_was_reported_as_hanging_is_still_stopped(monkeypatch):
     with ThreadPoolExecutor(1) as thread:
         error = thread.submit(contextvars.Context().run, run).exception()
     assert (str(error), type(error.__context__)) == ("late", JobStopped)
+
+
+@at_levels(9)
+async def test_parent_learns_that_a_stopped_job_must_end_before_its_lease(cluster, process):
+    jobs = jobs_of(cluster, process)
+    await jobs.queue("q", ttl=2, time_limit=1, stop_at_limit=True)(sleep).put(60)
+    async with jobs:
+        await asyncio.sleep(2)
+    assert process.reports[-1] == pytest.approx(1 + 2 * process_job.EXIT_SHARE, abs=0.1)

@@ -5,10 +5,10 @@ import dataclasses
 import enum
 import functools
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Reversible
 from datetime import date, datetime
 from decimal import Decimal
-from typing import Annotated, Any, Protocol, TypedDict
+from typing import Annotated, Any, Generic, Protocol, TypedDict, TypeVar
 from uuid import UUID
 
 import msgspec
@@ -22,6 +22,7 @@ from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
 from tests.patience import PATIENCE
 
 DAY = date(2030, 1, 2)
+ItemT = TypeVar("ItemT")
 
 
 class Order(pydantic.BaseModel):
@@ -30,6 +31,10 @@ class Order(pydantic.BaseModel):
 
 class RushOrder(Order):
     fee: int = 1
+
+
+class Box(pydantic.BaseModel, Generic[ItemT]):
+    item: ItemT
 
 
 @dataclasses.dataclass
@@ -132,6 +137,9 @@ def test_decorator_that_cannot_take_a_keyword_gets_it_by_position(jobs, wrapper)
         (Iterable[Order], [RushOrder(day=DAY)], [Order(day=DAY)], "RushOrder"),
         (Iterable, [DAY], ["2030-01-02"], "date"),
         (Iterable[int], [DAY], ["2030-01-02"], "date"),
+        (Reversible[date], [DAY], [DAY], None),
+        (Container[date], [DAY], [DAY], None),
+        (Box[int], Box(item=1), Box[int](item=1), None),
         (Iterable[str], "text", "text", None),
         (Iterable[bytes], ["text"], ["text"], None),
         (Iterable[Order], (Order(day=DAY),), [Order(day=DAY)], None),
@@ -206,6 +214,7 @@ def test_result_that_contradicts_its_exact_type_fails(jobs):
         ("a=1, tick: float = 0.5", None),
         ("tick=None", "tick"),
         ("a=False, tick=None", "tick"),
+        ("a=False, tick: Timed | None = None", "tick"),
         ("*, a: Tick = None", "a"),
         ("a: Tick | None = None", "a"),
         ("a: 'missing.Tick | None' = None", "a"),

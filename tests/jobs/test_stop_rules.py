@@ -222,3 +222,14 @@ def test_watcher_stops_wakes_and_reports_a_blocked_job_on_time(
     assert (requests[:2], requests[-2:]) == ([first, first + 0.125], [108.75, 109])
     assert wakes[:2] == [first + 0.125, first + 0.125 + time_limit.WAKE_SECONDS]
     assert (hangs, limit.has_expired) == ([105 + STAY_SECONDS], True)
+
+
+def test_expression_of_a_with_statement_is_no_cleanup():
+    def connect():
+        return contextlib.nullcontext(sys._getframe(1).f_lasti)
+
+    def job():
+        with connect() as offset:
+            return offset
+
+    assert job() not in stop_points(job.__code__).cleanup

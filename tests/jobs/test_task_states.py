@@ -17,13 +17,15 @@ from clusterconsensus import (
     SettingsError,
 )
 from clusterconsensus.errors import SessionExpiredError
-from clusterconsensus.jobs import Jobs, RetryLater, TaskFailedError, current_task
+from clusterconsensus.jobs import Jobs, PermanentError, RetryLater, TaskFailedError, current_task
 from clusterconsensus.jobs.orphaned_claims import JobReport
 from clusterconsensus.jobs.running_job import STAY_SECONDS
 from clusterconsensus.jobs.tasks import execution, listing, registered, steps
 from clusterconsensus.jobs.tasks.execution import MARGIN_SECONDS, Limits, TaskTry
 from clusterconsensus.jobs.tasks.records import Record, Records, checked_json
 from clusterconsensus.store import QuotaExceededError, WaitTimeoutError
+from clusterconsensus.store.model.operations import RevokeLease
+from clusterconsensus.store.recipes import consumer
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.error_table import example
 from tests.jobs.virtual_tasks import app, bury, end_of, fail, keys, now, work
@@ -119,6 +121,34 @@ async def test_endings_keep_only_what_a_result_shows(cluster):
     for error, is_brief in [(OSError, False), (registered.TaskAbandonedError, True)]:
         size = len(json.dumps(steps.failed(NEW, error("x" * 400)).cause()))
         assert (registered.BRIEF_BYTES // 2 < size <= registered.BRIEF_BYTES) == is_brief
+
+
+@at_levels(9)
+@pytest.mark.parametrize(
+    ("status", "retries", "kept"), [("READY", 0, 0), ("READY", 1, 0), ("RUNNING", 1, 1)]
+)
+async def test_ending_counts_only_the_retries_that_have_started(cluster, status, retries, kept):
+    steps = app(cluster)[1].internals.execution()
+    record = replace(NEW, status=status, retries=retries)
+    assert steps.cancelled(record).retries == steps.failed(record, OSError()).retries == kept
+
+
+@at_levels(9)
+@pytest.mark.parametrize(
+    ("status", "misses", "tries"), [("RUNNING", 0, 1), ("RUNNING", 1, 2), ("READY", 1, 1)]
+)
+async def test_lost_try_counts_once_also_after_a_postponement(cluster, status, misses, tries):
+    steps = app(cluster, max_tries=3)[1].internals.execution()
+    assert steps.tries_of(replace(NEW, status=status, misses=misses), 1) == (tries, 3)
+
+
+@at_levels(9)
+async def test_last_try_has_no_backoff(cluster):
+    steps = app(cluster, max_tries=2, backoff=60)[1].internals.execution()
+    for retries, has_backoff in [(0, True), (1, False)]:
+        record = replace(NEW, kwargs={}, retries=retries)
+        steps.begin(run := TaskTry(record, 1, steps.resolve(record), Mock()))
+        assert (run.task.delay >= 30) == has_backoff
 
 
 # -- limits
@@ -347,6 +377,53 @@ def test_crash_of_a_task_whose_record_has_expired_is_left_to_its_queue():
     with BlockingTemporaryStore() as store:
         steps = Jobs(store).task(sleep).internals.execution()
         assert steps.fail_blocked(JobReport("task", "", id=NEW.id), TimeoutError()) is False
+
+
+@at_levels(9)
+async def test_error_that_follows_the_loss_of_its_entry_does_not_fail_a_task(cluster):
+    async def interrupted():
+        try:
+            await asyncio.sleep(3)
+        except asyncio.CancelledError:
+            raise PermanentError("interrupted") from None
+
+    jobs, task = app(cluster, interrupted, ttl=2, concurrency=1)
+    result = await task.enqueue()
+    async with jobs:
+        await asyncio.sleep(0.5)
+        [claim] = (await jobs.store.range(task.queue.claims)).kvs
+        await cluster.apply(RevokeLease(claim.lease))
+        assert await end_of(result) == "succeeded"
+
+
+@at_levels(9)
+async def test_task_that_ends_during_a_stop_logs_no_error(cluster, caplog):
+    jobs = Jobs(cluster.process(), grace=5)
+    result = await jobs.task(sleep).enqueue(2)
+    await work(jobs)
+    assert (await end_of(result), caplog.messages) == ("succeeded", [])
+
+
+@at_levels(9)
+@pytest.mark.parametrize("unique", [None, "key"])
+async def test_urgent_task_precedes_one_that_was_claimed_ahead(cluster, monkeypatch, unique):
+    monkeypatch.setattr(consumer, "PAUSE_SECONDS", 1)
+    _, task = app(cluster)
+    await task.enqueue_many([()] * (consumer.LOOP_LENGTH + 3))
+    for _ in range(consumer.LOOP_LENGTH + 2):
+        async with task.queue.take():
+            pass
+    urgent = await task.using(priority=0, unique=unique).enqueue()
+    async with task.queue.take() as entry:
+        assert entry.value.id == urgent.id
+
+
+@at_levels(9)
+@pytest.mark.parametrize("record", ["no JSON", "7"])
+async def test_task_with_a_corrupt_record_can_be_cleared(cluster, record):
+    jobs, task = app(cluster)
+    await jobs.store.put(f"jobs-tasks/results/{(await task.enqueue()).id}", record)
+    assert await task.queue.clear() == 1
 
 
 # -- what users are told

@@ -167,3 +167,12 @@ def test_client_gives_each_caller_its_result_beyond_one_batch(count, size, batch
         assert (client.sent["submit"], client.sent["read"]) == (batches, batches)
 
     simulate(main)
+
+
+@at_levels(9)
+async def test_cancel_of_a_delayed_entry_does_not_search_the_timers(cluster, monkeypatch):
+    monkeypatch.setattr(cancellation, "SEARCH_PAGE", 1)
+    queue = cluster.process().queue("q")
+    ids = await queue.put_many(["v"] * 3, delay=60)
+    cluster.reset_counts()
+    assert (await queue.cancel(ids[-1]), cluster.reads) == (True, 2)

@@ -22,8 +22,9 @@ from clusterconsensus.store.model import errors
 from clusterconsensus.store.model.operations import Event, KeyValue, Put, Range, RevokeLease
 from clusterconsensus.store.recipes import dead_letters, map_replica
 from clusterconsensus.store.recipes.cache import replace_entry
+from tests.error_table import example
 from tests.store.recorded import Requests
-from tests.store.virtual import at_levels, hold, run, started, stop
+from tests.store.virtual import at_levels, hold, lagging, run, started, stop
 
 
 def after_next_read(store, write):
@@ -299,3 +300,43 @@ def test_single_try_is_not_repeated_after_an_older_consumer_died_with_it():
             assert (entry.value, await queue.dead()) == (b"new", [b"tried"])
 
     run(main, SINGLE_TRY_LEVEL - 1)  # from that level on, the members prevent it
+
+
+@at_levels(9)
+@pytest.mark.parametrize("error", [DeniedError, asyncio.CancelledError])
+async def test_entry_is_returned_if_its_earlier_tries_cannot_be_read(cluster, error):
+    store, queue = cluster.process(), cluster.process().queue("q", backoff=0)
+    await queue.put("v")
+    with pytest.raises(ZeroDivisionError):
+        async with queue.take():
+            raise ZeroDivisionError
+    store.entry = AsyncMock(side_effect=error("no read"))
+    with pytest.raises(error):
+        await hold(store.queue("q").take())
+    async with queue.take(timeout=1) as entry:
+        assert entry.tries == 2
+
+
+@at_levels(9)
+@pytest.mark.parametrize("error", [DeniedError, asyncio.CancelledError])
+async def test_party_leaves_a_double_barrier_if_its_wait_fails(cluster, error):
+    store = cluster.process()
+    store.watch_range = Mock(side_effect=error("no watch"))
+    with pytest.raises(error):
+        await hold(store.double_barrier("b", 2, "party"))
+    await asyncio.sleep(1)
+    assert (await store.range()).kvs == ()
+
+
+@at_levels(9)
+@pytest.mark.parametrize("error", [errors.CompactedError, errors.CostLimitError])
+async def test_mirror_loads_again_if_its_check_is_refused(cluster, error):
+    async def refuse(*arguments, **options):
+        del store.ask_all
+        raise example(error)
+
+    store = lagging(cluster, 60)
+    mirror = await store.map("m", int).mirror()
+    await cluster.process().map("m", int).set("a", 1)
+    store.ask_all = refuse
+    assert await mirror.refresh(timeout=1) == {"a": 1}

@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from clusterconsensus.levels import FEATURE_LEVEL, OLDEST_LEVEL
+from clusterconsensus.levels import ATOMIC_LEVEL, FEATURE_LEVEL, OLDEST_LEVEL
 from clusterconsensus.store import WaitTimeoutError
 from clusterconsensus.store.model import atomic_operations as atomic
 from clusterconsensus.store.model.operations import RevokeLease
@@ -39,6 +39,12 @@ async def entry_with_every_option(store, other):
     assert (letter.value, letter.tries, letter.error) == (b"v", 2, "ZeroDivisionError")
     await queue.discard()
     await store.delete_range("own/")
+
+
+async def entry_that_is_cancelled_by_its_id(store, other):
+    id = await store.queue("q").put("v", priority=3)
+    assert await other.queue("q").status(id) == "waiting"
+    assert await other.queue("q").cancel(id)
 
 
 async def entry_whose_consumer_died_in_its_last_try(store, other):
@@ -76,12 +82,13 @@ async def waiter_that_repeats_its_request(store, other):
         assert [(each.token, each.created) for each in found] == [(2, True), (2, False)]
 
 
-@pytest.mark.parametrize("level", [OLDEST_LEVEL, FEATURE_LEVEL])
+@pytest.mark.parametrize("level", [OLDEST_LEVEL, ATOMIC_LEVEL, FEATURE_LEVEL])
 @pytest.mark.parametrize(
     "scenario",
     [
         expiring_writes,
         entry_with_every_option,
+        entry_that_is_cancelled_by_its_id,
         entry_whose_consumer_died_in_its_last_try,
         more_competing_consumers_than_a_page_has_entries,
         readers_and_a_writer,

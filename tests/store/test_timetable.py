@@ -84,6 +84,7 @@ def test_latest_agrees_with_the_sequence_of_ticks():
         ((None, "CRON_TZ=Asia/Tokyo @daily", "UTC"), "Asia/Tokyo, but timezone is UTC"),
         ((None, "1," * 600, None), "limit of 1000"),
         ((None, "@daily", "Europe"), "unknown time zone"),
+        ((None, "@daily", "時" * 100), "unknown time zone"),  # too long for a file name
         ((None, "@daily", "../x"), "unknown time zone"),
         ((None, "@daily", 1), "name or a ZoneInfo"),
     ],

@@ -10,6 +10,7 @@ import pytest
 
 from clusterconsensus import (
     ConsensusError,
+    DeniedError,
     OutcomeUnknownError,
     ParticipantClosedError,
     ReadFailedError,
@@ -99,6 +100,59 @@ def test_watches_beyond_one_request_and_their_buffer_miss_nothing(monkeypatch):
         assert max(len(json.loads(each)["add"]) for each in bodies) == 2
 
     with_client(test)
+
+
+def test_watch_without_permission_fails_at_once():
+    async def test(member, client):
+        client.permissions = frozenset()
+        with pytest.raises(DeniedError):
+            await anext(client.watch("key", revision=1))
+        assert client.sent["watch"] == 1
+
+    with_client(test)
+
+
+def test_failed_start_of_a_watch_that_nobody_reads_is_not_reported():
+    async def test(member, client):
+        client.permissions, before = frozenset(), asyncio.all_tasks()
+        watch = client.watch("key")
+        [start] = asyncio.all_tasks() - before
+        await asyncio.wait([start])
+        await watch.aclose()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(start.get_loop(), "call_exception_handler", report := Mock())
+            start.__del__()  # as the garbage collector would
+        report.assert_not_called()
+        assert isinstance(start.exception(), DeniedError)
+
+    with_client(test)
+
+
+def test_close_leaves_no_request_running():
+    async def test(member, client):
+        client.disturb(lambda exchange: "silent")
+        reading = await started(client.get("key"))
+        [request] = [each for each in asyncio.all_tasks() if each.get_name() == "store request"]
+        await client.aclose()
+        assert request.done()
+        with pytest.raises(ConsensusError):
+            await reading
+
+    with_client(test)
+
+
+@pytest.mark.parametrize("body", [b"<html>", b"{}", b"[]", b"7", b'"\xff"'])
+def test_long_poll_outlasts_a_response_that_is_not_from_a_member(body):
+    async def main(rig):
+        [member], client = await rig.cluster("a", legacy=True), await rig.client(timeout=60)
+        watch = client.watch("key", revision=await member.put("key", "old"))
+        await anext(watch)
+        with proxy_responding(200, body):
+            await member.put("key", "ends the current poll")
+            reading = await started(take(watch, 2))
+        assert await member.put("key", "new") == (await reading)[-1][0]
+
+    simulate(main)
 
 
 def test_dropped_watch_is_removed_from_the_member():
