@@ -154,9 +154,11 @@ def test_block_ends_a_direct_entry_of_its_body(store, let_go, is_stacked):
 def test_stack_that_released_early_leaves_its_threads_next_request_alone(store, threads, second):
     lock, one = store.lock("l"), threads[0]
     end = one(released_early, stacked, lock)
-    one(second, lock)
+    _, end_second = one(second, lock)  # from Python 3.15 on, a dropped stack would release the lock
     one(end)
     assert len(lock.contenders()) == 1
+    one(end_second)
+    assert lock.contenders() == []
 
 
 def test_each_stack_ends_its_own_slot_of_a_semaphore(store, threads):
