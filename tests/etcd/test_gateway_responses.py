@@ -28,7 +28,7 @@ NEEDS = {
 
 
 class Exchange:
-    """What the gateway has sent for one request. It checks the order of the events."""
+    """The gateway's response to one request. It checks the order of the events."""
 
     def __init__(self):
         self.status, self.headers, self.chunks, self.is_complete = None, {}, [], False

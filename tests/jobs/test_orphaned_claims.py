@@ -1,4 +1,4 @@
-"""What a process leaves when it ends with a job, and how another process settles that."""
+"""The claims of a process that exits during a job, and how another process settles them."""
 
 import asyncio
 import math

@@ -1,4 +1,4 @@
-"""What each step does to the record of a task, also when a write fails or comes too late."""
+"""The state transitions of a task's record, also when a write fails or comes too late."""
 
 import asyncio
 import contextlib

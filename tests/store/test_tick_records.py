@@ -1,4 +1,4 @@
-"""What the runners of a schedule write to its record and to the log."""
+"""The records and log messages that the runners of a schedule write."""
 
 import asyncio
 import contextlib

@@ -257,7 +257,7 @@ class Backend(KeyValueStoreBackend):
             time.sleep(OUTAGE_RETRY_SECONDS)
 
 
-@signals.task_received.connect  # type: ignore[untyped-decorator]
+@signals.task_received.connect  # type: ignore[untyped-decorator]  # Celery has no annotations
 def _remember_pool(sender: Any, request: Any, **_: Any) -> None:
     if sender.hub:  # without one, the pool reads its processes' reports in another thread
         _pools[request] = sender.pool

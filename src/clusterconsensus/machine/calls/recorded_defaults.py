@@ -40,7 +40,7 @@ class Default(msgspec.Struct, frozen=True, array_like=True):
     is_exact: bool = False
     """Whether ``rebuild`` returns exactly the default."""
     options: tuple[tuple[str, int | bytes], ...] = ()
-    """What ``data`` lacks: each ``maxlen``, and the encoded result of each ``defaultdict``'s
+    """The options that ``data`` lacks: each ``maxlen``, and the encoded result of each dict's
     factory if it is known. Each follows the key of the nested field that holds it, or ""."""
 
 
