@@ -60,8 +60,10 @@ KINDS = {
     "model": ("class Order(BaseModel)", "Field(default_factory=factory)"),
     "tuple": ("class Order(NamedTuple)", "None"),
     "dict": ("class Order(TypedDict)", "None"),
+    "partial dict": ("class Order(TypedDict, total=False)", "None"),
+    "omitting": ("class Order(msgspec.Struct, omit_defaults=True)", STRUCT_FIELD),
 }
-RECORDS = [kind for kind in KINDS if kind not in ("tuple", "dict")]
+RECORDS = ["dataclass", "struct", "array", "attrs", "model"]
 ORDER = {"name": "x"}
 OMITTED = object()
 CHANGED = ("int = 5", "int = 3")
@@ -206,6 +208,9 @@ def test_hook_sees_the_default_of_the_receiver(define, kind, hook):
         ("dataclass", *(f"Sequence[int] = made(lambda: ({n},))" for n in ("LOW", "HIGH")), ""),
         ("struct", *(f"dict = made(lambda: defaultdict(int, a={n}))" for n in (1, 2)), ""),
         ("struct", "Any = msgspec.UNSET", "Any = None", ""),
+        ("omitting", "Any = msgspec.UNSET", "Any = None", ""),
+        ("omitting", *(f"deque = made(lambda: deque([1], {n}))" for n in (2, 3)), ""),
+        ("dataclass", *(f"int = made(lambda: {n} / 2)" for n in ("LOW", "HIGH")), ""),
         ("struct", *(f"deque = made(lambda: deque([1], {n}))" for n in (2, 3)), ""),
         ("struct", *(f"defaultdict = made(lambda: defaultdict({f}))" for f in ("int", "list")), ""),
     ],
@@ -290,9 +295,30 @@ def test_required_fields_add_nothing_to_the_log(define, parent):
     assert guard_of(app).description.defaults == {}
 
 
-@pytest.mark.parametrize("factory", ["lambda: IDS.pop()", "lambda: take()"])
-def test_recording_runs_no_lambda_that_has_side_effects(define, factory):
-    app = define("struct", f"float = made({factory})", "IDS = [1, 2]\ntake = IDS.pop")
+CONSUMES = """
+IDS = [1, 2]
+take = IDS.pop
+def assign():
+    IDS[0] += 1
+    return IDS[0]
+class Cart(msgspec.Struct):
+    id: float = made({})
+"""
+
+
+@pytest.mark.parametrize(
+    "factory",
+    [
+        "lambda: IDS.pop()",
+        "lambda: take()",
+        "assign",
+        "(lambda enclosed: lambda: enclosed())(take)",
+        "lambda bound=take: bound()",
+        "lambda: (lambda: take())() + 0.5",
+    ],
+)
+def test_recording_runs_no_factory_that_has_side_effects(define, factory):
+    app = define("struct", "int", CONSUMES.format(factory), "Cart")
     guard_of(app)
     assert app.IDS == [1, 2]
 
@@ -454,3 +480,120 @@ def test_bound_may_exist_only_for_type_checkers(define):
     box = "@dataclasses.dataclass\nclass Box[T: Missing]:\n    item: T"
     app = define("struct", "int", box, "Box[int]")
     assert applied(app, app, {"item": 1}) == "[Box(item=1), False]"
+
+
+def test_value_that_the_encoding_omits_arrives_as_it_was_given(define):
+    old, new = (define("omitting", f"float = {each}", DERIVES) for each in (0, 1))
+    assert applied(old, new, ORDER) == applied(old, old, ORDER | {"value": 0})
+
+
+def test_time_that_a_model_gets_at_its_import_is_logged(define):
+    cart = "from datetime import date\nclass Cart(BaseModel):\n    day: date = date(2030, 1, {})"
+    one, other = (define("struct", "int", cart.format(day), "Cart") for day in (1, 2))
+    data = screen(one.Shop(), CODEC, CODEC.encode_change(["show", [{}], {}]))
+    _, ((_, bound), _) = base.resolve(other.Shop(), CODEC.decode_change(data))
+    assert bound.day == one.Cart().day
+
+
+def test_key_of_a_partial_dict_can_become_a_field(define):
+    old, new = define("partial dict", "bool"), define("dataclass", "bool = True")
+    assert applied(old, new, ORDER) == applied(new, new, ORDER)
+
+
+@pytest.mark.parametrize(
+    ("default", "added"),
+    [("msgspec.UNSET", {}), ("made(lambda: deque([1], 2))", {"value": [1]})],
+)
+def test_field_with_an_inexact_default_can_become_an_optional_key(define, default, added):
+    old, new = define("struct", f"Any = {default}"), define("partial dict", "Any")
+    assert applied(old, new, ORDER) == applied(new, new, ORDER | added)
+
+
+def test_optional_named_tuple_can_be_none_while_its_default_changes(define):
+    old, new = (define("tuple", each, taken="list[Order | None]") for each in CHANGED)
+    given = [None, ["x", 1]]
+    assert applied(old, new, given) == applied(old, old, given)
+
+
+def test_search_for_models_ends_in_a_record_that_refers_to_itself(define):
+    cart = """
+@dataclasses.dataclass
+class Cart:
+    order: Order
+    root: Any = None
+    def __post_init__(self):
+        self.root = self
+"""
+    old, new = (define("model", each, cart, "Cart") for each in CHANGED)
+    signature = base.method_of(old.Shop, "show").encoded_signature
+    call = ["show", [{"order": ORDER | {"value": 1}}], {}]
+    _, ((_, bound), _) = base.resolve(new.Shop(), call, signature)
+    assert bound.root is bound
+
+
+def with_cart(define, inner, outer, names=("Order", "Cart")):
+    """Define two nested records that both have the field ``value``."""
+    cart = f"class {names[1]}(msgspec.Struct):\n    order: Order\n    value: {outer}"
+    return define("struct", inner, cart, names[1], name=names[0])
+
+
+@pytest.mark.parametrize("defaults", [(5, 5), (3, 5), (1, 2)])
+def test_changed_default_is_refused_if_renaming_hides_its_record(define, defaults):
+    old = with_cart(define, *CHANGED)
+    new = with_cart(define, *(f"int = {each}" for each in defaults), names=("Sale", "Basket"))
+    with pytest.raises(ReplayError, match=STEPS):
+        applied(old, new, {"order": ORDER})
+
+
+def test_renamed_records_keep_their_different_defaults(define):
+    old, new = with_cart(define, *CHANGED), with_cart(define, *CHANGED, names=("Sale", "Basket"))
+    assert applied(old, new, {"order": ORDER}) == applied(new, new, {"order": ORDER})
+
+
+def test_signature_alone_gives_no_default_to_a_new_field_with_the_same_name(define):
+    old = define("struct", "int = 5", "class Cart(msgspec.Struct):\n    order: Order", "Cart")
+    new = with_cart(define, "int = 3", "int = 4")
+    with pytest.raises(ReplayError, match=STEPS):
+        applied(old, new, {"order": ORDER}, is_recorded=False)
+
+
+def test_signature_alone_gives_no_default_of_a_removed_field_to_another_record(define):
+    old = with_cart(define, *CHANGED)
+    new = define("struct", "int = 4", "class Cart(msgspec.Struct):\n    order: Order", "Cart")
+    with pytest.raises(ReplayError, match=STEPS):
+        applied(old, new, {"order": ORDER}, is_recorded=False)
+
+
+def test_signature_alone_does_not_turn_a_tuple_into_a_list(define):
+    old, new = (define("dataclass", f"Sequence[int] = ({each},)") for each in (1, 2))
+    with pytest.raises(ReplayError, match=STEPS):
+        applied(old, new, ORDER, is_recorded=False)
+
+
+@pytest.mark.parametrize("after", ["made(list[str])", "made(list)"])
+def test_empty_default_that_was_not_recorded_can_stay_empty(define, after):
+    old = define("struct", "list[str] = made(list[str])")
+    new = define("struct", f"list[str] = {after}", taken="Order, count: int = 1")
+    assert applied(old, new, ORDER, is_recorded=False) == applied(old, old, ORDER)
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_default_can_change_while_a_preceding_field_is_added_or_removed(define, is_recorded):
+    cart = "class Cart(msgspec.Struct):\n    order: Order\n    {}\n    size: int = {}"
+    apps = {
+        size: define("struct", "int = 1", cart.format(field, size), "Cart")
+        for field, size in [("", 5), ("note: str = ''", 3)]
+    }
+    for size, other in permutations(apps):
+        result = applied(apps[size], apps[other], {"order": ORDER}, is_recorded=is_recorded)
+        assert f"size={size}" in result
+
+
+ITEM = "class Item(msgspec.Struct):\n    {}\nclass Cart(msgspec.Struct):\n    item: Item"
+
+
+@pytest.mark.parametrize("before", ["price: int = 5", "size: int = 1; price: int = 5"])
+def test_first_field_of_a_nested_record_gets_the_default_of_the_receiver(define, before):
+    fields = (before, "price: int = 3; size: int = 1")
+    old, new = (define("struct", "int", ITEM.format(each), "Cart") for each in fields)
+    assert "price=5" in applied(old, new, {"item": {}})
