@@ -482,7 +482,8 @@ def test_bound_may_exist_only_for_type_checkers(define):
     assert applied(app, app, {"item": 1}) == "[Box(item=1), False]"
 
 
-def test_value_that_the_encoding_omits_arrives_as_it_was_given(define):
+def test_changed_default_counts_as_given_if_the_struct_omits_defaults(define):
+    """The encoding hides whether it was given, so 0 becomes 0.0; see ``exact-machine.md``."""
     old, new = (define("omitting", f"float = {each}", DERIVES) for each in (0, 1))
     assert applied(old, new, ORDER) == applied(old, old, ORDER | {"value": 0})
 
