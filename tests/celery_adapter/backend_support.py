@@ -2,7 +2,7 @@
 
 from celery import Celery
 
-from clusterconsensus.celery import stores
+from clusterconsensus.celery import outages
 from clusterconsensus.celery.stores import get_store
 
 
@@ -24,4 +24,4 @@ def fail_next(monkeypatch, method, *errors, is_applied=False):
         raise remaining.pop(0)
 
     monkeypatch.setitem(vars(get_store()), method, call)
-    monkeypatch.setattr(stores.waiting, "OUTAGE_RETRY_SECONDS", 0)
+    monkeypatch.setattr(outages.waiting, "OUTAGE_RETRY_SECONDS", 0)

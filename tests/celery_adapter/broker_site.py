@@ -52,7 +52,7 @@ class Site(contextlib.ExitStack):
             environment = os.environ | {"CLUSTERCONSENSUS_DIRECTORY": str(home / "data")}
         with patch.dict(os.environ, environment):
             self.store = self.enter_context(Store.from_env())
-        self.enter_context(patch.object(stores, "_store", self.store))
+        self.enter_context(patch.object(stores, "store_of_variables", lambda: self.store))
         self.app = self.enter_context(application(**settings))
         self.environment = environment | {
             "APP_HOME": str(home),

@@ -2,12 +2,12 @@
 
 import pytest
 
-from clusterconsensus.celery.stores import get_store
+from clusterconsensus.celery.stores import access_for
 from clusterconsensus.testing import BlockingTemporaryStore
 
 
 @pytest.fixture
 def store():
     """Provide an empty store, which the adapter uses in this process. Its clock can ``advance``."""
-    with BlockingTemporaryStore() as temporary, temporary.redirect(get_store()):
+    with BlockingTemporaryStore() as temporary, temporary.redirect(access_for(None).store):
         yield temporary

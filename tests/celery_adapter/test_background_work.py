@@ -157,7 +157,9 @@ async def test_wait_for_results_pauses_in_an_outage_and_ends_at_a_lasting_error(
     with pytest.raises(SettingsError):
         await waiting
     for each in (error, KeyError()):
-        assert await stores.outlast(Mock(side_effect=each), lambda error: error) is each
+        failures = []
+        await stores.outlast(Mock(side_effect=each), failures.append)
+        assert failures == [each]
 
 
 @at_levels(9)

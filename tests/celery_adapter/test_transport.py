@@ -15,7 +15,7 @@ from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 
 from clusterconsensus import sync
-from clusterconsensus.celery import exchanges, stores, transport
+from clusterconsensus.celery import exchanges, outages, stores, transport
 from clusterconsensus.errors import NoMasterError, OutcomeUnknownError, SessionExpiredError
 from clusterconsensus.store.model.operations import RevokeLease
 from tests.celery_adapter.broker_site import application
@@ -393,7 +393,7 @@ def test_wrong_variable_is_named_at_the_first_use(monkeypatch, tmp_path):
     monkeypatch.setenv("CLUSTERCONSENSUS_DIRECTORY", str(tmp_path))
     monkeypatch.setenv("CLUSTERCONSENSUS_MEMBERS", "nonsense")
     with contextlib.closing(sync.Store.from_env(lazy=True)) as store, application() as app:
-        monkeypatch.setattr(stores, "_store", store)
+        monkeypatch.setattr(stores, "store_of_variables", lambda: store)
         with pytest.raises(OperationalError, match="CLUSTERCONSENSUS_"):
             app.send_task("a")
 
@@ -424,7 +424,7 @@ def test_kombu_sends_a_message_again_only_if_the_store_cannot_have_it(app, store
 
 
 def test_task_waits_for_the_store_and_resends_in_the_same_session(app, store, monkeypatch):
-    monkeypatch.setattr(stores.waiting, "OUTAGE_RETRY_SECONDS", 0)
+    monkeypatch.setattr(outages.waiting, "OUTAGE_RETRY_SECONDS", 0)
     monkeypatch.setattr(type(app), "current_worker_task", object())
     unknown, down = OutcomeUnknownError("timed out", 1), NoMasterError("no master")
     expired = SessionExpiredError("expired", 1)

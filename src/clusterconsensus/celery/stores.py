@@ -1,75 +1,184 @@
-"""Calls on the adapter's store. If it fails, they wait, or raise an error that Celery knows."""
+"""Selects the store and the namespace of a broker, a result backend or a beat.
 
-import logging
-import time
-from collections.abc import Awaitable, Callable
-from functools import partial
+Celery creates many connections and backends, so those with the same configuration share one store
+object. It starts at its first request in each process, and closes when it is collected.
+"""
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import lru_cache, partial
 from typing import Any
 
-from celery import current_app
-from kombu.exceptions import OperationalError
-
 from clusterconsensus import sync
-from clusterconsensus.errors import ConsensusError, OutcomeUnknownError
-from clusterconsensus.store.caller import waiting
-from clusterconsensus.sync.base_store import call_blocking
-from clusterconsensus.sync.wrapper import bridge_of, wrapped
+from clusterconsensus.celery import outages
+from clusterconsensus.celery.outages import BlockingStore
+from clusterconsensus.celery.outages import UnavailableError as UnavailableError
+from clusterconsensus.celery.outages import logger as logger
+from clusterconsensus.celery.urls import StoreUrl, parse_url
+from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.client import StoreClient
+from clusterconsensus.store.config import from_env
+from clusterconsensus.store.lazy import LazyStore
+from clusterconsensus.sync.lazy_bridge import LazyBridge
+from clusterconsensus.util.variables import text_of, variable_of
 
-logger = logging.getLogger("clusterconsensus.celery")
+MAX_SHARED_CLIENTS = 64
+"""The number of different address lists whose clients stay open while no connection uses them."""
 
-_store = sync.Store.from_env(lazy=True)
+MAX_REMEMBERED_WARNINGS = 256
+
+_DIRECTORY = variable_of("directory")
+_ADDRESS = variable_of("address")
 
 
-def get_store() -> sync.BaseStore[Any]:
-    """Return the blocking store, which also works in a forked child.
+@dataclass(frozen=True)
+class StoreAccess:
+    """The store that a URL selects, and the names that its namespace gives to keys and queues."""
 
-    Its first request in each process reads the environment variables, and can therefore raise
-    ``SettingsError``.
+    url: StoreUrl
+
+    @property
+    def store(self) -> BlockingStore:
+        """The blocking store. It changes when the variables name another one, as between tests."""
+        if self._uses_url():
+            return _client_of(self.url.addresses)
+        return store_of_variables()
+
+    @property
+    def namespace(self) -> str:
+        """The URL's namespace, or an empty text."""
+        return self.url.namespace
+
+    @property
+    def key_prefix(self) -> str:
+        """The start of every key: ``celery/``, or ``celery.NAMESPACE/``."""
+        return f"{self._root}/"
+
+    def queue_name(self, queue: str) -> str:
+        """Return the store's name for a Celery queue. A slash could reach another queue's keys."""
+        escaped = queue.replace("%", "%25").replace("/", "%2F")
+        return f"{self._root}:{escaped}"
+
+    @property
+    def is_private(self) -> bool:
+        """Whether the store is a cluster of one, which only users of its directory can reach."""
+        return bool(text_of("directory")) and not text_of("members")
+
+    def describe(self) -> str:
+        """Return a noun phrase that names the store and the namespace, for a log."""
+        if self._uses_url():
+            store = f"the store at {','.join(self.url.addresses)!r} (from the URL)"
+        elif self.is_private:
+            store = (
+                f"a private store for development in {text_of('directory')!r}, "
+                "which other hosts and containers cannot reach"
+            )
+        elif text_of("directory"):
+            store = (
+                f"the store of the members {text_of('members')!r}, "
+                f"through this host's member in {text_of('directory')!r}"
+            )
+        else:
+            store = f"the store at {text_of('address')!r} (from {_ADDRESS})"
+        return f"the namespace {self.namespace!r} of {store}" if self.namespace else store
+
+    @property
+    def _root(self) -> str:
+        return f"celery.{self.namespace}" if self.namespace else "celery"
+
+    def _uses_url(self) -> bool:
+        return bool(self.url.addresses) and not _variables_name_store()
+
+
+def access_for(url: str | None) -> StoreAccess:
+    """Return the store and namespace of a URL, and warn once about each part that has no effect.
+
+    Raises:
+        ImproperlyConfigured: the URL has another scheme, or an invalid part.
     """
-    return _store
+    parsed = parse_url(url)
+    if _variables_name_store():
+        _warn_about_ignored_addresses(parsed)
+    else:
+        parsed.check_addresses()
+    if parsed.path:
+        warn_once(
+            f"the path {parsed.path!r:.200} of the clusterconsensus URL has no effect: "
+            "to separate applications that share a store, use ?namespace=NAME"
+        )
+    for name in parsed.unknown_parameters:
+        warn_once(
+            f"the parameter {name!r:.200} of the clusterconsensus URL is unknown and has no "
+            "effect: the known ones are 'address' and 'namespace'"
+        )
+    return StoreAccess(parsed)
 
 
-class UnavailableError(OperationalError):
-    """An outage in which nothing was sent, so that Kombu may reconnect and try again."""
+@lru_cache(MAX_REMEMBERED_WARNINGS)
+def warn_once(message: str) -> None:
+    """Log a warning about the configuration, unless this process has done so."""
+    logger.warning("%s", message)
+
+
+def _warn_about_ignored_addresses(url: StoreUrl) -> None:
+    variable = _DIRECTORY if text_of("directory") else _ADDRESS
+    used = text_of("address").replace(",", " ").replace(";", " ").split()
+    ignored = [address for address in url.addresses if address not in used]
+    if ignored:
+        warn_once(
+            f"ignored the address {','.join(ignored)!r:.200} in the clusterconsensus URL, "
+            f"because {variable} names the store: remove one of them"
+        )
+
+
+def _variables_name_store() -> bool:
+    return bool(text_of("directory") or text_of("address"))
+
+
+class _StoreOfVariables:
+    """Provides the store that the environment variables have named most recently."""
+
+    def __init__(self) -> None:
+        self._location: tuple[str | None, str | None] = (None, None)
+        self._store: BlockingStore = sync.Store.from_env(lazy=True)
+
+    def __call__(self) -> BlockingStore:
+        location = (os.environ.get(_DIRECTORY), os.environ.get(_ADDRESS))
+        # A process that clears its environment keeps its store.
+        if location != self._location and any(location):
+            self._store = sync.Store.from_env(lazy=True)
+            self._location = location
+        return self._store
+
+
+store_of_variables = _StoreOfVariables()
+
+
+@lru_cache(MAX_SHARED_CLIENTS)
+def _client_of(addresses: tuple[str, ...]) -> BlockingStore:
+    """Return a client. Its first request reads the variables for the certificates and cluster."""
+
+    def create_lazy_client() -> BaseStore:
+        return LazyStore(partial(from_env.create_client, StoreClient, addresses))
+
+    return sync.BaseStore(LazyBridge(create_lazy_client, "the store", None))
+
+
+def get_store() -> BlockingStore:
+    return store_of_variables()
 
 
 def request(call: Callable[[], Any], is_idempotent: bool = True, is_patient: bool = False) -> Any:
-    """Make a blocking call on the store, and raise its errors as ``OperationalError``.
-
-    With ``is_patient`` or in a worker's task, wait for the end of an outage, or for room in a
-    full store. Celery would otherwise drop the task's retry, or the next step of its chain.
-    """
-    store, attempt = get_store(), call
-    while True:
-        try:
-            return call_blocking(store, attempt)
-        except ConsensusError as error:
-            waits = is_patient or current_app.current_worker_task
-            if not (waiting.may_pass(error) if waits else waiting.is_transient(error)):
-                raise OperationalError(str(error)) from error
-            unknown = error if isinstance(error, OutcomeUnknownError) else None
-            if not waits:
-                if unknown and not is_idempotent:
-                    raise OperationalError(f"the message may have been sent: {error}") from error
-                raise UnavailableError(str(error)) from error
-            resends = not is_idempotent and error.retryable  # in its session, so at most once
-            attempt = partial(store.retry, unknown) if unknown and resends else call
-            logger.warning("a request is waiting for the store: %s", error)
-        time.sleep(waiting.OUTAGE_RETRY_SECONDS)
+    return outages.call_store(
+        get_store(), call, is_idempotent=is_idempotent, waits_for_store=is_patient
+    )
 
 
 def in_loop(function: Callable[..., Any], *arguments: object, is_idempotent: bool = True) -> Any:
-    """Await ``function(store, *arguments)`` in the store's event loop, as a ``request``."""
-    work = partial(function, wrapped(get_store()), *arguments)
-    return request(partial(bridge_of(get_store()).call, work), is_idempotent=is_idempotent)
+    return outages.call_in_loop(
+        get_store(), lambda store: function(store, *arguments), is_idempotent=is_idempotent
+    )
 
 
-async def outlast(attempt: Callable[[], Awaitable[Any]], fail: Callable[[Exception], None]) -> Any:
-    """Repeat background work until it succeeds, or pass its permanent error to ``fail``."""
-    outage = waiting.Outage(logger, "the broker")
-    while True:
-        try:
-            return await attempt()
-        except Exception as error:
-            if not await outage.pause_after(error):
-                return fail(error)
+outlast = outages.retry_during_outage

@@ -1,0 +1,98 @@
+"""Calls on the store. If it fails, they wait, or raise an error that Celery knows."""
+
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeAlias, TypeVar, cast
+
+from celery import current_app
+from kombu.exceptions import OperationalError
+
+from clusterconsensus.errors import ConsensusError, OutcomeUnknownError
+from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.caller import waiting
+from clusterconsensus.sync import base_store
+from clusterconsensus.sync.wrapper import bridge_of, wrapped
+
+ResultT = TypeVar("ResultT")
+
+BlockingStore: TypeAlias = base_store.BaseStore[BaseStore]
+
+logger = logging.getLogger("clusterconsensus.celery")
+
+
+class UnavailableError(OperationalError):
+    """An outage in which nothing was sent, so that Kombu may reconnect and try again."""
+
+
+def call_store(
+    store: BlockingStore,
+    call: Callable[[], ResultT],
+    *,
+    is_idempotent: bool = True,
+    waits_for_store: bool = False,
+) -> ResultT:
+    """Make a blocking call on the store, and raise its errors as ``OperationalError``.
+
+    Arguments:
+        is_idempotent: Whether the call may simply be repeated. Otherwise it must make one change,
+            and the caller must ignore the result, which may be that of ``store.retry``.
+        waits_for_store: Wait for the end of an outage, or for room in a full store. A worker's
+            task always waits, or Celery would drop its retry or the next step of its chain.
+    """
+    attempt: Callable[[], object] = call
+    while True:
+        try:
+            return cast(ResultT, base_store.call_blocking(store, attempt))
+        except ConsensusError as error:
+            must_wait = waits_for_store or bool(current_app.current_worker_task)
+            if not (must_wait and waiting.may_pass(error)):
+                raise _error_for_celery(error, is_idempotent=is_idempotent) from error
+            if isinstance(error, OutcomeUnknownError) and error.retryable and not is_idempotent:
+                attempt = partial(store.retry, error)  # in its session, so at most once
+            else:
+                attempt = call
+            logger.warning("a request is waiting for the store: %s", error)
+        time.sleep(waiting.OUTAGE_RETRY_SECONDS)
+
+
+def _error_for_celery(error: ConsensusError, *, is_idempotent: bool) -> OperationalError:
+    """Return an error after which Kombu tries again only if that is safe and may help."""
+    if not waiting.is_transient(error):
+        return OperationalError(str(error))
+    if isinstance(error, OutcomeUnknownError) and not is_idempotent:
+        return OperationalError(f"the message may have been sent: {error}")
+    return UnavailableError(str(error))
+
+
+def call_in_loop(
+    store: BlockingStore,
+    function: Callable[[BaseStore], Awaitable[ResultT]],
+    *,
+    is_idempotent: bool = True,
+    waits_for_store: bool = False,
+) -> ResultT:
+    """Like ``call_store``, but await ``function`` with the async store, in its event loop."""
+    bridge = bridge_of(store)
+    work = partial(function, wrapped(store))
+    return call_store(
+        store,
+        lambda: bridge.call(work),
+        is_idempotent=is_idempotent,
+        waits_for_store=waits_for_store,
+    )
+
+
+async def retry_during_outage(
+    attempt: Callable[[], Awaitable[ResultT]], fail: Callable[[Exception], None]
+) -> ResultT | None:
+    """Repeat background work until it succeeds, or pass its permanent error to ``fail``."""
+    outage = waiting.Outage(logger, "the broker")
+    while True:
+        try:
+            return await attempt()
+        except Exception as error:
+            if not await outage.pause_after(error):
+                fail(error)
+                return None
