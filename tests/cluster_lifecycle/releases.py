@@ -9,7 +9,7 @@ import sys
 import tarfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -20,27 +20,40 @@ from tests.patience import PATIENCE
 from tests.programs import unavailable
 from tests.searches import IS_FULL
 
-RELEASES = {
-    2: "c17f518",
-    3: "911e203",
-    4: "6d15076",
-    5: "1c0359d",
-    6: "1d1296a3",
-    7: "762a2140",
-    8: "a0852116",
-    9: "7be35e00",
-}
-"""The released commits by feature level, oldest first. The store and ``Machine`` begin at 3."""
+
+class Release(NamedTuple):
+    level: int
+    commit: str
 
 
-def levels_from(oldest: int) -> list[int]:
-    """Return the released levels from ``oldest`` in ``make search``, and otherwise the latest.
+ALL_RELEASES = [
+    Release(2, "c17f518"),
+    Release(3, "911e203"),
+    Release(4, "6d15076"),
+    Release(5, "1c0359d"),  # 0.5.0
+    Release(6, "1d1296a3"),  # 0.6.0
+    Release(7, "762a2140"),  # 0.7.0
+    Release(8, "a0852116"),  # 0.8.0
+    Release(9, "7be35e00"),  # 0.9.0
+    Release(9, "0417d319"),  # 0.10.0
+]
+"""The releases, oldest first. The store and ``Machine`` begin at level 3."""
 
-    Those are the previous level, from which a cluster rises, and the current one if it is released.
-    A test that uses them needs the marker ``search`` or ``slow``.
+RELEASES = {release.level: release.commit for release in reversed(ALL_RELEASES)}
+"""The commit of the first release of each feature level."""
+
+
+def releases_from(oldest_level: int) -> list[Any]:
+    """Return a test parameter for each release from a level; only ``make search`` gets all.
+
+    Other runs get the latest release of the previous level, from which a cluster rises, and of the
+    current one. A test that uses them needs the marker ``search`` or ``slow``.
     """
-    first = oldest if IS_FULL else max(oldest, FEATURE_LEVEL - 1)
-    return [level for level in RELEASES if level >= first]
+    releases = [release for release in ALL_RELEASES if release.level >= oldest_level]
+    if not IS_FULL:
+        latest = {release.level: release for release in releases}
+        releases = [release for level, release in latest.items() if level >= FEATURE_LEVEL - 1]
+    return [pytest.param(release, id=release.commit) for release in releases]
 
 
 def unpacked(commit: str, places: pytest.TempPathFactory) -> Path:

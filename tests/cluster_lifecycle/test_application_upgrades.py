@@ -6,21 +6,26 @@ import pytest
 
 from clusterconsensus import Participant, ReplayError
 from tests.cluster_lifecycle.children import SOURCE
-from tests.cluster_lifecycle.releases import RELEASES, ask, levels_from, run, unpacked
+from tests.cluster_lifecycle.releases import ask, releases_from, run, unpacked
 from tests.machine.deploys import REQUIRED_FIELD, content
 from tests.machine.versions import version
 
 pytestmark = pytest.mark.search
 
 
-@pytest.fixture(scope="module", params=levels_from(3))
-def level(request):
+@pytest.fixture(scope="module", params=releases_from(3))
+def release(request):
     return request.param
 
 
 @pytest.fixture(scope="module")
-def released(level, tmp_path_factory):
-    return unpacked(RELEASES[level], tmp_path_factory)
+def level(release):
+    return release.level
+
+
+@pytest.fixture(scope="module")
+def released(release, tmp_path_factory):
+    return unpacked(release.commit, tmp_path_factory)
 
 
 async def start_released(group, kind):

@@ -7,7 +7,7 @@ import pytest
 from clusterconsensus import Participant, ReplayError
 from clusterconsensus.levels import OMITTED_CONSTANTS_LEVEL, REFUSAL_LEVEL
 from tests.cluster_lifecycle.children import SOURCE
-from tests.cluster_lifecycle.releases import RELEASES, ask, levels_from, run, unpacked
+from tests.cluster_lifecycle.releases import ask, releases_from, run, unpacked
 from tests.machine.deploys import NOTE
 from tests.machine.versions import version
 
@@ -33,8 +33,8 @@ async def start_released(group, edits):
     await asyncio.gather(*map(group.start, group.names))
 
 
-@pytest.mark.parametrize("level", levels_from(8))
-def test_released_log_keeps_its_defaults_in_a_changed_class(tmp_path, tmp_path_factory, level):
+@pytest.mark.parametrize("release", releases_from(8))
+def test_released_log_keeps_its_defaults_in_a_changed_class(tmp_path, tmp_path_factory, release):
     async def reopen(group, *edits):
         state = version(*REGIONS, "(Machine", "(Machine, version=2", *edits).Shop()
         options = {"cluster": "shop", "member": "a", "members": group.addresses}
@@ -47,16 +47,16 @@ def test_released_log_keeps_its_defaults_in_a_changed_class(tmp_path, tmp_path_f
         await start_released(group, REGIONS)
         await ask(group, "a", "omit")
         await group.kill("a")
-        if level == OMITTED_CONSTANTS_LEVEL:  # that release neither logged nor recorded it
+        if release.level == OMITTED_CONSTANTS_LEVEL:  # that release neither logged nor recorded it
             with pytest.raises(ReplayError, match=r"Order\.regions has changed"):
                 await reopen(group, "=list[str]", "=lambda: ['eu']")
         assert await reopen(group, '"none"', '"n/a"', "=list[str]", "=list") == ("none", [])
 
-    run(tmp_path, "a", unpacked(RELEASES[level], tmp_path_factory), story)
+    run(tmp_path, "a", unpacked(release.commit, tmp_path_factory), story)
 
 
-@pytest.mark.parametrize("level", levels_from(REFUSAL_LEVEL))
-def test_unchanged_class_runs_beside_a_release_and_rolls_back(tmp_path, tmp_path_factory, level):
+@pytest.mark.parametrize("release", releases_from(REFUSAL_LEVEL))
+def test_unchanged_class_runs_beside_a_release_and_rolls_back(tmp_path, tmp_path_factory, release):
     async def story(group):
         await start_released(group, (*REGIONS, *REFUSES))
         await ask(group, "c", "omit")
@@ -75,4 +75,4 @@ def test_unchanged_class_runs_beside_a_release_and_rolls_back(tmp_path, tmp_path
             for member in group.running.values():
                 assert not (await member.ask("status"))["divergences"]
 
-    run(tmp_path, "abc", unpacked(RELEASES[level], tmp_path_factory), story)
+    run(tmp_path, "abc", unpacked(release.commit, tmp_path_factory), story)

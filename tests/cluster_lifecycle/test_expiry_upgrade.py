@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from tests.cluster_lifecycle.children import RefusedError
-from tests.cluster_lifecycle.releases import RELEASES, levels_from, run, unpacked
+from tests.cluster_lifecycle.releases import releases_from, run, unpacked
 
 TTL, SESSIONS = 100_000, 300
 KEYS = SESSIONS + 3
@@ -29,9 +29,11 @@ async def skip(group, share):
 
 @pytest.mark.slow
 @pytest.mark.search
-@pytest.mark.parametrize("level", levels_from(4))
-def test_expiring_keys_of_the_release_keep_their_age_and_expire(level, tmp_path, tmp_path_factory):
-    elapsed, snapshot_format = ("age", 2) if level == 4 else ("clock", 3)
+@pytest.mark.parametrize("release", releases_from(4))
+def test_expiring_keys_of_the_release_keep_their_age_and_expire(
+    release, tmp_path, tmp_path_factory
+):
+    elapsed, snapshot_format = ("age", 2) if release.level == 4 else ("clock", 3)
 
     async def story(group):
         group.program = "tests.cluster_lifecycle.expiry_member"
@@ -56,7 +58,9 @@ def test_expiring_keys_of_the_release_keep_their_age_and_expire(level, tmp_path,
             await group.upgrade(name)
         await group.is_upgraded()
         await skip(group, 0.1)
-        expected = 0 if level == 4 else 0.7 * TTL  # the lease clock starts at level 5
+        expected = (
+            0 if release.level == 4 else 0.7 * TTL
+        )  # the lease clock starts at release.level 5
         view = await agreed(group, lambda view: view["clock"] > expected)
         await skip(group, 0.29)
         await agreed(group, lambda later: later["clock"] >= view["clock"] + 0.29 * TTL)
@@ -66,4 +70,4 @@ def test_expiring_keys_of_the_release_keep_their_age_and_expire(level, tmp_path,
         await skip(group, 0.011)
         await agreed(group, lambda view: view["keys"] == view["leases"] == 1)
 
-    run(tmp_path, "abc", unpacked(RELEASES[level], tmp_path_factory), story, patience=2)
+    run(tmp_path, "abc", unpacked(release.commit, tmp_path_factory), story, patience=2)

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.cluster_lifecycle.children import SOURCE
-from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
+from tests.cluster_lifecycle.releases import releases_from, unpacked
 from tests.harness.commands import process_output
 from tests.patience import PATIENCE
 
@@ -64,6 +64,6 @@ def identity(source):
 
 
 @pytest.mark.search
-@pytest.mark.parametrize("level", levels_from(6))
-def test_unchanged_class_has_the_program_that_a_release_gave_it(level, tmp_path_factory):
-    assert identity(SOURCE) == identity(unpacked(RELEASES[level], tmp_path_factory))
+@pytest.mark.parametrize("release", releases_from(6))
+def test_unchanged_class_has_the_program_that_a_release_gave_it(release, tmp_path_factory):
+    assert identity(SOURCE) == identity(unpacked(release.commit, tmp_path_factory))

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from clusterconsensus import WrongClusterError, sync
-from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
+from tests.cluster_lifecycle.releases import RELEASES, releases_from, unpacked
 from tests.cluster_lifecycle.served import Served
 from tests.harness.processes import PIPES, Process
 from tests.patience import PATIENCE
@@ -49,11 +49,11 @@ def restore_first_member(served, backup):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("members", ["current", *levels_from(6)])
+@pytest.mark.parametrize("members", ["current", *releases_from(6)])
 def test_blocking_client_follows_after_one_error(members, tmp_path, tmp_path_factory):
     served = Served(tmp_path, "ab")
     if members != "current":
-        served.environment |= {"PYTHONPATH": str(unpacked(RELEASES[members], tmp_path_factory))}
+        served.environment |= {"PYTHONPATH": str(unpacked(members.commit, tmp_path_factory))}
     with served, sync.StoreClient([*served.clients.values()], timeout=PATIENCE) as client:
         client.put("k", "old")
         restore_first_member(served, str(tmp_path / "backup"))

@@ -22,7 +22,7 @@ from clusterconsensus.storage.disaster_recovery import recover
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.inspect import WHOLE, inspect
 from tests.cluster_lifecycle.children import SOURCE
-from tests.cluster_lifecycle.releases import RELEASES, Mixed, levels_from, run, unpacked
+from tests.cluster_lifecycle.releases import RELEASES, Mixed, releases_from, run, unpacked
 from tests.harness.async_processes import async_process
 from tests.participant.helpers import cluster
 from tests.patience import eventually
@@ -30,16 +30,20 @@ from tests.patience import eventually
 pytestmark = pytest.mark.search
 
 
-@pytest.fixture(scope="module", params=levels_from(OLDEST_LEVEL))
-def level(request: pytest.FixtureRequest) -> int:
-    """The feature level of the released version."""
-    return int(request.param)
+@pytest.fixture(scope="module", params=releases_from(OLDEST_LEVEL))
+def release(request):
+    return request.param
 
 
 @pytest.fixture(scope="module")
-def released(level: int, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def level(release):
+    return release.level
+
+
+@pytest.fixture(scope="module")
+def released(release, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source tree of the released version."""
-    return unpacked(RELEASES[level], tmp_path_factory)
+    return unpacked(release.commit, tmp_path_factory)
 
 
 async def reaches_level(group: Mixed, name: str, level: int) -> None:
@@ -268,7 +272,7 @@ def test_a_client_of_the_released_version_works(released: Path, tmp_path: Path) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", levels_from(4), indirect=True)
+@pytest.mark.parametrize("release", releases_from(4), indirect=True)
 def test_released_members_apply_a_rise_of_the_level_and_can_return_while_one_is_down(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, released: Path, level: int
 ) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from clusterconsensus import ConsensusError, sync
 from clusterconsensus.levels import FEATURE_LEVEL
-from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
+from tests.cluster_lifecycle.releases import releases_from, unpacked
 from tests.harness.ports import Ports
 from tests.harness.processes import Process
 from tests.harness.waiting import until
@@ -153,13 +153,13 @@ def test_kills_of_busy_workers_and_of_the_master_lose_no_task(tmp_path):
         assert not cluster.store.range("django-tasks:default/unfinished/").kvs
 
 
-@pytest.mark.parametrize("old_level", levels_from(6))
+@pytest.mark.parametrize("release", releases_from(6))
 def test_old_and_new_workers_share_tasks_before_and_after_the_last_member_is_upgraded(
-    tmp_path, tmp_path_factory, old_level
+    tmp_path, tmp_path_factory, release
 ):
-    old = unpacked(RELEASES[old_level], tmp_path_factory)
+    old = unpacked(release.commit, tmp_path_factory)
     with Cluster(tmp_path, source_of_c=old) as cluster:
-        for level, first in ((old_level, 0), (FEATURE_LEVEL, 60)):
+        for level, first in ((release.level, 0), (FEATURE_LEVEL, 60)):
             until(lambda: cluster.client.status()["feature_level"] == level)  # noqa: B023
             cluster.enqueue([(first + number,) for number in range(30)], old)
             cluster.enqueue([(first + number,) for number in range(30, 60)])
@@ -167,6 +167,6 @@ def test_old_and_new_workers_share_tasks_before_and_after_the_last_member_is_upg
                 cluster.kill_at_work(cluster.worker(source), 5)
             with cluster.worker(old), cluster.worker():
                 cluster.check(first + 60)
-            if level == old_level:
+            if level == release.level:
                 cluster.members["c"].end()
                 cluster.member("c")

@@ -11,7 +11,7 @@ import django
 import pytest
 
 from clusterconsensus.store.model.layout import CONSUMER_LOST, Deliveries
-from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
+from tests.cluster_lifecycle.releases import RELEASES, releases_from, unpacked
 from tests.jobs.processes import Site
 from tests.manual.pages import as_program, stated_output, tabs
 from tests.patience import BUSY, PATIENCE
@@ -407,13 +407,13 @@ def test_reload_finishes_the_running_task_survives_an_error_and_loads_the_new_co
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", levels_from(6))
-def test_released_worker_runs_scheduled_and_rerun_tasks(site, tmp_path_factory, level):
+@pytest.mark.parametrize("release", releases_from(6))
+def test_released_worker_runs_scheduled_and_rerun_tasks(site, tmp_path_factory, release):
     def old_worker():
         with mock.patch.dict(site.environment, PYTHONPATH=str(released)):
             return worker(site)
 
-    released = unpacked(RELEASES[level], tmp_path_factory)
+    released = unpacked(release.commit, tmp_path_factory)
     configure(site, ["default", "idle"], SCHEDULES={"shop.fail": "* * * * * *"})
     scheduler = worker(site, "--queue", "idle")
     until(lambda: records(site))

@@ -14,7 +14,7 @@ from clusterconsensus.jobs.worker.pool_keeper import MEMBER_SCRIPT
 from clusterconsensus.store.shared.process.roster import LINGER_SECONDS
 from clusterconsensus.store.shared.process.spawn import BOOTSTRAP
 from tests.cluster_lifecycle.children import SOURCE
-from tests.cluster_lifecycle.releases import RELEASES, unpacked
+from tests.cluster_lifecycle.releases import ALL_RELEASES, unpacked
 from tests.harness.members import member_pid, stop_member
 from tests.harness.ports import free_ports
 from tests.harness.processes import Process, is_alive
@@ -562,7 +562,7 @@ def test_program_that_only_one_process_can_import_ends_the_worker(site):
 def test_worker_replaces_its_process_after_its_installation_has_changed(
     site, tmp_path_factory, option, is_rollback
 ):
-    versions = [unpacked(RELEASES[max(RELEASES)], tmp_path_factory), SOURCE]
+    versions = [unpacked(ALL_RELEASES[-1].commit, tmp_path_factory), SOURCE]
     before, after = reversed(versions) if is_rollback else versions
     (installed := site.directory / "installed").symlink_to(before)
     site.environment["PYTHONPATH"] += f"{os.pathsep}{installed}"

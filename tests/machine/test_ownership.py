@@ -29,7 +29,7 @@ from clusterconsensus import InvalidChangeError, Machine, SettingsError
 from clusterconsensus.machine import call
 from clusterconsensus.machine.protection import ownership, shallow_copy, time_budget, write_access
 from clusterconsensus.machine.protection.ownership import Ownership
-from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
+from tests.cluster_lifecycle.releases import releases_from, unpacked
 from tests.harness.commands import process_output, run_process
 from tests.harness.forks import Fork
 from tests.machine.helpers import NOW, exact, holding, untyped
@@ -581,15 +581,15 @@ print(fingerprint(till).hex())
 
 @pytest.mark.slow
 @pytest.mark.search
-@pytest.mark.parametrize("level", levels_from(4))
-def test_fingerprint_equals_that_of_the_release_without_guards(level, tmp_path_factory):
+@pytest.mark.parametrize("release", releases_from(4))
+def test_fingerprint_equals_that_of_the_release_without_guards(release, tmp_path_factory):
     def output(program, **environment):
         command = [sys.executable, "-c", program]
         return process_output(command, env={**os.environ, **environment}, text=True)
 
-    package = "runtime.replay" if level < 6 else "runtime.versions.replay"
+    package = "runtime.replay" if release.level < 6 else "runtime.versions.replay"
     program = FINGERPRINTED.replace("runtime.versions.replay", package)
-    released = output(program, PYTHONPATH=str(unpacked(RELEASES[level], tmp_path_factory)))
+    released = output(program, PYTHONPATH=str(unpacked(release.commit, tmp_path_factory)))
     owned = (
         "from clusterconsensus.machine.protection.ownership import Ownership\n"
         "Ownership(till)\n"
@@ -597,5 +597,8 @@ def test_fingerprint_equals_that_of_the_release_without_guards(level, tmp_path_f
     )
     unguarded, guarded = output(FINGERPRINTED + owned).split()
     assert guarded == unguarded
-    if level > 4 or sys.version_info < (3, 14):  # there, level 4 also digests line numbers
+    if release.level > 4 or sys.version_info < (
+        3,
+        14,
+    ):  # there, release.level 4 also digests line numbers
         assert unguarded == released.strip()

@@ -12,7 +12,7 @@ import pytest
 
 from clusterconsensus import ConsensusError, Outcome, OutcomeUnknownError, Settings, sync
 from tests.cluster_lifecycle.children import SOURCE
-from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
+from tests.cluster_lifecycle.releases import RELEASES, releases_from, unpacked
 from tests.harness.commands import process_output, run_process
 from tests.harness.processes import PIPES, Process
 from tests.participant.helpers import Ports
@@ -121,9 +121,9 @@ def test_calls_to_a_frozen_member_time_out_and_a_retry_counts_once(store, option
 
 
 @pytest.mark.search
-@pytest.mark.parametrize("level", levels_from(5))
-def test_released_worker_shares_a_member_with_a_line(store, options, tmp_path_factory, level):
-    old = Background(run, "locks", options, unpacked(RELEASES[level], tmp_path_factory))
+@pytest.mark.parametrize("release", releases_from(5))
+def test_released_worker_shares_a_member_with_a_line(store, options, tmp_path_factory, release):
+    old = Background(run, "locks", options, unpacked(release.commit, tmp_path_factory))
     sums = run("locks", options)[0] + old.outcome()[0]
     assert sorted(sums) == list(range(1, 41))
 

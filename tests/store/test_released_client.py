@@ -13,7 +13,7 @@ import pytest
 from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.store import StoreClient
 from tests.cluster_lifecycle.children import SOURCE
-from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
+from tests.cluster_lifecycle.releases import releases_from, unpacked
 from tests.harness.async_processes import async_process
 from tests.participant.helpers import Ports, run
 from tests.patience import PATIENCE
@@ -22,14 +22,19 @@ from tests.store import sharing
 from tests.store.sharing import ROUNDS
 
 
-@pytest.fixture(scope="module", params=levels_from(3))
-def level(request):
+@pytest.fixture(scope="module", params=releases_from(3))
+def release(request):
     return request.param
 
 
 @pytest.fixture(scope="module")
-def released(level, tmp_path_factory):
-    return unpacked(RELEASES[level], tmp_path_factory)
+def level(release):
+    return release.level
+
+
+@pytest.fixture(scope="module")
+def released(release, tmp_path_factory):
+    return unpacked(release.commit, tmp_path_factory)
 
 
 @contextlib.asynccontextmanager

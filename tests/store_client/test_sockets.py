@@ -31,7 +31,7 @@ from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.grpc import GrpcTransport, unread
 from clusterconsensus.transport.grpc import clients_pb2 as pb
 from clusterconsensus.transport.tls import CLIENT_NAME
-from tests.cluster_lifecycle.releases import RELEASES, levels_from, unpacked
+from tests.cluster_lifecycle.releases import releases_from, unpacked
 from tests.grpc.helpers import client_stub
 from tests.harness.async_processes import async_process
 from tests.harness.processes import PIPES
@@ -329,15 +329,15 @@ asyncio.run(main())
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", ["member", "client"])
-@pytest.mark.parametrize("commit", [RELEASES[level] for level in levels_from(3)])
+@pytest.mark.parametrize("release", releases_from(3))
 def test_clients_and_members_of_different_versions_work_together(
-    tmp_path, tmp_path_factory, old, commit
+    tmp_path, tmp_path_factory, old, release
 ):
     async def main():
         environments = {
             "member": {},
             "client": {},
-            old: {"PYTHONPATH": str(unpacked(commit, tmp_path_factory))},
+            old: {"PYTHONPATH": str(unpacked(release.commit, tmp_path_factory))},
         }
         peer = f"127.0.0.1:{free_port()}"
         async with python(MEMBER, peer, tmp_path, **environments["member"]) as member:
