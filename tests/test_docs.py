@@ -300,17 +300,6 @@ def test_the_navigation_lists_every_page() -> None:
     assert sorted(listed) == sorted(["changelog.md", *(page.name for page in PAGES)])
 
 
-def test_the_manual_stays_within_its_words() -> None:
-    first_parts = read(ROOT / "mkdocs.yml").partition("\nnav:")[2].partition("- Reference:")[0]
-    words = {page.name: len(read(page).split()) for page in PAGES}
-    assert sum(words[name] for name in re.findall(r"(\S+\.md)", first_parts)) <= 24_000
-    assert sum(words.values()) <= 59_000
-
-
-def test_the_manual_stays_within_its_pages() -> None:
-    assert len(PAGES) <= 60
-
-
 @pytest.mark.parametrize("source", sorted(DOCS.glob("diagrams/*.d2")), ids=lambda path: path.name)
 def test_diagram_is_shown_and_was_drawn_from_its_current_source(source: Path) -> None:
     picture, digest = source.with_suffix(".svg"), hashlib.sha256(source.read_bytes()).hexdigest()

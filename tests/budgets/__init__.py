@@ -1,1 +1,1 @@
-"""Limits on the size of the wheel and on the work of a store operation: ``make budgets``."""
+"""Limits on the work of an operation, and a report of the wheel's size: ``make budgets``."""

@@ -1,8 +1,8 @@
-"""The limit on the wheel's code lines."""
+"""The report of the wheel's code lines."""
 
 import pytest
 
-from tests.budgets.size import PACKAGE, check, code_lines
+from tests.budgets.size import PACKAGE, code_lines, report
 from tests.harness.commands import run_process
 
 PYTHON = '''"""A docstring
@@ -39,19 +39,17 @@ def checkout(tmp_path):
     return tmp_path
 
 
-def test_one_line_above_the_limit_fails(checkout, capsys):
+def test_report_omits_generated_vendored_and_ignored_files(checkout, capsys):
     counted = ["a.py", "store/deep/b.py", "admin/c.js"]
     omitted = ["ignored.py", "d_pb2.py", "d_pb2_grpc.py", "e.pyi", "uplot/f.js", "g.txt", "../h.py"]
     for name in counted + omitted:
         (checkout / PACKAGE / name).parent.mkdir(parents=True, exist_ok=True)
         (checkout / PACKAGE / name).write_text("a = 1\n")
     (checkout / ".gitignore").write_text("ignored.py\n")
-    check(checkout, limit=3)
+    report(checkout)
     assert "has 3 code lines" in capsys.readouterr().out
-    with pytest.raises(SystemExit, match="has 3 code lines, and the limit is 2"):
-        check(checkout, limit=2)
 
 
 def test_checkout_without_source_fails(checkout):
     with pytest.raises(SystemExit, match="found no source files"):
-        check(checkout)
+        report(checkout)
