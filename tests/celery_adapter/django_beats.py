@@ -8,7 +8,7 @@ from celery.beat import Service
 from django.conf import settings
 from django.core.management import call_command
 
-from clusterconsensus.celery.stores import get_store
+from clusterconsensus.celery.stores import access_for
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.celery_adapter.backend_support import application
 
@@ -78,7 +78,7 @@ def main():
         from django_celery_beat import models, schedulers
 
         schedulers.ModelEntry._default_now = now
-        with BlockingTemporaryStore() as store, store.redirect(get_store()):
+        with BlockingTemporaryStore() as store, store.redirect(access_for(None).store):
             check(app, models)
 
 

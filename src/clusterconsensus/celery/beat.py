@@ -4,21 +4,17 @@ There is no leader. Each entry has a key with its last run, and the process that
 sends the task. So a tick is sent at most once, and there is nothing to take over.
 """
 
-import socket
-import uuid
-from datetime import UTC, datetime, timedelta
-from functools import partial
-from typing import Any
+from dataclasses import dataclass
+from datetime import datetime
+from functools import cached_property
 
-import msgspec
 from celery import beat
+from celery.beat import ScheduleEntry
 
-from clusterconsensus.celery.stores import get_store, logger, request
+from clusterconsensus.celery.last_runs import LastRun, LastRuns, StoredRun, in_utc
+from clusterconsensus.celery.outages import logger
+from clusterconsensus.celery.stores import access_for
 from clusterconsensus.errors import SettingsError, StorageError, WrongClusterError
-
-KEY_TTL = timedelta(days=35)
-"""The key of a removed entry expires. The others are written again after ``REFRESH``."""
-REFRESH = timedelta(days=1)
 
 MAX_WAIT_SECONDS = 300.0
 RETRY_SECONDS = 10.0
@@ -26,21 +22,28 @@ MAX_SKEW_SECONDS = 5.0
 """A last run that is further in the future is reported."""
 
 
-class LastRun(msgspec.Struct, frozen=True):
-    """The value of an entry's key. With a ``count`` of 0, ``time`` is when the entry was added."""
+@dataclass(frozen=True)
+class _NextCheck:
+    """The Unix time at which an entry may be due."""
 
-    time: datetime
-    count: int
-    written_at: datetime
-    host: str = msgspec.field(default_factory=socket.gethostname)
-    write_id: uuid.UUID = msgspec.field(default_factory=uuid.uuid4)
+    entry: ScheduleEntry
+    time: float
+
+    def can_wait(self, entry: ScheduleEntry, now: float) -> bool:
+        """Return whether the time lies ahead, and neither the entry nor the clock was replaced."""
+        return entry is self.entry and now < self.time <= now + MAX_WAIT_SECONDS
 
 
 class Scheduler(beat.Scheduler):
     """The scheduler for ``beat_scheduler = "clusterconsensus"``, with last runs in the store."""
 
-    _visits: dict[str, tuple[Any, float]] | None = None
-    """Each entry, with the Unix time of its next visit."""
+    # There is no ``__init__``, because django-celery-beat's own would skip it.
+    _next_checks: dict[str, _NextCheck] | None = None
+
+    @cached_property
+    def last_runs(self) -> LastRuns:
+        """The keys through which the beats agree."""
+        return LastRuns(access_for(None))
 
     def setup_schedule(self) -> None:
         """Load ``beat_schedule``, and add the cleanup that another result backend may need."""
@@ -52,73 +55,93 @@ class Scheduler(beat.Scheduler):
 
         Celery's own method assumes that only this process changes when an entry is due.
         """
-        planned, self._visits = self._visits or {}, {}
+        earlier_checks = self._next_checks or {}
+        self._next_checks = {}
         now = self.app.now().timestamp()
         for name, entry in list(self.schedule.items()):
-            known, when = planned.get(name, (None, now))
-            if known is not entry or not now < when <= now + MAX_WAIT_SECONDS:
-                try:
-                    when = now + min(self._visit(entry), MAX_WAIT_SECONDS)
-                except Exception as exc:
-                    if isinstance(exc.__cause__, SettingsError | StorageError | WrongClusterError):
-                        raise
-                    logger.exception("beat failed to schedule %r", name)
-                    when = now + RETRY_SECONDS
+            check = earlier_checks.get(name)
+            if check is None or not check.can_wait(entry, now):
+                check = _NextCheck(entry, now + self._check_entry(entry))
                 now = self.app.now().timestamp()
-            self._visits[name] = entry, when
-        waits = [max(0.0, when - now) for _, when in self._visits.values()]
+            self._next_checks[name] = check
+        waits = [max(0.0, check.time - now) for check in self._next_checks.values()]
         return float(min([self.max_interval, *waits]))
 
-    def key_of(self, entry: Any) -> str:
-        """Return the key of an entry's last run."""
-        return f"celery/beat/{entry.name}"
+    def _check_entry(self, entry: ScheduleEntry) -> float:
+        """Call ``send_if_due``, so that one entry's error does not stop the other entries."""
+        try:
+            return min(self.send_if_due(entry), MAX_WAIT_SECONDS)
+        except Exception as error:
+            if self.affects_all_entries(error):
+                raise
+            logger.exception("beat failed to schedule %r", entry.name)
+            return RETRY_SECONDS
 
-    def adopt(self, entry: Any, time: datetime, count: int) -> None:
+    def affects_all_entries(self, error: Exception) -> bool:
+        """Return whether an error must end the tick."""
+        return isinstance(error.__cause__, SettingsError | StorageError | WrongClusterError)
+
+    def send_if_due(self, entry: ScheduleEntry) -> float:
+        """Send an entry if it is due in the cluster, and return the seconds to its next check."""
+        key = self.key_of(entry)
+        stored = self.last_runs.read(key)
+        now = in_utc(entry.default_now())
+        if stored is None:
+            self.last_runs.create(key, last_run_of(entry, now))
+            return 0
+        if stored.run.time > now:
+            return delay_for_future_run(entry, stored, now)
+        self._merge_last_run(entry, stored.run, now)
+        is_due, wait_seconds = self.is_due(entry)
+        if is_due:
+            self._claim_and_send(entry, stored)
+            return 0
+        self.last_runs.keep_alive(stored, now)
+        return float(self.max_interval if wait_seconds is None else wait_seconds)
+
+    def _merge_last_run(self, entry: ScheduleEntry, stored: LastRun, now: datetime) -> None:
+        """Adopt the stored last run, unless the entry has a later one, as after a restore."""
+        own_time = in_utc(entry.last_run_at)
+        has_never_run = entry.total_run_count == stored.count == 0
+        has_later_run = entry.total_run_count >= stored.count and stored.time < own_time <= now
+        if has_never_run:  # a new entry counts from the first start of any beat
+            self.adopt(entry, min(own_time, stored.time), count=0)
+        elif not has_later_run:
+            self.adopt(entry, stored.time, stored.count)
+
+    def _claim_and_send(self, entry: ScheduleEntry, stored: StoredRun) -> None:
+        producer = self.producer  # connects, so that an unreachable broker costs no tick
+        now = in_utc(entry.default_now())
+        if self.last_runs.replace(stored, LastRun(now, entry.total_run_count + 1, written_at=now)):
+            self.reserve(entry)
+            self.apply_entry(entry, producer=producer)
+
+    def key_of(self, entry: ScheduleEntry) -> str:
+        """Return the key of an entry's last run."""
+        return self.last_runs.key_of(entry.name)
+
+    def adopt(self, entry: ScheduleEntry, time: datetime, count: int) -> None:
         """Set the last run of an entry."""
         zone = entry.default_now().tzinfo
         entry.last_run_at = time.astimezone(zone) if zone else time.replace(tzinfo=None)
         entry.total_run_count = count
 
-    def _visit(self, entry: Any) -> float:
-        """Send an entry if it is due in the cluster, and return the seconds to its next visit."""
-        key = self.key_of(entry)
-        found = request(lambda: get_store().entry(key), is_patient=True)
-        now = _in_utc(entry.default_now())
-        own = LastRun(min(_in_utc(entry.last_run_at), now), entry.total_run_count, now)
-        if found is None:
-            _replace(key, 0, own)
-            return 0
-        last = msgspec.json.decode(found.value, type=LastRun)
-        if (ahead := (last.time - now).total_seconds()) > 0:
-            if ahead > MAX_SKEW_SECONDS:
-                logger.error(
-                    f"beat does not send {entry.name!r}: host {last.host!r} has dated its last run "
-                    f"{ahead:.0f} s in the future; correct the clocks, then delete the key {key!r}"
-                )
-            return min(ahead, RETRY_SECONDS)
-        if own.count == last.count == 0:  # a new entry counts from the first start of any beat
-            self.adopt(entry, min(own.time, last.time), 0)
-        elif own.count < last.count or not last.time < _in_utc(entry.last_run_at) <= now:
-            self.adopt(entry, last.time, last.count)
-        is_due, wait = self.is_due(entry)
-        if is_due:
-            producer = self.producer  # connects, so that an unreachable broker costs no tick
-            now = _in_utc(entry.default_now())
-            if _replace(key, found.mod_revision, LastRun(now, entry.total_run_count + 1, now)):
-                self.reserve(entry)
-                self.apply_entry(entry, producer=producer)
-            return 0
-        if now - last.written_at > REFRESH:
-            _replace(key, found.mod_revision, LastRun(last.time, last.count, now))
-        return float(self.max_interval if wait is None else wait)
+
+def last_run_of(entry: ScheduleEntry, now: datetime) -> LastRun:
+    """Return the first value for an entry's key."""
+    return LastRun(min(in_utc(entry.last_run_at), now), entry.total_run_count, written_at=now)
 
 
-def _in_utc(time: datetime) -> datetime:
-    return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
-
-
-def _replace(key: str, revision: int, run: LastRun) -> bool:
-    """Write a key if it is unchanged, and return whether any attempt of this call did so."""
-    store, value = get_store(), msgspec.json.encode(run)
-    put = partial(store.put_if, key, value, revision=revision, ttl=KEY_TTL)
-    return bool(request(lambda: put() or store.get(key) == value, is_patient=True))
+def delay_for_future_run(entry: ScheduleEntry, stored: StoredRun, now: datetime) -> float:
+    """Return the seconds to wait because a last run is in the future, and report a wrong clock."""
+    ahead_seconds = (stored.run.time - now).total_seconds()
+    if ahead_seconds > MAX_SKEW_SECONDS:
+        logger.error(
+            "beat does not send %r: host %r has dated its last run %.0f s in the future; "
+            "correct the clocks, then delete the key %r",
+            entry.name,
+            stored.run.host,
+            ahead_seconds,
+            stored.key,
+        )
+    return min(ahead_seconds, RETRY_SECONDS)

@@ -13,13 +13,15 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
 
     def key_of(self, entry: Any) -> str:
         """Return the key of an entry. A one-off task that is enabled again gets a new one."""
-        key, model = super().key_of(entry), entry.model
+        key = super().key_of(entry)
+        model = entry.model
         return f"{key}/{model.date_changed.isoformat()}" if model.one_off else key
 
     def adopt(self, entry: Any, time: datetime, count: int) -> None:
         """Set the last run of an entry, and of the row that it saves later."""
         super().adopt(entry, time, count)
-        entry.model.last_run_at, entry.model.total_run_count = entry.last_run_at, count
+        entry.model.last_run_at = entry.last_run_at
+        entry.model.total_run_count = count
 
     def apply_entry(self, entry: Any, producer: Any = None) -> None:
         """Send a task, and disable it at once if it is one-off.

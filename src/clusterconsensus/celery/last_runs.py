@@ -1,0 +1,84 @@
+"""The last run of each beat entry, in a key that all beats compare and set."""
+
+import socket
+import uuid
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+
+import msgspec
+
+from clusterconsensus.celery.outages import call_store
+from clusterconsensus.celery.stores import StoreAccess
+
+KEY_TTL = timedelta(days=35)
+"""The key of a removed entry expires. The others are written again after ``REFRESH``."""
+
+REFRESH = timedelta(days=1)
+
+
+class LastRun(msgspec.Struct, frozen=True):
+    """The value of an entry's key. With a ``count`` of 0, ``time`` is when the entry was added."""
+
+    time: datetime
+    count: int
+    written_at: datetime
+    host: str = msgspec.field(default_factory=socket.gethostname)
+    write_id: uuid.UUID = msgspec.field(default_factory=uuid.uuid4)
+
+
+@dataclass(frozen=True)
+class StoredRun:
+    """A last run, with the revision at which it was read."""
+
+    key: str
+    revision: int
+    run: LastRun
+
+
+class LastRuns:
+    """The keys of one namespace. Each request waits for the end of an outage."""
+
+    def __init__(self, access: StoreAccess) -> None:
+        self._access = access
+
+    def key_of(self, name: str) -> str:
+        """Return the key for an entry's name."""
+        return f"{self._access.key_prefix}beat/{name}"
+
+    def read(self, key: str) -> StoredRun | None:
+        """Return the last run in a key, or None if the key does not exist."""
+        store = self._access.store
+        found = call_store(store, lambda: store.entry(key), waits_for_store=True)
+        if found is None:
+            return None
+        return StoredRun(key, found.mod_revision, msgspec.json.decode(found.value, type=LastRun))
+
+    def create(self, key: str, run: LastRun) -> None:
+        """Write a key, unless it exists."""
+        self._put_if(key, run, revision=0)
+
+    def replace(self, stored: StoredRun, run: LastRun) -> bool:
+        """Write a key if it is unchanged since it was read, and return whether it was written."""
+        return self._put_if(stored.key, run, revision=stored.revision)
+
+    def keep_alive(self, stored: StoredRun, now: datetime) -> None:
+        """Write a key again if it is older than ``REFRESH``, so that it does not expire."""
+        if now - stored.run.written_at > REFRESH:
+            self.replace(stored, LastRun(stored.run.time, stored.run.count, written_at=now))
+
+    def _put_if(self, key: str, run: LastRun, *, revision: int) -> bool:
+        store = self._access.store
+        value = msgspec.json.encode(run)
+
+        def put() -> bool:
+            if store.put_if(key, value, revision=revision, ttl=KEY_TTL):
+                return True
+            # An earlier attempt, whose outcome was unknown, may have written this ``write_id``.
+            return store.get(key) == value
+
+        return call_store(store, put, waits_for_store=True)
+
+
+def in_utc(time: datetime) -> datetime:
+    """Convert a time to UTC. As in Celery, a time without a zone is already in UTC."""
+    return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
