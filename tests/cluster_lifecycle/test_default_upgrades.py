@@ -7,7 +7,7 @@ import pytest
 from clusterconsensus import Participant, ReplayError
 from clusterconsensus.levels import OMITTED_CONSTANTS_LEVEL, REFUSAL_LEVEL
 from tests.cluster_lifecycle.children import SOURCE
-from tests.cluster_lifecycle.releases import ask, releases_from, run, unpacked
+from tests.cluster_lifecycle.releases import ALL_RELEASES, RELEASES, ask, releases_from, run, unpacked
 from tests.machine.deploys import NOTE
 from tests.machine.versions import version
 
@@ -33,7 +33,7 @@ async def start_released(group, edits):
     await asyncio.gather(*map(group.start, group.names))
 
 
-@pytest.mark.parametrize("release", releases_from(8))
+@pytest.mark.parametrize("release", [each for each in ALL_RELEASES if each.level >= 8])
 def test_released_log_keeps_its_defaults_in_a_changed_class(tmp_path, tmp_path_factory, release):
     async def reopen(group, *edits):
         state = version(*REGIONS, "(Machine", "(Machine, version=2", *edits).Shop()
@@ -47,7 +47,7 @@ def test_released_log_keeps_its_defaults_in_a_changed_class(tmp_path, tmp_path_f
         await start_released(group, REGIONS)
         await ask(group, "a", "omit")
         await group.kill("a")
-        if release.level == OMITTED_CONSTANTS_LEVEL:  # that release neither logged nor recorded it
+        if release.commit == RELEASES[OMITTED_CONSTANTS_LEVEL]:  # it did not record the default
             with pytest.raises(ReplayError, match=r"Order\.regions has changed"):
                 await reopen(group, "=list[str]", "=lambda: ['eu']")
         assert await reopen(group, '"none"', '"n/a"', "=list[str]", "=list") == ("none", [])

@@ -58,9 +58,7 @@ def test_expiring_keys_of_the_release_keep_their_age_and_expire(
             await group.upgrade(name)
         await group.is_upgraded()
         await skip(group, 0.1)
-        expected = (
-            0 if release.level == 4 else 0.7 * TTL
-        )  # the lease clock starts at release.level 5
+        expected = 0 if release.level == 4 else 0.7 * TTL  # the lease clock starts at level 5
         view = await agreed(group, lambda view: view["clock"] > expected)
         await skip(group, 0.29)
         await agreed(group, lambda later: later["clock"] >= view["clock"] + 0.29 * TTL)
