@@ -15,7 +15,7 @@ from clusterconsensus.errors import TransportError
 from clusterconsensus.etcd import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
-from clusterconsensus.store.config.options import MemberOptions
+from clusterconsensus.store.config.member_options import MemberOptions
 from clusterconsensus.store.model.operations import Range
 from tests.etcd.differences import text
 from tests.etcd.helpers import caller, channel_to, etcdctl, needs_etcd, ours, theirs

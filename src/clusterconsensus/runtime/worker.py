@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
 import time
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from typing import Protocol, TypeVar
 
-from clusterconsensus.errors import UnsupportedError
+from clusterconsensus.util.green_threads import check_threads
 
 ResultT = TypeVar("ResultT")
 
@@ -18,29 +17,6 @@ IDLE_SECONDS = 10.0
 """A thread that has had nothing to do for this long ends; the next call starts another one."""
 RETRY_SECONDS = 0.1
 """How long a thread waits for the memory that it needs to report a result."""
-
-
-_GREEN = (
-    ("gevent", "gevent.monkey", "is_module_patched", "threading"),
-    ("eventlet", "eventlet.patcher", "is_monkey_patched", "thread"),
-)
-"""Libraries that monkey-patch threads, and the function in each that detects it."""
-
-
-def check_threads() -> None:
-    """Reject green threads, with which disk I/O would block the event loop.
-
-    Raises:
-        UnsupportedError: gevent or eventlet has monkey-patched threads.
-    """
-    for name, module, predicate, subject in _GREEN:
-        found = sys.modules.get(module)
-        if found is not None and getattr(found, predicate)(subject):
-            raise UnsupportedError(
-                f"{name} has replaced the threads of this program (monkey patching), and a member "
-                "needs real ones. Run the web server with threads (gunicorn -k gthread), or run "
-                'the member in a separate process: under gevent, Store(shared="process") does that'
-            )
 
 
 class Worker(Protocol):

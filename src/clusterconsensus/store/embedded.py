@@ -165,9 +165,7 @@ class Store(LocalStore):
         make: Callable[[], BaseStore] = functools.partial(create, member, _client, shared)
         if not lazy:
             return make()
-        store = LazyStore(make)
-        store.internals.may_run_member = shared != "process"
-        return store
+        return LazyStore(make, may_run_member=shared != "process")
 
     @classmethod
     def __subclasshook__(cls, other: type) -> bool:

@@ -36,10 +36,11 @@ class LazyStore(BaseStore):
     Concurrent first requests share one start and its error. The next request tries again.
     """
 
-    def __init__(self, create: Callable[[], BaseStore]) -> None:
+    def __init__(self, create: Callable[[], BaseStore], *, may_run_member: bool = True) -> None:
         self._create = create
         self._is_closed = False
         self._reset()
+        self.internals.may_run_member = may_run_member
         _stores.add(self)
 
     def _reset(self) -> None:

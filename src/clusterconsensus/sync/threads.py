@@ -14,8 +14,8 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any, TypeVar, cast
 
-from clusterconsensus.runtime.worker import check_threads
 from clusterconsensus.util.clock import steady_seconds
+from clusterconsensus.util.green_threads import check_threads
 from clusterconsensus.util.os_threads import start_os_thread
 from clusterconsensus.util.platforms import IS_WINDOWS, SIGNAL_POLL_SECONDS
 

@@ -15,6 +15,9 @@ from weakref import WeakSet
 
 from clusterconsensus.errors import ParticipantClosedError, WrongLoopError
 
+NOT_STARTED = "the participant is not started: use it in 'async with', or await start() first"
+"""The error of a call before the object has a loop. The blocking interface rewords it."""
+
 
 def is_in_event_loop() -> bool:
     """Return whether an event loop runs in this thread."""
