@@ -1,11 +1,11 @@
-"""The map in ``CONTRIBUTING.md`` matches the repository, and test packages describe themselves."""
+"""The contributors' maps match the repository, and test packages describe themselves."""
 
 import ast
 import re
 
 import pytest
 
-from tests.documents import ROOT, read
+from tests.documents import DOCS, ROOT, read
 from tests.harness.commands import process_output
 
 
@@ -14,7 +14,8 @@ from tests.harness.commands import process_output
 def test_map_lists_exactly_the_folders_of_the_top_level_and_of_tests():
     files = process_output(["git", "ls-files"], cwd=ROOT, text=True)
     folders = set(re.findall(r"^(?:tests/)?[\w.-]+/", files, re.MULTILINE))
-    listed = re.findall(r"^\| `(\S+/)` \|", read(ROOT / "CONTRIBUTING.md"), re.MULTILINE)
+    maps = read(ROOT / "CONTRIBUTING.md") + read(DOCS / "writing-tests.md")
+    listed = re.findall(r"^\| `(\S+/)` \|", maps, re.MULTILINE)
     assert set(listed) == folders
 
 
