@@ -7,7 +7,14 @@ import pytest
 from clusterconsensus import Participant, ReplayError
 from clusterconsensus.levels import OMITTED_CONSTANTS_LEVEL, REFUSAL_LEVEL
 from tests.cluster_lifecycle.children import SOURCE
-from tests.cluster_lifecycle.releases import ALL_RELEASES, RELEASES, ask, releases_from, run, unpacked
+from tests.cluster_lifecycle.releases import (
+    ALL_RELEASES,
+    RELEASES,
+    ask,
+    releases_from,
+    run,
+    unpacked,
+)
 from tests.machine.deploys import NOTE
 from tests.machine.versions import version
 
