@@ -6,7 +6,6 @@ import zlib
 
 import pytest
 from celery.app.backends import BACKEND_ALIASES
-from kombu.transport import TRANSPORT_ALIASES
 
 EXCLUDED = {
     "test_asyncresult_forget_cancels_subscription": "inspects Redis's channels",
@@ -48,8 +47,6 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     sys.addaudithook(refuse_other_servers)
-    # Some tests create an application from the URL alone.
-    TRANSPORT_ALIASES["clusterconsensus"] = "clusterconsensus.celery:Transport"
     # A third of the tests skip themselves unless the backend's URL starts with "redis".
     if not config.option.valkey_backend:
         BACKEND_ALIASES["redis"] = "clusterconsensus.celery:Backend"
