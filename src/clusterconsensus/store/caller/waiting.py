@@ -113,13 +113,17 @@ async def next_change(
     end: bytes,
     after: int,
     wanted: Callable[[tuple[Event, ...]], bool] = bool,
+    *,
+    is_long: bool = False,
 ) -> int:
     """Wait for a revision later than ``after`` with wanted events in a range, and return it.
 
     Returns 0 if the watch was interrupted, by compaction or by an outage. The caller must then read
     the current state, because it may have missed the event.
+
+    A wait that ``is_long`` opens its watch at once, in a request that it can share with others.
     """
-    for _ in range(SHORT_WAITS):
+    for _ in range(0 if is_long else SHORT_WAITS):
         found = await store.internals.next_events(Range(key, end, revision=after + 1))
         if found is None:
             break
@@ -149,6 +153,8 @@ async def next_change_or_lag(
     end: bytes,
     after: int,
     wanted: Callable[[tuple[Event, ...]], bool] = bool,
+    *,
+    is_long: bool = False,
 ) -> int:
     """Like ``next_change``, but also return 0 if this member is too far behind to see the event.
 
@@ -157,7 +163,7 @@ async def next_change_or_lag(
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(None) as timeout:
             with store.internals.lag.expiring(timeout):
-                return await next_change(store, key, end, after, wanted)
+                return await next_change(store, key, end, after, wanted, is_long=is_long)
     return 0
 
 

@@ -1,0 +1,136 @@
+"""The periodic reads of consumers that are not first in their wait queues.
+
+A worker may wait at hundreds of queues. The consumers of one store object therefore check at the
+same instant, and share their requests. Each store object has its own phase, so that a new entry
+does not make all processes read at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from clusterconsensus.errors import ConsensusError
+from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.waiting import LEAST_SECONDS, read_at_least
+from clusterconsensus.store.model.layout import QueueKeys, end_of_directory
+from clusterconsensus.store.model.limits import MAX_OPERATIONS
+from clusterconsensus.store.model.operations import Range, RangeResult, SortOrder
+
+CHECK_SECONDS = 1.0
+"""How often a consumer that is not first looks for unclaimed entries."""
+
+FEW_QUEUES = 4
+"""With more queues, a request that rules out the empty ones saves more work than it costs."""
+
+
+class QueueSummary(NamedTuple):
+    """The counts and the first keys of a queue, and its last keys, at one revision."""
+
+    entries: RangeResult
+    claims: RangeResult
+    timers: RangeResult
+    last_entry: RangeResult
+    last_claim: RangeResult
+
+
+RANGES_PER_SUMMARY = len(QueueSummary._fields)
+SUMMARIES_PER_READ = MAX_OPERATIONS // RANGES_PER_SUMMARY
+
+
+def summary_ranges(keys: QueueKeys) -> list[Range]:
+    """Return the ranges whose results make a ``QueueSummary``."""
+    firsts = [
+        Range(prefix, end_of_directory(prefix), limit=1, keys_only=True)
+        for prefix in (keys.entries, keys.claims, keys.timers)
+    ]
+    return firsts + [replace(each, sort_order=SortOrder.DESCEND) for each in firsts[:2]]
+
+
+class QueueChecks:
+    """The schedule of one store object's checks."""
+
+    def __init__(self) -> None:
+        self._consumers = 0
+        self._began = 0.0
+        self._batch: _Batch | None = None
+
+    @contextlib.contextmanager
+    def joined(self) -> Iterator[None]:
+        """Enclose a consumer's wait. The first one sets the phase, so a short wait has no check."""
+        if not self._consumers:
+            self._began = asyncio.get_running_loop().time()
+        self._consumers += 1
+        try:
+            yield
+        finally:
+            self._consumers -= 1
+
+    async def next_summary(self, store: KeyStore, keys: QueueKeys) -> QueueSummary:
+        """Wait for the next check, and return what it has read of a queue."""
+        if self._batch is None or not self._batch.has_room:
+            elapsed = asyncio.get_running_loop().time() - self._began
+            pause = max(LEAST_SECONDS, CHECK_SECONDS - elapsed % CHECK_SECONDS)
+            self._batch = _Batch(store, pause)
+        summary = await self._batch.summary_of(keys)
+        # A batch may have failed because of its size or of another queue, so each gets its own try.
+        return summary or QueueSummary(*await read_at_least(store, summary_ranges(keys), 0))
+
+
+class _Batch:
+    """Queues that are read together after a pause. The read ends when no consumer awaits it."""
+
+    def __init__(self, store: KeyStore, pause: float) -> None:
+        self._store = store
+        self._queues: list[QueueKeys] = []
+        self._summaries: dict[QueueKeys, QueueSummary] = {}
+        self._is_open = True
+        self._task = store.spawn(self._read_after(pause))
+
+    @property
+    def has_room(self) -> bool:
+        return self._is_open and len(self._queues) < MAX_OPERATIONS
+
+    async def summary_of(self, keys: QueueKeys) -> QueueSummary | None:
+        """Add a queue, and return its summary, or None if the read has failed."""
+        self._queues.append(keys)
+        try:
+            await asyncio.wait([self._task])  # a cancelled consumer leaves the task to the others
+            return self._summaries.get(keys)
+        finally:
+            self._queues.remove(keys)
+            if not self._queues:
+                self._is_open = False
+                self._task.cancel()
+
+    async def _read_after(self, pause: float) -> None:
+        await asyncio.sleep(pause)
+        self._is_open = False
+        queues = list(self._queues)
+        with contextlib.suppress(ConsensusError):
+            if len(queues) > FEW_QUEUES:
+                await self._summarize_empty(queues)
+            remaining = [keys for keys in queues if keys not in self._summaries]
+            for start in range(0, len(remaining), SUMMARIES_PER_READ):
+                await self._summarize(remaining[start : start + SUMMARIES_PER_READ])
+
+    async def _summarize_empty(self, queues: list[QueueKeys]) -> None:
+        """Find the queues without entries, in which leftover claims and timers do not matter."""
+        ranges = [
+            Range(keys.entries, end_of_directory(keys.entries), count_only=True) for keys in queues
+        ]
+        found = await read_at_least(self._store, ranges, 0)
+        for keys, entries in zip(queues, found, strict=True):
+            if not entries.count:
+                self._summaries[keys] = QueueSummary(*[entries] * RANGES_PER_SUMMARY)
+
+    async def _summarize(self, queues: list[QueueKeys]) -> None:
+        ranges = [each for keys in queues for each in summary_ranges(keys)]
+        found = await read_at_least(self._store, ranges, 0)
+        for index, keys in enumerate(queues):
+            start = index * RANGES_PER_SUMMARY
+            self._summaries[keys] = QueueSummary(*found[start : start + RANGES_PER_SUMMARY])
