@@ -79,4 +79,5 @@ async def feed_record(data):
         guard.previous = program.machine
         with suppress(ReplayError):
             guard.check_call(["plant", [TREE], {}], b"", 3, 1, has_checksum=False)
-            guard.check_log()
+            guard.unvalidated.check()
+            guard.check_initial_values()

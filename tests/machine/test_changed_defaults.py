@@ -104,7 +104,7 @@ def applied(receiver, member, given, *, is_recorded=True):
     items = signatures_of("show", method)
     signatures = msgspec.msgpack.encode(dict(items if is_recorded else items[:1]))
     guard = guard_of(member)
-    guard.check_call(CODEC.decode_change(data), signatures, FEATURE_LEVEL, 1, False)
+    guard.check_call(CODEC.decode_change(data), signatures, FEATURE_LEVEL, 1, has_checksum=False)
     return guard.apply(CODEC.decode_change(data), Context(1, 0, 5.0, 1), signatures, verify=True)
 
 
@@ -237,10 +237,10 @@ def test_call_is_refused_if_a_parent_would_treat_the_built_record_differently(de
 def test_call_without_a_signature_refuses_the_start_with_another_default(define, values):
     old, new = (guard_of(define("struct", each)) for each in values)
     old.previous = new.previous = old.description
-    logged = ["show", [ORDER], {}], b"", FEATURE_LEVEL, 1, False
-    old.check_call(*logged)
+    logged = ["show", [ORDER], {}], b"", FEATURE_LEVEL, 1
+    old.check_call(*logged, has_checksum=False)
     with pytest.raises(ReplayError, match=STEPS):
-        new.check_call(*logged)
+        new.check_call(*logged, has_checksum=False)
 
 
 @pytest.mark.slow_with(kind=["dataclass", "struct", "array", "attrs"])

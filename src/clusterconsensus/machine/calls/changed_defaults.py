@@ -18,11 +18,13 @@ from clusterconsensus.codec.canonical import force_setattr
 from clusterconsensus.codec.models import convert
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import has_hook, is_model, omits_defaults
+from clusterconsensus.machine.calls.legacy.inexact_defaults import are_same_options
 from clusterconsensus.machine.calls.recorded_defaults import (
     ABSENT,
     Default,
     Defaults,
     default_of,
+    may_have_moved,
     rebuild,
 )
 from clusterconsensus.machine.calls.sameness import (
@@ -32,12 +34,10 @@ from clusterconsensus.machine.calls.sameness import (
     is_same,
     parts,
 )
-from clusterconsensus.machine.fields import Field, Fields, Records, record_fields
+from clusterconsensus.machine.fields import Field
 from clusterconsensus.machine.snapshots.evolution import Adapter, as_array, changed_default
 from clusterconsensus.machine.snapshots.slots import Record, Slot
 from clusterconsensus.machine.snapshots.writer import Writer
-
-_EMPTY = (encode_value([]), encode_value({}), encode_value(False))
 
 _decode = msgspec.msgpack.Decoder().decode
 
@@ -55,9 +55,10 @@ class CallAdapter(Adapter):
 
     def __init__(self, writer: Writer, written: Defaults, own: Defaults, *annotations: Any) -> None:
         super().__init__(writer, *annotations)
-        self._written, self._own = written, own
-        self._changes: dict[tuple[Any, str], Default | None] = {}
-        self._complete: Callable[[Record, Data, dict[str, bytes]], Any] = _build
+        self._written = written
+        self._own = own
+        self._changes: dict[tuple[type, str], Default | None] = {}
+        self._complete: Callable[[Record, Data, dict[str, bytes]], object] = _build
         self._is_equal = is_same
         self.refusal: TypeError | None = None
         """The error that names a changed default, if the call relies on one."""
@@ -76,42 +77,51 @@ class CallAdapter(Adapter):
 
     def adapt_record(self, data: Data, records: list[Record], slot: Slot) -> Any:
         """See ``Adapter``."""
-        data, record = super().adapt_record(data, records, slot), records[0]
+        data = super().adapt_record(data, records, slot)
+        record = records[0]
         changed = {}
         for key in record.fields:
-            if key not in data and (default := self._change(record, key)):
-                self.refusal = changed_default(record, key)
-                if omits_defaults(record.kind) and default.data and not default.options:
-                    data = data | {key: _decode(default.data)}  # the caller may have given it
-                elif is_typeddict(record.kind) and (default.is_exact or key in self._written):
-                    data = data | ({key: _decode(default.data)} if default.data else {})
-                elif default.is_exact:
-                    changed[key] = default.data
-                else:
-                    raise self.refusal
+            default = None if key in data else self._change(record, key)
+            if default is None:
+                continue
+            self.refusal = changed_default(record, key)
+            may_have_been_given = omits_defaults(record.kind) and not default.options
+            is_known = default.is_exact or key in self._written
+            if may_have_been_given and default.data:
+                data = data | {key: _decode(default.data)}
+            elif is_typeddict(record.kind) and is_known:
+                if default.data:
+                    data = data | {key: _decode(default.data)}
+            elif default.is_exact:
+                changed[key] = default.data
+            else:
+                raise self.refusal
         try:
             return self._complete(record, data, changed) if changed else data
         except (TypeError, ValueError, msgspec.ValidationError) as error:
             raise changed_default(record, min(changed)) from error
 
-    def is_unnoticed(self, bind: Callable[[], Any]) -> bool:
+    def is_unnoticed(self, bind: Callable[[], object]) -> bool:
         """Return whether validators treat the built records like plain data that omits the fields.
 
         Only this version's defaults can be tried in both ways. ``bind`` must use this adapter.
         """
-        results: list[Any] = [None, None]
-        for index, complete in enumerate([self._with_own_defaults, self._without_own_defaults]):
-            self._complete = complete
-            with suppress(Exception):  # the call may be invalid with these defaults
-                results[index] = bind()
-        return self._is_equal(*results)
+        built = omitted = None
+        self._complete = self._with_own_defaults
+        with suppress(Exception):  # the call may be invalid with these defaults
+            built = bind()
+        self._complete = self._without_own_defaults
+        with suppress(Exception):
+            omitted = bind()
+        return self._is_equal(built, omitted)
 
     def check_models(self, arguments: Data) -> None:
         """Raise ``TypeError`` if a model in the converted arguments has got a changed default.
 
         Plain data does not always show which model a union chooses, or what a validator builds.
         """
-        pending, seen = list(arguments.values()), set()
+        pending = list(arguments.values())
+        seen = set()
         for value in pending:  # the list grows
             if type(value) in SIMPLE or id(value) in seen:
                 continue
@@ -124,18 +134,23 @@ class CallAdapter(Adapter):
                 part = vars(value).get(key)
                 if key in value.model_fields_set:
                     pending.append(part)
-                elif (default := self._change(record, key)) and encode_value(part) != default.data:
+                    continue
+                default = self._change(record, key)
+                if default and encode_value(part) != default.data:
                     raise changed_default(record, key)
 
-    def _with_own_defaults(self, record: Record, data: Data, changed: dict[str, bytes]) -> Any:
+    def _with_own_defaults(self, record: Record, data: Data, changed: dict[str, bytes]) -> object:
+        """Build a record with this version's defaults, as far as they are exact."""
         own = {key: default_of(record.fields[key]) for key in changed}
         exact = {key: each.data for key, each in own.items() if each.is_exact}
         return _build(record, data, changed | exact)
 
     def _without_own_defaults(self, record: Record, data: Data, changed: dict[str, bytes]) -> Data:
+        """Return plain data that omits the fields whose defaults are exact in this version."""
         for key, default in changed.items():
             if not default_of(record.fields[key]).is_exact:
-                data, self._is_equal = data | {key: _decode(default)}, is_close
+                data = data | {key: _decode(default)}
+                self._is_equal = is_close
         return data
 
     def _change(self, record: Record, key: str) -> Default | None:
@@ -146,25 +161,31 @@ class CallAdapter(Adapter):
         return self._changes[record.kind, key]
 
     def _recorded_change(self, record: Record, field: Field) -> Default | None:
-        before, now = self._written[field.key], self._own.get(field.key, [])
-        common = dict(before).keys() & {name for each in self._own.values() for name, _ in each}
+        """Find the change of a default that the other version recorded with its record's name."""
+        before = self._written[field.key]
+        now = self._own.get(field.key, [])
+        own_names = {name for defaults in self._own.values() for name, _ in defaults}
+        common = {name for name, _ in before if name in own_names}
 
         def candidates(defaults: list[tuple[str, Default]]) -> list[Default]:
             if record.name in common:
                 return [each for name, each in defaults if name == record.name]
             return [each for name, each in defaults if name not in common]  # it may be renamed
 
-        old, new = candidates(before), candidates(now)
-        if old == new or all(each == ABSENT or self._is_current(each, field) for each in old):
+        old = candidates(before)
+        if old == candidates(now):
             return None
-        is_moved = _may_have_moved(record.name, field.key, self._writer.fields, self._own)
+        if all(each == ABSENT or self._is_current(each, field) for each in old):
+            return None
+        is_moved = may_have_moved(record.name, field.key, self._writer.fields, self._own)
         if is_moved and record.name not in common:
             return self._change_in_signature(record, field)
         return old[0] if len(set(old)) == 1 else Default()
 
     def _is_current(self, old: Default, field: Field) -> bool:
         """Return whether a default is this version's, apart from added and removed fields."""
-        own, data = default_of(field, is_constant=bool(old.options)), old.data
+        own = default_of(field, is_constant=bool(old.options))
+        data = old.data
         if old.options and data != own.data:
             with suppress(Exception):  # validators may raise anything
                 adapter = Adapter(self._writer, field.annotation)
@@ -172,22 +193,17 @@ class CallAdapter(Adapter):
                 data = encode_value(convert(adapted, field.annotation))
             with suppress(msgspec.DecodeError):  # the order of keys may come from a set
                 data = own.data if _decode(data) == _decode(own.data) else data
-        results = zip(self._options(old, bytes), self._options(own, bytes), strict=False)
-        if any(before and now and _decode(before) != _decode(now) for before, now in results):
-            return False
-        return data == own.data and self._options(old, int) == self._options(own, int)
-
-    def _options(self, default: Default, kind: type) -> list[Any]:
-        """Return the options of one type, for the fields that both versions have."""
-        common = {"", *self._writer.fields} & {"", *self._own}
-        return [each for key, each in default.options if key in common and type(each) is kind]
+        common_keys = {"", *self._writer.fields} & {"", *self._own}
+        return are_same_options(old.options, own.options, common_keys) and data == own.data
 
     def _change_in_signature(self, record: Record, field: Field) -> Default | None:
+        """Find the change of a default that only the other version's signature describes."""
         writer = self._writer
-        if not (found := writer.changed_defaults(record, field)):
+        found = writer.changed_defaults(record, field)
+        if not found:
             return None
         is_only = len(writer.fields.get(field.key, ())) == 1 and not writer.surplus(field.key)
-        is_moved = _may_have_moved(record.name, field.key, writer.fields, self._own)
+        is_moved = may_have_moved(record.name, field.key, writer.fields, self._own)
         is_certain = (is_only and not is_moved) or record.name in writer.records
         # Releases up to 0.9.0 did not record whether a default is exact, so judge by the new one.
         own = default_of(field)
@@ -195,47 +211,7 @@ class CallAdapter(Adapter):
         return Default(found[0], is_exact) if len(found) == 1 else Default()
 
 
-def lost_defaults(fields: Fields, records: Records, kinds: list[Any], own: Defaults) -> Defaults:
-    """Return, as unknown, the defaults that a signature of 0.9.0 lacks and that have changed.
-
-    That release left out ``list[str]`` and other empty defaults, and named all other constants.
-    """
-    lost: Defaults = {}
-    for kind in kinds:
-        for field in record_fields(kind) or ():
-            name, key = kind.__name__, field.key
-            is_only = fields.get(key) == [b""] and len(own[key]) == 1
-            is_lost = is_only and not any(each.get(key) for each in records.values())
-            if is_lost and _could_be_empty(field) and not _may_have_moved(name, key, fields, own):
-                lost[key] = [(name, Default())]
-    return lost
-
-
-def _could_be_empty(field: Field) -> bool:
-    """Return whether a field accepts an empty value, but has another constant as its default."""
-    for empty in _EMPTY if field.full_default not in (b"", *_EMPTY) else ():
-        with suppress(Exception):  # validators may raise anything
-            if encode_value(convert(_decode(empty), field.annotation)) == empty:
-                return True
-    return False
-
-
-def _may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
-    """Return whether a field of the named record may belong to another in a signature.
-
-    A signature names no records, but it lists their fields in order.
-    """
-
-    def preceding_record(keys: list[str]) -> str:
-        common = [each for each in keys[: keys.index(key)] if each in written and each in own]
-        return own[common[-1] if common else next(iter(own))][0][0]
-
-    if key not in written or key not in own:
-        return False
-    return preceding_record([*written]) not in (name, preceding_record([*own]))
-
-
-def _build(record: Record, data: Data, defaults: dict[str, bytes]) -> Any:
+def _build(record: Record, data: Data, defaults: dict[str, bytes]) -> object:
     """Build a record as if it had other defaults, or raise ``TypeError``."""
     given = deepcopy(data) | {key: _decode(each) for key, each in defaults.items()}
     made = convert(as_array(record, given) if record.is_array else given, record.full_type)
@@ -246,7 +222,8 @@ def _build(record: Record, data: Data, defaults: dict[str, bytes]) -> Any:
             made.model_fields_set.discard(field.name)
         else:
             arrived = convert(_decode(default), field.annotation)  # as ``__post_init__`` got it
-        if not is_same(arrived, wanted := rebuild(field, default)):
+        wanted = rebuild(field, default)
+        if not is_same(arrived, wanted):
             if arrived != wanted or has_hook(record.kind):
                 raise TypeError(f"{field.name} would not arrive unchanged")
             force_setattr(made, field.name, wanted)

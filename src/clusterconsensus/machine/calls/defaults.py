@@ -31,13 +31,13 @@ from clusterconsensus.machine.calls.methods import CODEC_ERRORS, Arguments, Meth
 from clusterconsensus.machine.calls.recorded_defaults import (
     TIMES_AND_IDS,
     constant_of,
-    has_option,
     must_log,
 )
 from clusterconsensus.machine.calls.sameness import (
     attributes,
     deviates,
     encode_value,
+    has_option,
     is_close,
     is_same,
     varies,
@@ -52,7 +52,7 @@ _decode = msgspec.msgpack.Decoder().decode
 
 Data = dict[Any, Any]
 """The plain data of a record."""
-Comparison = Callable[[Any, Any], bool]
+Comparison = Callable[[object, object], bool]
 
 
 class _Change(IntEnum):
@@ -70,45 +70,39 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
         TypeError, msgspec.ValidationError: there is no such call.
     """
     name, args, named = codec.decode_change(data)  # again, since validators may have changed it
-    complete, change = [], _Change.FIELDS
+    complete = []
+    change = _Change.FIELDS
     with suppress(*CODEC_ERRORS):  # the arguments may hold objects that only validators understand
         complete = _decode(encode([bound[0][1:], bound[1]]))
-        sent, received = [*args, *named.values()], [*complete[0], *complete[1].values()]
+        sent = [*args, *named.values()]
+        received = [*complete[0], *complete[1].values()]
         change = _change_between(sent, received, _constants_of(method))
     is_as_sent = change is _Change.NONE
     may_fill = change is _Change.FIELDS or _takes_inherited_defaults(method)
     if is_as_sent and not may_fill:
         return data
 
-    def encoded(arguments: list[Any]) -> bytes:
-        return codec.encode_change([name, *arguments])
-
-    def arrived(arguments: list[Any]) -> Arguments:
-        positional, by_name = method.bind(None, *codec.decode_change(encoded(arguments))[1:])
-        return tuple(positional), by_name
-
-    def can_log_complete(is_equal: Comparison) -> bool:
-        with suppress(Exception):  # validators may raise anything
-            return not has_option(wanted) and is_equal(arrived(complete), wanted)
-        return False
-
-    filler, wanted = _Filler(is_as_sent), ((None, *bound[0][1:]), bound[1])
-    fill, unfilled = partial(method.adapted, filler, args, named), partial(arrived, [args, named])
+    filler = _Filler(is_as_sent=is_as_sent)
+    fill = partial(method.adapted, filler, args, named)
     filled = fill() if may_fill else [args, named]
     if is_as_sent and filled == [args, named]:
         return data
+
+    trial = _Trial(name, method, codec, bound)
+    unfilled = partial(trial.arrived, [args, named])
+    candidates = map(trial.arrived, chain([filled], iter(fill, None)))
     # The filler checks each record alone, but its parent or a custom codec may change its data.
     is_checked = not filler.has_filled_nested and type(codec) is MsgpackCodec
-    candidates = map(arrived, chain([filled], iter(fill, None)))
-    if is_checked or not deviates(candidates, wanted, unfilled, method):
-        first, second = arrived(filled), arrived(filled)
+    if is_checked or not deviates(candidates, trial.wanted, unfilled, method):
+        first = trial.arrived(filled)
+        second = trial.arrived(filled)
         if not complete or encode(first) == encode(second) or is_close(first, second):
-            return encoded(filled)
-    elif not varies(unfilled, method) and not can_log_complete(is_same):
+            return codec.encode_change([name, *filled])
+    elif not varies(unfilled, method) and not trial.gives_wanted(complete, is_same):
         return data
     # This also covers a record that a validator builds from other data, such as text.
-    if can_log_complete(is_close):
-        return encoded(complete)
+    if trial.gives_wanted(complete, is_close):
+        return codec.encode_change([name, *complete])
     raise TypeError(
         f"the arguments of {name} would differ on each member: validators and __post_init__ must "
         "be deterministic for a value that is given; use default_factory for ids and times. "
@@ -116,7 +110,31 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
     )
 
 
-def _change_between(sent: Any, received: Any, constants: dict[str, list[Any]]) -> _Change:
+class _Trial:
+    """A trial of the forms of one call. Each form is ``[arguments, named arguments]``."""
+
+    def __init__(self, name: str, method: Method, codec: Codec, bound: Arguments) -> None:
+        self._name = name
+        self._method = method
+        self._codec = codec
+        self.wanted: Arguments = ((None, *bound[0][1:]), bound[1])
+        """The arguments that the caller's own data has given."""
+
+    def arrived(self, form: list[object]) -> Arguments:
+        """Return the arguments that a member would get from a logged form."""
+        data = self._codec.encode_change([self._name, *form])
+        _, args, named = self._codec.decode_change(data)
+        positional, by_name = self._method.bind(None, args, named)
+        return tuple(positional), by_name
+
+    def gives_wanted(self, form: list[object], is_equal: Comparison) -> bool:
+        """Return whether a form is valid, and gives the wanted arguments."""
+        with suppress(Exception):  # validators may raise anything
+            return not has_option(self.wanted) and is_equal(self.arrived(form), self.wanted)
+        return False
+
+
+def _change_between(sent: Any, received: Any, constants: dict[str, list[object]]) -> _Change:
     """Compare plain data with the encoding of the arguments that it has become."""
     if sent == received:
         return _Change.NONE
@@ -135,20 +153,23 @@ def _change_between(sent: Any, received: Any, constants: dict[str, list[Any]]) -
 
 
 @lru_cache(maxsize=1024)
-def _constants_of(method: Method) -> dict[str, list[Any]]:
+def _constants_of(method: Method) -> dict[str, list[object]]:
     """Return the plain defaults of each key that has a constant default in all record types."""
-    found: dict[str, list[Any]] = {}
+    found: dict[str, list[object]] = {}
     varying = set()
     for kind in types_in(*method.annotations.values()):
         described = kind.model_fields.values() if is_model(kind) else ()
         if isinstance(kind, TypeVar) or any(each.exclude for each in described):
             return {}  # some fields are unknown here, or missing from the encoded arguments
-        for field in (each for each in record_fields(kind) or () if not each.is_required):
+        for field in record_fields(kind) or ():
+            if field.is_required:
+                continue
             may_be_computed = any(
                 each in TIMES_AND_IDS and not (each in SIMPLE and is_model(kind))
                 for each in types_in(field.annotation)
             )
-            if not (declared := constant_of(field)) or (may_be_computed and _decode(declared)):
+            declared = constant_of(field)
+            if not declared or (may_be_computed and _decode(declared)):
                 varying.add(field.key)
             else:
                 found.setdefault(field.key, []).append(_decode(declared))
@@ -161,11 +182,12 @@ def _takes_inherited_defaults(method: Method) -> bool:
 
     A decoded dataclass reads a plain default from its class, and msgspec then omits that field.
     """
-    return any(
-        type(default := getattr(kind, field.name, None)) in TIMES_AND_IDS and default
-        for kind in filter(is_dataclass, types_in(*method.annotations.values()))
-        for field in record_fields(kind) or ()
-    )
+    for kind in filter(is_dataclass, types_in(*method.annotations.values())):
+        for field in record_fields(kind) or ():
+            default = getattr(kind, field.name, None)
+            if type(default) in TIMES_AND_IDS and default:
+                return True
+    return False
 
 
 class _Filler(Adapter):
@@ -175,12 +197,12 @@ class _Filler(Adapter):
         is_as_sent: Whether it is known that no hook changes a record of this call.
     """
 
-    def __init__(self, is_as_sent: bool = False) -> None:
+    def __init__(self, *, is_as_sent: bool = False) -> None:
         super().__init__(Writer(None, {}))
         self.has_filled_nested = False
         """Whether fields were added to a record inside another record."""
         self._is_as_sent = is_as_sent
-        self._constants: dict[tuple[Any, ...], Data] = {}
+        self._constants: dict[tuple[object, ...], Data] = {}
         """By record type and given keys, the values to add if they are the same for all records."""
         self._varying: dict[tuple[Record, str], bool] = {}
         """For each field that was checked, whether its factory varies."""
@@ -191,10 +213,12 @@ class _Filler(Adapter):
     def adapt_record(self, data: Data, records: list[Record], slot: Slot) -> Any:
         adapted = super().adapt_record(data, records, slot)
         self.has_filled_nested |= adapted != data
-        data, record = dict(adapted), records[0]
+        data = dict(adapted)
+        record = records[0]
         if record.fields.keys() <= data.keys():
             return data
-        if (shape := (record, *data)) in self._constants:
+        shape = (record, *data)
+        if shape in self._constants:
             return data | self._constants[shape]
         try:
             made = _build(record, data)
@@ -205,16 +229,22 @@ class _Filler(Adapter):
             if self._has_only_constants(record, data, made):
                 self._constants[shape] = values
             return data | values
-        for field in (record.fields[key] for key in values if record.fields[key].factory):
+        self._add_varying(record, data, [record.fields[key] for key in values])
+        has_varying_hook = varies(partial(_build, record, data), record.kind)
+        return _with_unchanged_values(record, data, is_close if has_varying_hook else is_same)
+
+    def _add_varying(self, record: Record, data: Data, fields: list[Field]) -> None:
+        """Add to ``data`` a result of each factory that uses a clock or chance."""
+        for field in fields:
+            if not field.factory:
+                continue
             factory = _factory_of(record, data, field)
             if (record, field.key) not in self._varying:
                 self._varying[record, field.key] = varies(factory, (record.kind, field.key))
             if self._varying[record, field.key]:
                 data[field.key] = self._draw(record, data, field, factory())
-        has_varying_hook = varies(partial(_build, record, data), record.kind)
-        return _with_unchanged_values(record, data, is_close if has_varying_hook else is_same)
 
-    def _has_only_constants(self, record: Record, data: Data, made: Any) -> bool:
+    def _has_only_constants(self, record: Record, data: Data, made: object) -> bool:
         """Return whether the omitted fields hold their declared values, whatever is given."""
         if not self._is_as_sent and has_hook(record.kind):
             return False
@@ -227,7 +257,7 @@ class _Filler(Adapter):
             )
         return False
 
-    def _draw(self, record: Record, data: Data, field: Field, value: Any) -> Any:
+    def _draw(self, record: Record, data: Data, field: Field, value: object) -> object:
         """Return the result of a factory as plain data, which its record may then change once.
 
         Raises:
@@ -263,21 +293,22 @@ def _with_unchanged_values(record: Record, data: Data, is_equal: Comparison) -> 
                 values[key] = value
                 break
     # A hook may skip a step once a field is given, as in ``if self.fee is None: self.price -= 1``.
-    for field in map(record.fields.__getitem__, changed(values)):
+    for key in changed(values):
+        field = record.fields[key]
         with suppress(*CODEC_ERRORS):
             values[field.key] = _to_log(field, attributes(made)[field.name])
     return data if changed(values) else data | values
 
 
-def _factory_of(record: Record, data: Data, field: Field) -> Callable[[], Any]:
+def _factory_of(record: Record, data: Data, field: Field) -> Callable[[], object]:
     """Return a field's factory, with the other fields if it is a model's that takes them."""
     described = record.kind.model_fields[field.name] if is_model(record.kind) else None
     takes_data = described and described.default_factory_takes_validated_data
-    factory: Callable[..., Any] = field.factory
+    factory: Callable[..., object] = field.factory
     return partial(factory, vars(_build(record, data))) if takes_data else factory
 
 
-def _candidates(field: Field, final: Any) -> Iterator[Any]:
+def _candidates(field: Field, final: object) -> Iterator[object]:
     """Yield the final value of an omitted field, and then its value before the record's hooks."""
     yield final
     if field.factory and not field.full_default:
@@ -287,9 +318,10 @@ def _candidates(field: Field, final: Any) -> Iterator[Any]:
         yield _Filler().adapt({}, field.annotation)
 
 
-def _omitted_values(record: Record, data: Data, made: Any) -> Data:
+def _omitted_values(record: Record, data: Data, made: object) -> Data:
     """Return the values of the omitted fields that another member might compute differently."""
-    values, held = {}, attributes(made)
+    values = {}
+    held = attributes(made)
     for key, field in record.fields.items():
         if key not in data:
             with suppress(*CODEC_ERRORS):  # not encodable
@@ -298,10 +330,11 @@ def _omitted_values(record: Record, data: Data, made: Any) -> Data:
     return values
 
 
-def _changed_keys(record: Record, data: Data, made: Any, is_equal: Comparison) -> list[str]:
+def _changed_keys(record: Record, data: Data, made: object, is_equal: Comparison) -> list[str]:
     """Return the keys in which the record of ``data`` differs from ``made``; all if invalid."""
     with suppress(Exception):  # validators may raise anything
-        before, after = attributes(made), attributes(_build(record, data))
+        before = attributes(made)
+        after = attributes(_build(record, data))
         names = {name for name in before | after if not is_equal(before.get(name), after.get(name))}
         keys = [key for key, field in record.fields.items() if field.name in names]
         if len(keys) == len(names) or is_equal is is_close:  # other attributes cannot be logged
@@ -309,13 +342,13 @@ def _changed_keys(record: Record, data: Data, made: Any, is_equal: Comparison) -
     return list(record.fields)
 
 
-def _to_log(field: Field, value: Any) -> Any:
+def _to_log(field: Field, value: object) -> object:
     if type(value) is datetime and value.utcoffset() and datetime in types_in(field.annotation):
         return value.isoformat()  # a timestamp would arrive in UTC, perhaps on another day
     return _decode(encode_value(value))
 
 
-def _build(record: Record, data: Data) -> Any:
-    return convert(
-        _decode(encode(as_array(record, data) if record.is_array else data)), record.full_type
-    )
+def _build(record: Record, data: Data) -> object:
+    """Build a record from a copy of its data, as a member would from the log."""
+    plain = as_array(record, data) if record.is_array else data
+    return convert(_decode(encode(plain)), record.full_type)

@@ -8,7 +8,6 @@ not fit quarantines the member (``Guard``). Older entries are checked at startup
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
@@ -21,7 +20,8 @@ from clusterconsensus.levels import CHECKED_LEVEL, OMITTED_CONSTANTS_LEVEL
 from clusterconsensus.machine import base
 from clusterconsensus.machine.base import REJECTED, Machine, RejectedCallError
 from clusterconsensus.machine.calls.defaults import with_defaults
-from clusterconsensus.machine.calls.methods import Method, Signature, decode_signature
+from clusterconsensus.machine.calls.legacy.unvalidated_calls import Suspect, UnvalidatedCalls
+from clusterconsensus.machine.calls.methods import Method, Signature
 from clusterconsensus.machine.calls.recorded_defaults import Defaults
 from clusterconsensus.machine.fields import encode_default, layout_of
 from clusterconsensus.machine.snapshots.attributes import DECODE_ERRORS
@@ -45,7 +45,8 @@ def screen(state: Machine, codec: Codec, data: bytes) -> bytes:
         return data
     try:
         name, args, named = codec.decode_change(data)
-        method, run = base.method_of(type(state), name), clean_context().run
+        method = base.method_of(type(state), name)
+        run = clean_context().run
         if method.takes_factories:  # these see the caller's context, because their value is logged
             data = with_defaults(method, codec, data, method.bind(state, args, named))
             run(method.bind, state, *codec.decode_change(data)[1:])
@@ -121,7 +122,11 @@ class Guard:
         self.description = Description(
             {name: encode_default(value) for name, value in vars(machine).items()},
             {name: method.signature for name, method in self._methods.items()},
-            {name: own for name, each in self._methods.items() if (own := each.recorded_defaults)},
+            {
+                name: method.recorded_defaults
+                for name, method in self._methods.items()
+                if method.recorded_defaults
+            },
         )
         self._layouts = {
             name: f"{name}:{layout_of(annotation)}"
@@ -129,10 +134,8 @@ class Guard:
         }
         self.previous: Description | None = None
         """The class that last ran on this directory, if known."""
-        self._called: set[str] = set()
-        self._called_earlier: set[str] = set()
-        self._suspects: dict[str, tuple[Any, Any, ReplayError]] = {}
-        """By method name, a call of an external client that does not fit."""
+        self.unvalidated = UnvalidatedCalls(machine)
+        self._has_replayed_calls = False
 
     def apply(self, change: Any, context: Context, signatures: bytes, *, verify: bool) -> Any:
         """Apply a change like ``Machine.apply``. Without ``verify``, skip it if it does not fit."""
@@ -149,7 +152,7 @@ class Guard:
         return base.execute(self._machine, method, bound, context)
 
     def check_call(
-        self, change: Any, signatures: bytes, level: int, session: int, has_checksum: bool
+        self, change: Any, signatures: bytes, level: int, session: int, *, has_checksum: bool
     ) -> None:
         """Check a logged call at startup, after the program may have changed. Applies nothing.
 
@@ -167,72 +170,44 @@ class Guard:
                 return
             if level >= CHECKED_LEVEL or not self._is_client(session):
                 raise self._mismatch(name, error) from error
-            self._suspects.setdefault(name, (args, named, self._mismatch(name, error)))
+            suspect = Suspect(args, named, self._mismatch(name, error))
+            self.unvalidated.suspects.setdefault(name, suspect)
             return
-        self._called.add(name)
+        self._has_replayed_calls = True
+        self.unvalidated.fitting.add(name)
         try:
-            if signature:
-                is_other = signature != method.encoded_signature
-                if is_other and not defaults and level >= OMITTED_CONSTANTS_LEVEL:
-                    signed = decode_signature(signature)
-                    if lost := method.lost_defaults(signed):
-                        method.bind_as(signed, lost, self._machine, args, named)
-            elif self.previous is not None and name in self.previous.methods:
-                written = self.previous.methods[name]
-                recorded = self.previous.defaults.get(name, {})
-                if written != method.signature or recorded not in ({}, method.recorded_defaults):
-                    method.check_as(written, recorded, args, named)
-            elif level < CHECKED_LEVEL and not self._is_client(session):
-                method.check_as(None, {}, args, named)
+            if not signature:
+                self._check_unsigned(method, change, level, session)
+            elif not defaults and level >= OMITTED_CONSTANTS_LEVEL:
+                method.check_unrecorded(signature, args, named)
         except base.BIND_ERRORS as error:
             raise self._mismatch(name, error) from error
 
-    @property
-    def has_suspects(self) -> bool:
-        """Whether some call may either have been invalid or indicate a changed class."""
-        return bool(self._suspects.keys() - self._called - self._called_earlier)
-
-    def note_earlier_call(self, change: Any) -> None:
-        """Count a call from before the snapshot as evidence that its method is unchanged."""
-        with contextlib.suppress(Exception):
-            base.resolve(self._machine, change)
-            self._called_earlier.add(change[0])
-
-    def check_log(self) -> None:
-        """Finish the startup check, after ``check_call`` has seen every logged call."""
-        # Old members logged the calls of external clients unvalidated. Such a call indicates a
-        # changed class if no call of its method fits, or if an unused method may be its new name.
-        called = self._called | self._called_earlier
-        unused = [method for name, method in self._methods.items() if name not in called]
-        for name, (args, named, error) in self._suspects.items():
-            if name not in called and (
-                name in self._methods or any(self._fits(each, args, named) for each in unused)
-            ):
-                raise error
-        self._suspects.clear()
-        self.check_initial_values()
+    def _check_unsigned(self, method: Method, change: Any, level: int, session: int) -> None:
+        """Check a call that was logged without a signature, against the class that ran last."""
+        name, args, named = change
+        if self.previous is not None and name in self.previous.methods:
+            written = self.previous.methods[name]
+            recorded = self.previous.defaults.get(name, {})
+            if written != method.signature or recorded not in ({}, method.recorded_defaults):
+                method.check_as(written, recorded, args, named)
+        elif level < CHECKED_LEVEL and not self._is_client(session):
+            method.check_as(None, {}, args, named)
 
     def check_initial_values(self) -> None:
         """Check that the replayed calls started from the same values as they did originally."""
-        if self.previous is None or not self._called:
+        if self.previous is None or not self._has_replayed_calls:
             return
         in_snapshot = base.loaded_by(self._machine).names
         for name, now in self.description.initial.items():
+            if name in in_snapshot:
+                continue
             before = self.previous.initial.get(name, now)
-            if name not in in_snapshot and self._reencode(name, before) != self._reencode(
-                name, now
-            ):
+            if self._reencode(name, before) != self._reencode(name, now):
                 raise ReplayError(
                     f"the initial value of {self._attributes.owner}.{name} has changed, and logged "
                     "calls started from the old one. It must be a constant, not the time or an id"
                 )
-
-    def _fits(self, method: Method, args: Any, named: Any) -> bool:
-        try:
-            method.bind(self._machine, args, named)
-        except Exception:
-            return False
-        return True
 
     def _reencode(self, name: str, data: bytes) -> bytes:
         """Encode a value under the current annotation, which may have added fields."""
@@ -257,7 +232,7 @@ class Guard:
         }
 
 
-def is_call(change: Any) -> bool:
+def is_call(change: object) -> bool:
     """Return whether some version of a class could accept a change."""
     match change:
         case [str(name), [*_], {}]:

@@ -30,7 +30,8 @@ from clusterconsensus.codec.records import is_model
 from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.errors import ApplyError
 from clusterconsensus.levels import COLLECTIONS_LEVEL, EXACT_RESULTS_LEVEL
-from clusterconsensus.machine.calls.changed_defaults import CallAdapter, lost_defaults
+from clusterconsensus.machine.calls.changed_defaults import CallAdapter
+from clusterconsensus.machine.calls.legacy.unrecorded_defaults import lost_defaults
 from clusterconsensus.machine.calls.recorded_defaults import Defaults, default_of, defaults_in
 from clusterconsensus.machine.calls.results import loose_defaults, with_fields, with_level_4_fields
 from clusterconsensus.machine.fields import (
@@ -87,16 +88,17 @@ class DetailedSignature(Signature, frozen=True, array_like=True):
 decode_signature = msgspec.msgpack.Decoder(DetailedSignature).decode
 
 
-def _check_argument(name: str, sent: Any, arrived: Any) -> None:
+def _check_argument(name: str, sent: object, arrived: object) -> None:
     for difference in differences(sent, arrived, load_model):
         raise TypeError(difference.describe(name))
 
 
-def _check_options(sent: Any, arrived: Any) -> None:
+def _check_options(sent: object, arrived: object) -> None:
     """Raise ``TypeError`` if a collection outside a model would lose its ``maxlen`` or factory."""
-    before, after = option_of(sent), option_of(arrived)
+    before = option_of(sent)
+    after = option_of(arrived)
     is_lost = type(sent) is type(arrived) and before is not None and before != after
-    if is_lost and not (callable(before) and after and repr(before()) == repr(after())):
+    if is_lost and not _are_equivalent_factories(before, after):
         raise TypeError(
             f"a {type(sent).__name__} would lose its maxlen or factory: pass only its items, and "
             "build it in the method"
@@ -106,18 +108,24 @@ def _check_options(sent: Any, arrived: Any) -> None:
             _check_options(part, other)
 
 
+def _are_equivalent_factories(one: object, other: object) -> bool:
+    return callable(one) and callable(other) and repr(one()) == repr(other())
+
+
 def check_order(written: Signature, current: Signature, count: int) -> None:
     """Raise ``TypeError`` if ``count`` positional arguments would reach other parameters."""
-    before, now = written.positional, current.positional
+    before = written.positional
+    now = current.positional
     for index, name in enumerate(now[:count]):
         old = before[index] if index < len(before) else None
-        if old != name and (old is None or old in now or name in before):
+        is_renamed = old is not None and old not in now and name not in before
+        if old != name and not is_renamed:
             raise TypeError(
                 f"the parameters have changed from ({', '.join(before)}) to ({', '.join(now)})"
             )
 
 
-def _needs_plain_data(kind: Any) -> bool:
+def _needs_plain_data(kind: object) -> bool:
     return is_model(kind) or is_text_type(kind)
 
 
@@ -142,6 +150,24 @@ class Method:
         self._retired = retired
         self.annotations: dict[str, Any] = hints_of(function, function.__qualname__)
         self._returns: Any = self.annotations.pop("return", Any)
+        self._python = inspect.signature(function)
+        self._has_collections = has_collections
+        self._caller_records: Records = {}
+        parameters = list(self._python.parameters.values())[1:]
+        self._inspect_result()
+        self._inspect_arguments()
+        self._annotate_variadic(parameters)
+        self._describe(parameters)
+        self._positional_types = [self.annotations.get(name) for name in self.signature.positional]
+        self._simple_counts = set()
+        """The numbers of positional arguments that make a valid call by themselves."""
+        for count in range(len(self._positional_types) + 1):
+            with contextlib.suppress(TypeError):
+                self._python.bind(None, *range(count))
+                self._simple_counts.add(count)
+
+    def _inspect_result(self) -> None:
+        """Determine which conversions a result needs."""
         returned = types_in(self._returns)
         self._returns_models = any(map(is_model, returned))
         self._returns_records = any(record_fields(kind) is not None for kind in returned)
@@ -150,38 +176,45 @@ class Method:
         )
         self._returns_plain_data = any(map(_needs_plain_data, returned))
         self._returns_collections = any_collection(returned)
-        self._has_collections = has_collections
-        taken = self._taken = types_in(*self.annotations.values())
-        self.takes_collections = any_collection(taken)
+
+    def _inspect_arguments(self) -> None:
+        """Determine which conversions and checks the arguments need."""
+        taken = types_in(*self.annotations.values())
+        fields = [field for kind in taken for field in record_fields(kind) or ()]
         # The arguments of a generic base class are not among these types.
-        self.takes_defaults = TypeVar in map(type, taken) or any(
-            not field.is_required for kind in taken for field in record_fields(kind) or ()
-        )
+        has_unknown_types = TypeVar in map(type, taken)
+        self._taken = taken
+        self._takes_models = any(map(is_model, types_in(*taken, with_bounds=True)))
+        self.takes_collections = any_collection(taken)
+        self.takes_defaults = has_unknown_types or not all(field.is_required for field in fields)
         """Whether a call can omit a field of a record."""
-        self.takes_factories = TypeVar in map(type, taken) or any(
-            field.factory and not field.full_default
-            for kind in taken
-            for field in record_fields(kind) or ()
+        self.takes_factories = has_unknown_types or any(
+            field.factory and not field.full_default for field in fields
         )
         """Whether the application's code can compute such a field."""
         self.takes_plain_data = self.takes_collections or any(map(_needs_plain_data, taken))
         """Whether the arguments must be converted to plain data before a codec encodes them."""
-        self._python = inspect.signature(function)
-        parameters = list(self._python.parameters.values())[1:]
-        for each in parameters:
-            if each.name in self.annotations and each.kind is each.VAR_POSITIONAL:
-                self.annotations[each.name] = GenericAlias(
-                    tuple, (self.annotations[each.name], ...)
-                )
-            elif each.name in self.annotations and each.kind is each.VAR_KEYWORD:
-                self.annotations[each.name] = GenericAlias(dict, (str, self.annotations[each.name]))
+
+    def _annotate_variadic(self, parameters: list[inspect.Parameter]) -> None:
+        """Give ``*args`` and ``**named`` the annotation of their whole tuple or dict."""
+        for parameter in parameters:
+            if parameter.name not in self.annotations:
+                continue
+            item = self.annotations[parameter.name]
+            if parameter.kind is parameter.VAR_POSITIONAL:
+                self.annotations[parameter.name] = GenericAlias(tuple, (item, ...))
+            elif parameter.kind is parameter.VAR_KEYWORD:
+                self.annotations[parameter.name] = GenericAlias(dict, (str, item))
+
+    def _describe(self, parameters: list[inspect.Parameter]) -> None:
+        """Build the signature and the recorded defaults, which are logged with the calls."""
+        defaults = {each.name: encode_default(each.default) for each in parameters}
         self.signature = Signature(
             [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD],
-            {each.name: data for each in parameters if (data := encode_default(each.default))},
+            {name: data for name, data in defaults.items() if data},
             fields_in(*self.annotations.values()),
             records_in(self._returns),
         )
-        self._caller_records: Records = {}
         self.encoded_signature = msgspec.msgpack.encode(self._detailed_signature())
         self.own_signatures = (self.encoded_signature, msgspec.msgpack.encode(self.signature))
         """The encodings that this version of the method has in the log."""
@@ -191,14 +224,6 @@ class Method:
                 self._record_default(each, self.annotations.get(each.name, Any))
         self.encoded_defaults = encode(self.recorded_defaults) if self.recorded_defaults else b""
         """The defaults that are logged beside the signature, which does not describe them."""
-        self._takes_models = any(map(is_model, types_in(*taken, with_bounds=True)))
-        self._positional_types = [self.annotations.get(name) for name in self.signature.positional]
-        self._simple_counts = set()
-        """The numbers of positional arguments that make a valid call by themselves."""
-        for count in range(len(self._positional_types) + 1):
-            with contextlib.suppress(TypeError):
-                self._python.bind(None, *range(count))
-                self._simple_counts.add(count)
 
     def _record_default(self, parameter: inspect.Parameter, annotation: Any) -> None:
         """Record a default if any version can pass it by name. A record's fields may change."""
@@ -248,16 +273,17 @@ class Method:
         Raises:
             TypeError: an argument would change.
         """
-        arrived, names = bound[0], self.signature.positional
+        arrived, arrived_named = bound
+        names = self.signature.positional
         for index, value in enumerate(args, 1):
             if type(value) not in SIMPLE or value != arrived[index]:
                 name = names[index - 1] if index <= len(names) else f"argument {index}"
                 _check_argument(name, value, arrived[index])
         for name, value in named.items():
-            other = bound[1][name] if name in bound[1] else arrived[names.index(name) + 1]
+            other = arrived_named[name] if name in arrived_named else arrived[names.index(name) + 1]
             _check_argument(name, value, other)
         if self.takes_collections:
-            by_name = dict(zip(names, arrived[1:], strict=False)) | dict(bound[1])
+            by_name = dict(zip(names, arrived[1:], strict=False)) | dict(arrived_named)
             _check_options([args, [*named.values()]], [arrived[1:], [*map(by_name.get, named)]])
 
     def bind_as(
@@ -282,7 +308,7 @@ class Method:
         bound = self._bind_plain(adapter, machine, args, named)
         adapter.check()
 
-        def trial() -> Any:
+        def trial() -> object:
             copies = deepcopy((args, named))  # validators may change their input
             return self._convert(self._bind_plain(adapter, None, *copies)).arguments
 
@@ -321,9 +347,16 @@ class Method:
         if adapter.refusal:
             raise adapter.refusal
 
-    def lost_defaults(self, written: DetailedSignature) -> Defaults:
-        """Return the changed defaults that a signature of 0.9.0 lacks."""
-        return lost_defaults(written.fields, written.arguments, self._taken, self._defaults)
+    def check_unrecorded(
+        self, signature: bytes, args: Sequence[Any], named: Mapping[str, Any]
+    ) -> None:
+        """Raise ``TypeError`` if a call relies on a changed default that 0.9.0 did not record."""
+        if signature == self.encoded_signature:
+            return
+        written = decode_signature(signature)
+        lost = lost_defaults(written.fields, written.arguments, self._taken, self._defaults)
+        if lost:
+            self.bind_as(written, lost, None, args, named)
 
     def _adapter_for(self, written: Signature, defaults: Defaults) -> CallAdapter:
         records = written.arguments if isinstance(written, DetailedSignature) else None
@@ -356,13 +389,13 @@ class Method:
             for old, new in zip(written.positional, self.signature.positional, strict=False)
             if old not in parameters and new not in written.positional
         }
-        return {
-            name: self._earlier_default(name, _decode(default))
-            for old, default in written.defaults.items()
-            if (name := renamed.get(old, old)) in parameters
-            and name not in given
-            and default != self.signature.defaults.get(name)
-        }
+        changed = {}
+        for old_name, default in written.defaults.items():
+            name = renamed.get(old_name, old_name)
+            is_omitted = name in parameters and name not in given
+            if is_omitted and default != self.signature.defaults.get(name):
+                changed[name] = self._earlier_default(name, _decode(default))
+        return changed
 
     def _earlier_default(self, name: str, plain: Any) -> Any:
         """Give the default of a parameter like ``id=uuid4()`` its type, as its caller did."""

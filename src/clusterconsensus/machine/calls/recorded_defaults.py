@@ -7,30 +7,37 @@ otherwise in its ``Defaults``. A default that is neither logged nor known is rec
 
 from __future__ import annotations
 
-import builtins
-from collections.abc import Iterator
 from contextlib import suppress
 from datetime import date, datetime, time
-from inspect import iscode
-from types import LambdaType
 from typing import Any, NotRequired, get_origin, is_typeddict
 from uuid import UUID
 
 import msgspec
 
-from clusterconsensus.codec.containers import COLLECTIONS, any_collection, option_of
+from clusterconsensus.codec.containers import COLLECTIONS, any_collection
 from clusterconsensus.codec.models import convert
 from clusterconsensus.codec.nesting import SIMPLE
-from clusterconsensus.codec.records import is_model, is_record, values_of
-from clusterconsensus.machine.calls.sameness import encode_value, is_same, parts
-from clusterconsensus.machine.fields import NO_DEFAULT, Field, fields_in, record_fields, types_in
+from clusterconsensus.codec.records import is_model
+from clusterconsensus.machine.calls.legacy.inexact_defaults import (
+    Option,
+    cannot_be_given,
+    is_safe_to_call,
+    options_in,
+)
+from clusterconsensus.machine.calls.sameness import encode_value, is_same, stays_omitted
+from clusterconsensus.machine.fields import (
+    NO_DEFAULT,
+    Field,
+    Fields,
+    fields_in,
+    record_fields,
+    types_in,
+)
 
 TIMES_AND_IDS = (float, bytes, UUID, date, datetime, time)
 """The types of plain defaults that an import may compute, as in ``started: float = time()``."""
 
 _EMPTY_FACTORIES = (bool, list, dict, set, frozenset, tuple, *COLLECTIONS)
-
-_PLAIN_TYPES = (*SIMPLE, *_EMPTY_FACTORIES)
 
 
 class Default(msgspec.Struct, frozen=True, array_like=True):
@@ -39,9 +46,8 @@ class Default(msgspec.Struct, frozen=True, array_like=True):
     data: bytes = NO_DEFAULT
     is_exact: bool = False
     """Whether ``rebuild`` returns exactly the default."""
-    options: tuple[tuple[str, int | bytes], ...] = ()
-    """The options that ``data`` lacks: each ``maxlen``, and the encoded result of each dict's
-    factory if it is known. Each follows the key of the nested field that holds it, or ""."""
+    options: tuple[Option, ...] = ()
+    """The options of collections, which ``data`` lacks."""
 
 
 ABSENT = Default(is_exact=True)
@@ -53,9 +59,9 @@ Defaults = dict[str, list[tuple[str, Default]]]
 decode_defaults = msgspec.msgpack.Decoder(Defaults).decode
 
 
-def must_log(kind: Any, field: Field, value: Any) -> bool:
+def must_log(kind: type, field: Field, value: object) -> bool:
     """Return whether another member could give an omitted field of a record type another value."""
-    if _stays_omitted(value):
+    if stays_omitted(value):
         return False
     if encode_value(value) != constant_of(field):
         return True
@@ -72,20 +78,26 @@ def default_of(field: Field, *, is_constant: bool = False) -> Default:
         is_constant: Whether to assume that its factory always returns the same value.
     """
     is_constant |= not callable(field.factory) or bool(constant_of(field))
-    may_call = _may_call(field.factory) or any_collection(types_in(field.annotation))
-    if not field.is_required and field.plain_default is not ... and (is_constant or may_call):
-        with suppress(Exception):  # a factory may need arguments, or the value has no encoding
-            value = field.factory() if callable(field.factory) else field.plain_default
-            data, options = encode_value(value), tuple(_options_in(value))
-            if is_constant or (_cannot_log(field, value) and data == encode_value(field.factory())):
-                return Default(data, not options and is_same(rebuild(field, data), value), options)
+    may_call = is_safe_to_call(field.factory) or any_collection(types_in(field.annotation))
+    if not field.has_default or not (is_constant or may_call):
+        return Default()
+    with suppress(Exception):  # a factory may need arguments, or the value has no encoding
+        value = field.factory() if callable(field.factory) else field.plain_default
+        data = encode_value(value)
+        options = tuple(options_in(value))
+        if not is_constant and cannot_be_given(field, value):
+            is_constant = data == encode_value(field.factory())
+        if is_constant:
+            is_exact = not options and is_same(rebuild(field, data), value)
+            return Default(data, is_exact, options)
     return Default()
 
 
 def defaults_in(*annotations: Any) -> tuple[Defaults, Defaults]:
     """Return all defaults of the records in annotations, and those that ``Fields`` cannot give."""
     found: Defaults = {}
-    fields, incomplete = fields_in(*annotations), set()
+    fields = fields_in(*annotations)
+    incomplete = set()
     for kind in dict.fromkeys(filter(record_fields, types_in(*annotations, with_bounds=True))):
         for field in record_fields(kind) or ():
             default = ABSENT if is_typeddict(kind) else default_of(field)
@@ -96,7 +108,7 @@ def defaults_in(*annotations: Any) -> tuple[Defaults, Defaults]:
     return found, {key: each for key, each in found.items() if key in incomplete}
 
 
-def rebuild(field: Field, data: bytes) -> Any:
+def rebuild(field: Field, data: bytes) -> object:
     """Decode a default. It stays plain if its annotation would change it, as in ``float = 0``."""
     with suppress(Exception):  # validators may raise anything
         value = convert(msgspec.msgpack.decode(data), field.annotation)
@@ -111,50 +123,25 @@ def constant_of(field: Field) -> bytes:
     return encode_value(field.factory()) if is_empty else field.full_default
 
 
-def has_option(value: Any) -> bool:
-    """Return whether logging a value would lose a ``maxlen`` or a factory."""
-    return option_of(value) is not None or any(map(has_option, parts(value)))
+def may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
+    """Return whether a field of the named record may belong to another in a signature.
+
+    A signature names no records, but it lists their fields in order.
+    """
+
+    def preceding_record(keys: list[str]) -> str:
+        common = [each for each in keys[: keys.index(key)] if each in written and each in own]
+        preceding_key = common[-1] if common else next(iter(own))
+        record_name, _ = own[preceding_key][0]
+        return record_name
+
+    if key not in written or key not in own:
+        return False
+    return preceding_record([*written]) not in (name, preceding_record([*own]))
 
 
-def _options_in(value: Any, key: str = "") -> Iterator[tuple[str, int | bytes]]:
-    if _may_call(option := option_of(value)):
-        yield key, encode_value(option())
-    elif option is not None:
-        yield key, NO_DEFAULT if callable(option) else option
-    fields = values_of(value).items() if is_record(type(value)) else None
-    for name, part in fields or [(key, each) for each in parts(value)]:
-        yield from _options_in(part, name)
-
-
-def _may_be_omitted(kind: Any, field: Field) -> bool:
+def _may_be_omitted(kind: type, field: Field) -> bool:
     if field.plain_default is ...:  # a ``TypedDict`` or ``NamedTuple`` marks no field as required
         is_marked = get_origin(field.annotation) is NotRequired  # also in a postponed annotation
         return is_marked or field.key in getattr(kind, "__optional_keys__", ())
     return not field.is_required
-
-
-def _may_call(factory: Any) -> bool:
-    """Return whether a factory builds a collection, or only reads data as ``lambda: ALL`` does."""
-    if not isinstance(factory, LambdaType):
-        return (get_origin(factory) or getattr(factory, "func", factory)) in _PLAIN_TYPES
-    code, scope = factory.__code__, vars(builtins) | factory.__globals__
-    if "defaultdict" in code.co_names:
-        return True
-    may_assign = code.co_names and factory.__name__ != "<lambda>"
-    if may_assign or code.co_freevars or code.co_argcount or any(map(iscode, code.co_consts)):
-        return False
-    used = [scope.get(name, ...) for name in code.co_names]
-    return all((each if type(each) is type else type(each)) in _PLAIN_TYPES for each in used)
-
-
-def _cannot_log(field: Field, value: Any) -> bool:
-    """Return whether a factory's result stays omitted, as 1 does, which ``float`` would change."""
-    with suppress(msgspec.ValidationError):
-        plain = msgspec.msgpack.decode(encode_value(value))
-        return _stays_omitted(value) or not is_same(convert(plain, field.annotation), value)
-    return True
-
-
-def _stays_omitted(value: Any) -> bool:
-    # 0.7.0 accepts a collection only as an omitted field.
-    return has_option(value) or (type(value) in COLLECTIONS and not value)

@@ -61,6 +61,7 @@ class _MapConverter:
         return self._convert(_decode(self._encode(result)), result)
 
     def _convert(self, data: Any, value: Any) -> Any:
+        """Convert the records in ``data``, which is the plain form of ``value``."""
         if isinstance(value, set | frozenset):
             value = sorted(value, key=self._encode)
         if isinstance(data, list) and isinstance(value, list | tuple) and len(data) == len(value):
@@ -101,7 +102,8 @@ class _Converter(_MapConverter):
 
     def _convert_array(self, data: list[Any], value: Any) -> list[Any]:
         kind = type(value)
-        tag, own = tag_of(kind), [field.key for field in record_fields(kind) or ()]
+        tag = tag_of(kind)
+        own = [field.key for field in record_fields(kind) or ()]
         parts = self._convert_record(dict(zip([*tag, *own], data, strict=False)), value)
         wanted = self._records.get(kind.__name__)
         if wanted is None:

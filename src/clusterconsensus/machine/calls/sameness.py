@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from clusterconsensus.codec.containers import COLLECTIONS, option_of
 from clusterconsensus.codec.models import encode_field
 from clusterconsensus.codec.nesting import SETS, SIMPLE
 from clusterconsensus.codec.records import is_model, is_record
@@ -26,15 +27,16 @@ OBSERVATION_GROWTH = 1.01
 
 def attributes(record: Any) -> dict[str, Any]:
     """Return the fields of a record by name, and its other attributes that hold simple values."""
-    kind, own = type(record), getattr(record, "__dict__", {})
-    if is_model(kind):  # reading a deprecated field would warn
-        fields, own = own | (record.model_extra or {}), record.__pydantic_private__ or {}
+    if is_model(type(record)):  # reading a deprecated field would warn
+        fields: dict[str, Any] = vars(record) | (record.model_extra or {})
+        others = record.__pydantic_private__ or {}
     else:
         fields = dict(children(record))
-    return fields | {name: value for name, value in own.items() if type(value) in SIMPLE}
+        others = getattr(record, "__dict__", {})
+    return fields | {name: value for name, value in others.items() if type(value) in SIMPLE}
 
 
-def parts(value: Any) -> list[Any]:
+def parts(value: object) -> list[Any]:
     """Return the attributes of a record, the keys and values of a dict, or a sequence's items."""
     kind: type = type(value)
     if is_record(kind):
@@ -42,21 +44,33 @@ def parts(value: Any) -> list[Any]:
     return [part for _, part in children(value)]
 
 
-def is_same(one: Any, other: Any) -> bool:
+def has_option(value: object) -> bool:
+    """Return whether plain data would lose a ``maxlen`` or a factory of a value."""
+    return option_of(value) is not None or any(map(has_option, parts(value)))
+
+
+def stays_omitted(value: object) -> bool:
+    """Return whether a default holds a collection that must not be added to a call's data."""
+    # 0.7.0 accepts a collection only as an omitted field.
+    return has_option(value) or (type(value) in COLLECTIONS and not value)
+
+
+def is_same(one: object, other: object) -> bool:
     """Return whether a method could not tell two values apart."""
     return one is other or _form(one) == _form(other)
 
 
-def is_close(one: Any, other: Any) -> bool:
+def is_close(one: object, other: object) -> bool:
     """Return whether two values are equal as plain data, as 1 and 1.0 are."""
     with suppress(RecursionError):
         if is_same(one, other):
             return True
-    first, second = encode_value(one), encode_value(other)
+    first = encode_value(one)
+    second = encode_value(other)
     return first == second or msgspec.msgpack.decode(first) == msgspec.msgpack.decode(second)
 
 
-def encode_value(value: Any) -> bytes:
+def encode_value(value: object) -> bytes:
     """Encode any value that a record holds, or raise ``TypeError`` or ``ValueError``."""
     if not isinstance(value, Iterator):  # which may never end
         with suppress(ImportError):  # only pydantic could encode it
@@ -64,7 +78,8 @@ def encode_value(value: Any) -> bytes:
     raise TypeError(f"a {type(value).__name__} cannot be encoded")
 
 
-def _form(value: Any) -> tuple[Any, ...]:
+def _form(value: Any) -> tuple[object, ...]:
+    """Return the types and the contents of a value, in a form that ``==`` can compare."""
     kind: Any = type(value)
     if kind in SIMPLE:
         return kind, value if value == value else None  # NaN
@@ -80,7 +95,7 @@ def _form(value: Any) -> tuple[Any, ...]:
     return kind, None if kind.__repr__ is object.__repr__ else repr(value)
 
 
-def varies(compute: Callable[[], Any], subject: Hashable) -> bool:
+def varies(compute: Callable[[], object], subject: Hashable) -> bool:
     """Return whether a function can have another result on another member, or at a replay.
 
     Arguments:
@@ -92,7 +107,7 @@ def varies(compute: Callable[[], Any], subject: Hashable) -> bool:
 
 
 def deviates(
-    candidates: Iterator[Any], sample: Any, compute: Callable[[], Any], subject: Hashable
+    candidates: Iterator[object], sample: object, compute: Callable[[], object], subject: Hashable
 ) -> bool:
     """Return whether candidates fail, or all change a part that the results of ``compute`` share.
 
@@ -107,18 +122,21 @@ def deviates(
         for count in range(MAX_SAMPLES):
             if paths:
                 paths.difference_update(_differing_paths(sample, compute()))
-            if not paths or (count == 0 and not varies(compute, subject)):
-                break
+            if not paths:
+                return False
+            if count == 0 and not varies(compute, subject):
+                return True  # further samples would show the same
             paths.intersection_update(_differing_paths(sample, next(candidates)))
     except Exception as error:  # validators may raise anything
         return not isinstance(error, RecursionError)  # records in a cycle cannot be compared
     return bool(paths)
 
 
-def _differing_paths(one: Any, other: Any, path: Path = ()) -> Iterator[Path]:
+def _differing_paths(one: object, other: object, path: Path = ()) -> Iterator[Path]:
     if type(one) in SIMPLE and type(other) in SIMPLE and one == other:
         return
-    first, second = parts(one), parts(other)
+    first = parts(one)
+    second = parts(other)
     if first and len(first) == len(second):
         for index, part in enumerate(first):
             yield from _differing_paths(part, second[index], (*path, index))
@@ -136,13 +154,16 @@ class _ClockUse:
     """
 
     def __init__(self) -> None:
-        self._uses, self._due, self._was_found = 0, 0.0, False
+        self._uses = 0
+        self._next_observed_use = 0.0
+        self._was_found = False
 
-    def applies_to(self, compute: Callable[[], Any]) -> bool:
+    def applies_to(self, compute: Callable[[], object]) -> bool:
+        """Return whether a function of the subject uses a clock or chance."""
         self._uses += 1
-        if self._uses < self._due or not may_observe():
+        if self._uses < self._next_observed_use or not may_observe():
             return self._was_found
-        self._due = self._uses * OBSERVATION_GROWTH
+        self._next_observed_use = self._uses * OBSERVATION_GROWTH
         detector = CallDetector()
         if sys.getprofile() is None:
             detector.run(lambda: compute())  # it sees a C function only if Python code calls that
