@@ -168,7 +168,7 @@ INSPECTING = {
     "simulation/recipes/queue.py",
     "simulation/recipes/schedule.py",
     # Checks that set or step the internal state of the code that they check.
-    "verification/explorer/member_state.py",
+    "verification/explorer/transitions.py",
     "verification/mutants/runtime_checks.py",
     "verification/mutants/transport_checks.py",
 }

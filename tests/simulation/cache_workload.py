@@ -5,8 +5,8 @@ import itertools
 from unittest.mock import patch
 
 from clusterconsensus.errors import ConsensusError, Outcome
+from clusterconsensus.simulation.checkers.instrumented_state import HEAD_BYTES
 from clusterconsensus.simulation.checkers.invariants import BrokenError
-from clusterconsensus.simulation.checkers.state_invariants import HEAD_BYTES
 from clusterconsensus.simulation.machine import WALL_START
 from clusterconsensus.simulation.recipes import actors
 from clusterconsensus.simulation.recipes.workload import RECIPES

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from clusterconsensus.simulation.checkers.state_invariants import InstrumentedState
+from clusterconsensus.simulation.checkers.instrumented_state import InstrumentedState
 from clusterconsensus.state import Hooks, hooks_of
 from clusterconsensus.store import StoreCodec, StoreState
 from tests.participant.helpers import Book, cluster, run

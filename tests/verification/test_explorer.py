@@ -33,8 +33,8 @@ from clusterconsensus.verification.cores.story import Story, StoryError, tell
 from clusterconsensus.verification.explorer import Bounds, Progress, explore, search
 from clusterconsensus.verification.explorer.counterexample import counterexample
 from clusterconsensus.verification.explorer.freezing import PLACES, freeze, thaw
-from clusterconsensus.verification.explorer.member_state import LIMITS, normalise
 from clusterconsensus.verification.explorer.space import Act, Move, Played, Space, State
+from clusterconsensus.verification.explorer.transitions import LIMITS, normalise
 from tests.searches import how_many
 
 NOTHING = Bounds(ballots=2, changes=0, crashes=0, hangs=0, losses=0, repeats=0, ticks=0)

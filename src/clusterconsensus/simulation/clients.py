@@ -27,7 +27,7 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.participant import Participant
 from clusterconsensus.simulation.checkers.history import History, Operation
-from clusterconsensus.simulation.checkers.state_invariants import InstrumentedState
+from clusterconsensus.simulation.checkers.instrumented_state import InstrumentedState
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.external_clients import ExternalClient, operation_asked
 from clusterconsensus.simulation.faults.plan import Plan

@@ -83,7 +83,7 @@ class Cluster:
         self.lives: dict[Incarnation, MemberIncarnation] = {}
         self.machines: dict[str, Machine] = {}
         self.ghost = ClusterChecker(self.lives, self.violated)
-        self.ghost.replay = Replay(make_state, self.codec)
+        self.ghost.replay = Replay(make_state, self.codec, self.ghost)
         self.sometimes: Counter[str] = self.ghost.sometimes
         """Coverage counters: how often each rare path was taken."""
         self.restart_seconds: Callable[[], float] = lambda: 0.5

@@ -17,6 +17,8 @@ from contextlib import (
     AsyncExitStack,
     asynccontextmanager,
 )
+from functools import partial
+from operator import methodcaller
 from typing import Any
 
 from clusterconsensus.consensus.types import Member
@@ -129,7 +131,9 @@ class TransportHarness(Suite):
         self, own: Member, to: Member, cluster: str
     ) -> AbstractAsyncContextManager[PeerProcess]:
         """Start a member in a subprocess that replies to each message."""
-        return neighbour(self, own, to, cluster)
+        # A pickle of ``self.make`` would not load if that is a lambda, or has another name.
+        make_transport = partial(methodcaller("make", own.address, own.id), self)
+        return neighbour(make_transport, own, to, cluster)
 
     def run(self, main: Coroutine[Any, Any, None]) -> None:
         """Run a check in an event loop on a separate thread, to detect a transport that blocks.

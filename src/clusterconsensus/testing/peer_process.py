@@ -10,21 +10,16 @@ import asyncio
 import multiprocessing
 import os
 import signal
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from itertools import islice
 from multiprocessing.connection import Connection
 from multiprocessing.context import SpawnProcess
-from typing import TYPE_CHECKING
 
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.testing.messages import MessageFactory
 from clusterconsensus.transport.base import Transport
 from clusterconsensus.util.platforms import refuse_on_windows
-
-if TYPE_CHECKING:
-    from clusterconsensus.testing.harness import TransportHarness
-
 
 MAX_ANSWERS = 1_000
 START_SECONDS = 60.0
@@ -56,12 +51,16 @@ class Answering:
 
 
 def live(
-    suite: TransportHarness, own: Member, to: Member, cluster: str, parent: Connection
+    make_transport: Callable[[], Transport],
+    own: Member,
+    to: Member,
+    cluster: str,
+    parent: Connection,
 ) -> None:
     """Run the subprocess's member until the parent process exits."""
 
     async def main() -> None:
-        transport = suite.make(own.address, own.id)
+        transport = make_transport()
         await transport.attach(cluster, own, Answering(transport, own, to, cluster))
         loop = asyncio.get_running_loop()
         ended = asyncio.Event()
@@ -98,7 +97,7 @@ class PeerProcess:
 
 @asynccontextmanager
 async def neighbour(
-    suite: TransportHarness, own: Member, to: Member, cluster: str
+    make_transport: Callable[[], Transport], own: Member, to: Member, cluster: str
 ) -> AsyncIterator[PeerProcess]:
     """Start a replying member in a subprocess, yield once it is ready, and kill it on exit.
 
@@ -109,7 +108,9 @@ async def neighbour(
     refuse_on_windows()
     context = multiprocessing.get_context("spawn")
     here, there = context.Pipe()
-    process = context.Process(target=live, args=(suite, own, to, cluster, there), daemon=True)
+    process = context.Process(
+        target=live, args=(make_transport, own, to, cluster, there), daemon=True
+    )
     loop = asyncio.get_running_loop()
     await loop.run_in_executor(None, process.start)  # start() blocks
     there.close()

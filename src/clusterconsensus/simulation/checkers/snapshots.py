@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from clusterconsensus.errors import DamagedError
+from clusterconsensus.simulation.checkers.instrumented_state import APPLIED_BYTES, digest
 from clusterconsensus.simulation.checkers.replay import Memory
-from clusterconsensus.simulation.checkers.state_invariants import APPLIED_BYTES, digest
 from clusterconsensus.simulation.world.content import Content
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage.snapshot_format import SnapshotFile, SnapshotHead, SnapshotRecordKind

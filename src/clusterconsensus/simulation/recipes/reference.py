@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.simulation.checkers.state_invariants import HEAD_BYTES
+from clusterconsensus.simulation.checkers.instrumented_state import HEAD_BYTES
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.operations import KeyValue

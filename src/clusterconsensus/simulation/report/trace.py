@@ -15,7 +15,7 @@ from hashlib import blake2b
 import msgspec
 
 from clusterconsensus.consensus.messages import Accept, Message
-from clusterconsensus.simulation.checkers.state_invariants import HEAD_BYTES, operation_of
+from clusterconsensus.simulation.checkers.instrumented_state import HEAD_BYTES, operation_of
 from clusterconsensus.simulation.report.describe import describe
 from clusterconsensus.simulation.report.recording import Fate, Recorder
 from clusterconsensus.simulation.world.network import kind_of

@@ -14,10 +14,11 @@ Theory of operation
 
 The production cores are deterministic: a step depends only on the member's state and the event.
 Each distinct step is therefore computed once and cached, and a cluster state is a tuple of a few
-integers. ``member_state`` explains what the model omits (mainly time) and why that is safe.
+integers. ``transitions`` explains what the model omits (mainly time) and why that is safe.
 
 Reading order: ``bounds``, ``freezing`` (a core's state as a value), ``member_state`` (one member),
-``checks`` (the invariants), ``space`` (the cluster), ``search``, ``counterexample``.
+``checks`` (the invariants), ``transitions`` (a member's steps), ``space`` (the cluster),
+``search``, ``counterexample``.
 
 The explorer does not cover membership changes, reads, sessions or behaviour that depends on timing.
 """

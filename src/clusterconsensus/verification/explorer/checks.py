@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -40,9 +39,7 @@ from clusterconsensus.simulation.checkers.durable_log import DurableLog
 from clusterconsensus.simulation.checkers.member_view import BrokenError
 from clusterconsensus.simulation.checkers.rules import Rules
 from clusterconsensus.verification.explorer.disks import Disk
-
-if TYPE_CHECKING:
-    from clusterconsensus.verification.explorer.member_state import MemberState
+from clusterconsensus.verification.explorer.member_state import MemberState
 
 rules = Rules()
 

@@ -12,8 +12,8 @@ from contextlib import suppress
 import msgspec
 
 from clusterconsensus.simulation.checkers.member_view import BrokenError
-from clusterconsensus.verification.explorer.member_state import LIMITS
 from clusterconsensus.verification.explorer.space import Act, Move, Space, change_text
+from clusterconsensus.verification.explorer.transitions import LIMITS
 
 
 class Counterexample(msgspec.Struct, frozen=True):

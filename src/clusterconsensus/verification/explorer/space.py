@@ -26,7 +26,7 @@ from clusterconsensus.verification.cores.cluster import founding_entry
 from clusterconsensus.verification.cores.network import decode
 from clusterconsensus.verification.explorer.bounds import COUNTED, Bounds
 from clusterconsensus.verification.explorer.checks import Observation, Truth, View
-from clusterconsensus.verification.explorer.member_state import (
+from clusterconsensus.verification.explorer.transitions import (
     BEAT,
     TICK,
     Members,
