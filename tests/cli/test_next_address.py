@@ -17,8 +17,10 @@ from clusterconsensus.cli.main import build_parser
 from clusterconsensus.client import admin as admin_client
 from clusterconsensus.errors import DeniedError, DiskFullError
 from clusterconsensus.storage.files import LargeFile
+from tests import virtual_time
 from tests.cluster_lifecycle.disks import Disks
 from tests.cluster_lifecycle.served import Served
+from tests.harness.ports import Ports
 from tests.interface.offered import participant
 from tests.participant.helpers import cluster, run
 from tests.patience import BUSY
@@ -45,9 +47,12 @@ def test_unreachable_cluster_exits_with_3(command, named, tmp_path, monkeypatch,
     words = COMMANDS[command]
     program = ["--", "true"] if "--" in words else []
     words = words[: words.index("--")] if program else words
-    options = ["--address=127.0.0.1:1,127.0.0.1:2", "--timeout=50ms", *named]
-    assert main([*words, *options, *["--wait=50ms"] * bool(program), *program]) == 3
-    assert "127.0.0.1:1" in capsys.readouterr().err
+    monkeypatch.setattr(asyncio, "run", virtual_time.run_with_sockets)
+    with Ports() as ports:
+        addresses = [ports.take(), ports.take()]
+        options = [f"--address={','.join(addresses)}", "--timeout=50ms", *named]
+        assert main([*words, *options, *["--wait=50ms"] * bool(program), *program]) == 3
+    assert addresses[0] in capsys.readouterr().err
     assert os.listdir() == []
 
 

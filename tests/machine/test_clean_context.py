@@ -19,7 +19,7 @@ from clusterconsensus.runtime import applier
 from clusterconsensus.store import Store
 from clusterconsensus.util.clean_context import clean_context
 from tests.machine.deploys import LOG_ONLY, reopen
-from tests.participant.helpers import STEADY, Book, cluster, run
+from tests.participant.helpers import STEADY, UNHURRIED, Book, cluster, run
 
 user = ContextVar("user", default="nobody")
 
@@ -225,7 +225,7 @@ def test_logs_spans_and_sentry_events_of_a_method_arrive(tmp_path, caplog):
                 sentry_sdk.capture_message("sold")
 
     async def main():
-        async with cluster(tmp_path, settings=STEADY) as members:
+        async with cluster(tmp_path, settings=UNHURRIED) as members:
             await members.form("a", state=Traced())
             await members["a"].call(Traced.sell)
 

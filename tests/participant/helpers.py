@@ -53,6 +53,11 @@ FAST = Settings(
 STEADY = msgspec.structs.replace(FAST, election_timeout_seconds=3.0)
 """For tests in which the master should stay, however busy the machine is."""
 
+UNHURRIED = msgspec.structs.replace(
+    FAST, election_timeout_seconds=10 * PATIENCE, disk_timeout_seconds=10 * PATIENCE
+)
+"""No pause within a test causes an election, or a warning about a blocked process."""
+
 
 def run(main: Coroutine[None, None, T]) -> T:
     """Run a coroutine with a timeout, and assert that nothing is left running."""

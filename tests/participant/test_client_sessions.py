@@ -24,7 +24,7 @@ from clusterconsensus.participant.client_handler import ParticipantClientHandler
 from clusterconsensus.settings import KIB
 from clusterconsensus.storage.disaster_recovery import restore
 from clusterconsensus.storage.files import RealFiles
-from tests.participant.helpers import FAST, STEADY, cluster, error_of, run
+from tests.participant.helpers import FAST, STEADY, UNHURRIED, cluster, error_of, run
 from tests.patience import until
 
 
@@ -66,10 +66,12 @@ def test_repeated_request_is_never_reported_as_not_applied(tmp_path: Path) -> No
     """The retry reaches a member without a master, but the first attempt was applied."""
 
     async def main() -> None:
-        async with cluster(tmp_path, "abc", settings=STEADY) as held:
+        async with cluster(tmp_path, "abc", settings=UNHURRIED) as held:
             session = await held["a"].open_session("x")
             assert await held["a"].submit_in_session(session, 1, [["x", 1]]) == [1]
             await until(lambda: held["c"].state.items == {"x": 1})
+            # A member returns a cached result only after its copy was compared with the master's.
+            await until(held["c"]._driver.client_sessions._has_acknowledged_results)
             held.cuts.isolate("c", "a", "b")
             assert await held["c"].submit_in_session(session, 1, [["x", 1]]) == [1], "it knows"
             other = await held["a"].open_session("y")

@@ -356,11 +356,7 @@ def pieces(*content: Any) -> Iterator[Any]:
         (pieces(SystemExit(3)), "raised SystemExit: 3"),
     ],
 )
-def test_failed_snapshot_is_reported_and_retried(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: Any, said: str
-) -> None:
-    monkeypatch.setattr(snapshotter, "RETRY_SECONDS", 0.01)
-
+def test_failed_snapshot_is_reported_and_retried(tmp_path: Path, answer: Any, said: str) -> None:
     async def main() -> None:
         state = Failing()
         stand = Stand(tmp_path, state, snapshot_entries=2)
@@ -374,17 +370,14 @@ def test_failed_snapshot_is_reported_and_retried(
         state.answer = None
         stand.hand.called.clear()
         await stand.hand.called.wait()  # triggered by the timer, not by a request
+        assert virtual_time.now() == pytest.approx(snapshotter.RETRY_SECONDS, abs=0.01)
         stand.hand.steps()
         assert stand.taken == [(2, 0)]
 
-    run(main())
+    virtual_time.run(main())
 
 
-def test_retry_clears_snapshot_error_even_if_no_snapshot_is_due(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(snapshotter, "RETRY_SECONDS", 0.01)
-
+def test_retry_clears_snapshot_error_even_if_no_snapshot_is_due(tmp_path: Path) -> None:
     async def main() -> None:
         state = Failing()
         state.answer = ValueError("no")
@@ -401,7 +394,7 @@ def test_retry_clears_snapshot_error_even_if_no_snapshot_is_due(
         stand.apply(3)
         assert not stand.hand.jobs, "the next one is due when it is needed"
 
-    run(main())
+    virtual_time.run(main())
 
 
 @pytest.mark.usefixtures("each_loop")
