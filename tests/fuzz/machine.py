@@ -10,11 +10,11 @@ from typing import Any, Literal
 import msgspec
 
 from clusterconsensus import Machine, MsgpackCodec, ReplayError
-from clusterconsensus.machine.base import method_of
-from clusterconsensus.machine.calls.guard import Guard, objection, signatures_of
+from clusterconsensus.machine.calls.guard import Guard, objection
 from clusterconsensus.machine.snapshots.attributes import DECODE_ERRORS
 from clusterconsensus.runtime.versions.replay import records
 from clusterconsensus.simulation.world.disk import Disk
+from tests.machine.defaults import sent
 
 encode = msgspec.msgpack.encode
 
@@ -40,7 +40,7 @@ TREE = {"children": [None, {"children": [], "labels": {}}], "labels": {"x": [1, 
 
 
 def signature_samples():
-    return [encode(dict(signatures_of("plant", method_of(Forest, "plant"))))]
+    return [sent(Forest(), ["plant", [TREE], {}])[1]]
 
 
 async def feed_signatures(data):

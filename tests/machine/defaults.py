@@ -1,8 +1,13 @@
 """A machine that returns its arguments, and the calls that a member logs for it."""
 
+import msgspec
+
 from clusterconsensus import Machine
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.machine import screen
+from clusterconsensus.machine.base import method_of
+from clusterconsensus.machine.calls.attachments import call_key, detach
+from clusterconsensus.machine.calls.signatures import signatures_of, with_attachments
 
 CODEC = MsgpackCodec()
 
@@ -13,6 +18,19 @@ def taking(annotation):
 
     take.__annotations__ = dict.fromkeys(["value", "more", "named"], annotation)
     return type("Taker", (Machine,), {"take": take})()
+
+
+def sent(machine, change, *, is_recorded=True, is_attached=True):
+    """Return an encoded call and its signatures, as the receiving member sends them.
+
+    0.10.0 attaches no defaults, and 0.9.0 does not record any either.
+    """
+    data, attachment = detach(screen(machine, CODEC, CODEC.encode_change(change)))
+    items = signatures_of(change[0], method_of(type(machine), change[0]))
+    signatures = msgspec.msgpack.encode(dict(items if is_recorded else items[:1]))
+    if attachment and is_recorded and is_attached:
+        signatures = with_attachments(signatures, {call_key(CODEC.decode_change(data)): attachment})
+    return data, signatures
 
 
 def logged(machine, args, named=None):

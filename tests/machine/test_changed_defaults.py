@@ -5,15 +5,14 @@ from asyncio import run
 from itertools import count, permutations
 from types import ModuleType
 
-import msgspec
 import pytest
 
 from clusterconsensus import ReplayError
 from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.machine import base, screen
-from clusterconsensus.machine.calls.guard import Guard, signatures_of
+from clusterconsensus.machine.calls.guard import Guard
 from clusterconsensus.state import Context
-from tests.machine.defaults import CODEC
+from tests.machine.defaults import CODEC, sent
 from tests.machine.deploys import LOG_ONLY, deploy, form_cluster
 from tests.participant.helpers import cluster
 
@@ -93,24 +92,25 @@ def guard_of(app):
     return Guard(app.Shop(), lambda session: False)
 
 
-def applied(receiver, member, given, *, is_recorded=True):
-    """Return the result on a member of a call that another has received.
-
-    Without ``is_recorded``, the call has only its signature, as in a log of 0.9.0.
-    """
+def applied(receiver, member, given, **release):
+    """Return the result on a member of a call that another has received; see ``sent``."""
     args = [] if given is OMITTED else [given]
-    data = screen(receiver.Shop(), CODEC, CODEC.encode_change(["show", args, {}]))
-    method = base.method_of(receiver.Shop, "show")
-    items = signatures_of("show", method)
-    signatures = msgspec.msgpack.encode(dict(items if is_recorded else items[:1]))
+    data, signatures = sent(receiver.Shop(), ["show", args, {}], **release)
     guard = guard_of(member)
     guard.check_call(CODEC.decode_change(data), signatures, FEATURE_LEVEL, 1, has_checksum=False)
     return guard.apply(CODEC.decode_change(data), Context(1, 0, 5.0, 1), signatures, verify=True)
 
 
+def unattached(receiver, member, given):
+    """Like ``applied``, for a call that 0.10.0 has logged."""
+    return applied(receiver, member, given, is_attached=False)
+
+
 def assert_agree(old, new, given):
     assert applied(old, new, given) == applied(old, old, given)
     assert applied(new, old, given) == applied(new, new, given) != applied(old, old, given)
+    assert unattached(old, new, given) == applied(old, old, given)
+    assert unattached(new, old, given) == applied(new, new, given)
 
 
 @pytest.mark.parametrize("kind", RECORDS)
@@ -220,8 +220,14 @@ def test_default_that_cannot_be_reproduced_is_refused_only_if_it_changes(
 ):
     old, given = define(kind, before, hook), order_of(kind)
     with pytest.raises(ReplayError, match=rf"Order\.value has changed.*{STEPS}"):
-        applied(old, define(kind, after, hook), given)
+        unattached(old, define(kind, after, hook), given)
+    if hook or kind == "tuple" or "UNSET" in before:
+        with pytest.raises(ReplayError, match=rf"Order\.value has changed.*{STEPS}"):
+            applied(old, define(kind, after, hook), given)
+    else:
+        assert applied(old, define(kind, after, hook), given) == applied(old, old, given)
     extended = define(kind, before, hook, taken="Order, count: int = 1")
+    assert unattached(old, extended, given) == applied(old, old, given)
     assert applied(old, extended, given) == applied(old, old, given)
 
 
@@ -351,7 +357,8 @@ def test_default_record_with_a_bounded_deque_can_gain_and_lose_a_field(define):
     assert applied(old, new, {}) == applied(new, new, {})
     assert applied(new, old, {}) == applied(old, old, {})
     with pytest.raises(ReplayError, match=STEPS):
-        applied(new, changed, {})
+        unattached(new, changed, {})
+    assert applied(new, changed, {}) == applied(new, new, {})
 
 
 def with_moved_field(define, inner, outer):
@@ -412,7 +419,7 @@ def test_optional_key_can_become_a_field(define, annotation, default, plain, is_
 def test_defaultdict_whose_factory_returns_another_value_is_refused(define):
     old, new = (define("struct", f"dict = made(lambda: defaultdict(lambda: {n}))") for n in (0, 1))
     with pytest.raises(ReplayError, match=STEPS):
-        applied(old, new, ORDER)
+        unattached(old, new, ORDER)
 
 
 @pytest.mark.parametrize("other", ["defaultdict(ZERO)", "defaultdict(UNKNOWN)", "Counter()"])
@@ -420,7 +427,7 @@ def test_defaultdict_can_get_an_equivalent_factory(define, other):
     more = "ZERO, UNKNOWN = lambda: 0, lambda: abs(0)"
     values = [f"dict = made(lambda: {each})" for each in ("defaultdict(int)", other)]
     for old, new in permutations(define("struct", each, more) for each in values):
-        assert applied(old, new, ORDER) == applied(new, new, ORDER)
+        assert unattached(old, new, ORDER) == unattached(new, new, ORDER)
 
 
 @pytest.mark.parametrize("kind", ["dataclass", "struct", "model"])
@@ -439,7 +446,7 @@ def test_parameter_gets_the_path_or_deque_of_the_receiver(define, taken):
 @pytest.mark.parametrize("taken", ["Path = Path('{}'), /", "int = Path('{}')"])
 def test_local_path_that_cannot_be_passed_is_not_refused(define, taken):
     one, other = (define("struct", "int", taken=taken.format(each)) for each in "ab")
-    assert applied(one, other, OMITTED) == applied(other, other, OMITTED)
+    assert unattached(one, other, OMITTED) == unattached(other, other, OMITTED)
 
 
 PARSES = """
@@ -470,9 +477,9 @@ def test_model_that_plain_data_does_not_show_gets_no_other_default(define, more,
 def test_defaultdict_whose_keys_follow_the_hash_order_is_unchanged(define):
     value = "dict = made(lambda: defaultdict(int, dict.fromkeys({!r}, 1)))"
     one, same, other = (define("struct", value.format(keys)) for keys in ("ab", "ba", "ac"))
-    assert applied(one, same, ORDER) == applied(same, same, ORDER)
+    assert unattached(one, same, ORDER) == unattached(same, same, ORDER)
     with pytest.raises(ReplayError, match=STEPS):
-        applied(one, other, ORDER)
+        unattached(one, other, ORDER)
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the syntax of type parameters")
@@ -483,9 +490,9 @@ def test_bound_may_exist_only_for_type_checkers(define):
 
 
 def test_changed_default_counts_as_given_if_the_struct_omits_defaults(define):
-    """The encoding hides whether it was given, so 0 becomes 0.0; see ``exact-machine.md``."""
+    """The encoding hides whether it was given, so 0 becomes 0.0 in a call of 0.10.0."""
     old, new = (define("omitting", f"float = {each}", DERIVES) for each in (0, 1))
-    assert applied(old, new, ORDER) == applied(old, old, ORDER | {"value": 0})
+    assert unattached(old, new, ORDER) == unattached(old, old, ORDER | {"value": 0})
 
 
 def test_time_that_a_model_gets_at_its_import_is_logged(define):

@@ -20,6 +20,7 @@ from clusterconsensus.codec import MsgpackCodec, outline
 from clusterconsensus.levels import COLLECTIONS_LEVEL
 from clusterconsensus.machine import check_machine, screen
 from clusterconsensus.machine.base import snapshot_steps
+from clusterconsensus.machine.calls.attachments import detach
 from clusterconsensus.machine.digests.digest import digest_steps
 from clusterconsensus.machine.protection.time_budget import TimeBudget
 from clusterconsensus.machine.snapshots import encoder
@@ -256,7 +257,7 @@ def test_results_of_an_older_level_are_those_of_0_7_0():
 def test_omitted_empty_collection_is_not_logged_because_0_7_0_cannot_read_it():
     codec = MsgpackCodec()
     data = codec.encode_change(["add", [{}, {}], {}])
-    assert screen(Reports(), codec, data) == data
+    assert detach(screen(Reports(), codec, data))[0] == data
 
 
 def test_missing_key_is_refused_after_the_same_read_has_passed(tmp_path, monkeypatch):

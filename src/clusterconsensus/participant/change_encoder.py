@@ -80,8 +80,13 @@ class ChangeEncoder:
         # Each MessagePack container takes a byte, so short changes cannot be nested too deeply.
         self._shallow_bytes = MAX_NESTING if type(self._codec) is MsgpackCodec else 0
 
-    def encode(self, change: Any, what: str) -> bytes:
-        """Validate and encode one change; ``what`` names it in error messages."""
+    def encode(self, change: Any, what: str, *, may_attach: bool = True) -> bytes:
+        """Validate and encode one change.
+
+        Arguments:
+            what: Names the change in error messages.
+            may_attach: Whether there is room to attach defaults to a call of a ``Machine``.
+        """
         if self._decimal_checks:
             self._decimal_checks -= 1
             warn_of_decimal_settings(self._state_class)
@@ -114,7 +119,8 @@ class ChangeEncoder:
             except NestingError as error:
                 raise InvalidChangeError(f"{what}: {error}: {_shortened(change)}") from error
         if self._machine is not None:
-            data = machine.screen(self._machine, self._codec, data)
+            room = self._max_bytes if may_attach else 0
+            data = machine.screen(self._machine, self._codec, data, room)
             if len(data) > self._max_bytes:
                 raise InvalidChangeError(
                     f"{what} has {len(data)} bytes encoded with its defaults; max_change_bytes is "
@@ -122,15 +128,19 @@ class ChangeEncoder:
                 )
         return data
 
-    def encode_batch(self, changes: Sequence[Any]) -> tuple[Request, int]:
+    def encode_batch(
+        self, changes: Sequence[Any], *, may_attach: bool = True
+    ) -> tuple[Request, int]:
         """Validate and encode an atomic batch, and return it with its size in bytes."""
         data = [
-            self.encode(change, f"change {index} of the batch")
+            self.encode(change, f"change {index} of the batch", may_attach=may_attach)
             for index, change in enumerate(changes)
         ]
         # Count the framing too, or many small changes could exceed the message size limit.
         size = sum(map(len, data)) + CHANGE_OVERHEAD_BYTES * len(data)
         if size > self._max_bytes:
+            if may_attach and self._machine is not None:
+                return self.encode_batch(changes, may_attach=False)
             raise InvalidChangeError(
                 f"the batch of {len(data)} changes has {size} bytes encoded; max_change_bytes is "
                 f"{self._max_bytes}"

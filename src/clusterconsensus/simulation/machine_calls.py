@@ -5,8 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
+from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine import Machine, call, screen
+from clusterconsensus.machine.calls.attachments import detach
 from clusterconsensus.machine.calls.guard import is_call
 from clusterconsensus.state import Codec
 
@@ -25,5 +27,7 @@ def with_omitted_fields(state: object, codec: Codec, data: bytes) -> bytes:
     if isinstance(state, Machine):
         with suppress(InvalidChangeError):
             logged = screen(state, codec, data)
+            if logged is not data and type(codec) is MsgpackCodec:
+                logged, _ = detach(logged)  # all simulated members have the same defaults
             return logged if is_call(codec.decode_change(logged)) else data
     return data

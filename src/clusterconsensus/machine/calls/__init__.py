@@ -1,5 +1,10 @@
 """The calls of a ``Machine``, from a caller's arguments to its result.
 
-``methods`` binds arguments and types results, and ``defaults`` adds omitted fields before a call is
-logged. ``guard`` tells an invalid call from a call of another version of the class.
+``methods`` binds arguments and types results. ``guard`` tells an invalid call from a call of
+another version of the class. An omitted field keeps its value in one of three ways:
+
+* A plain constant is recorded once for a group of calls (``recorded_defaults``), and another
+  version uses it through ``changed_defaults``.
+* ``defaults`` adds a computed value to the call's data, if its record accepts it like a given one.
+* ``logged_defaults`` attaches every other value to the call, and ``restored_defaults`` applies it.
 """

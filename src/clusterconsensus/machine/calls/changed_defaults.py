@@ -7,7 +7,7 @@ of the other version, the call is refused.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from copy import deepcopy
 from typing import Any, is_typeddict
@@ -51,12 +51,21 @@ class CallAdapter(Adapter):
     Arguments:
         written: The defaults that the other version recorded beside its signature.
         own: All defaults of this version.
+        attached: The records and keys to leave alone, because the call carries their values.
     """
 
-    def __init__(self, writer: Writer, written: Defaults, own: Defaults, *annotations: Any) -> None:
+    def __init__(
+        self,
+        writer: Writer,
+        written: Defaults,
+        own: Defaults,
+        *annotations: Any,
+        attached: Collection[tuple[str, str]],
+    ) -> None:
         super().__init__(writer, *annotations)
         self._written = written
         self._own = own
+        self._attached = attached
         self._changes: dict[tuple[type, str], Default | None] = {}
         self._complete: Callable[[Record, Data, dict[str, bytes]], object] = _build
         self._is_equal = is_same
@@ -68,7 +77,7 @@ class CallAdapter(Adapter):
         for record in slot.named_tuples if isinstance(data, list) else ():
             for key in list(record.fields)[len(data) :]:
                 if self._change(record, key):
-                    raise changed_default(record, key)
+                    raise changed_default(record.name, key)
         return super().adapt_part(data, slot)
 
     def omitted(self, record: Record, key: str) -> Data:
@@ -84,7 +93,7 @@ class CallAdapter(Adapter):
             default = None if key in data else self._change(record, key)
             if default is None:
                 continue
-            self.refusal = changed_default(record, key)
+            self.refusal = changed_default(record.name, key)
             may_have_been_given = omits_defaults(record.kind) and not default.options
             is_known = default.is_exact or key in self._written
             if may_have_been_given and default.data:
@@ -99,7 +108,7 @@ class CallAdapter(Adapter):
         try:
             return self._complete(record, data, changed) if changed else data
         except (TypeError, ValueError, msgspec.ValidationError) as error:
-            raise changed_default(record, min(changed)) from error
+            raise changed_default(record.name, min(changed)) from error
 
     def is_unnoticed(self, bind: Callable[[], object]) -> bool:
         """Return whether validators treat the built records like plain data that omits the fields.
@@ -137,7 +146,7 @@ class CallAdapter(Adapter):
                     continue
                 default = self._change(record, key)
                 if default and encode_value(part) != default.data:
-                    raise changed_default(record, key)
+                    raise changed_default(record.name, key)
 
     def _with_own_defaults(self, record: Record, data: Data, changed: dict[str, bytes]) -> object:
         """Build a record with this version's defaults, as far as they are exact."""
@@ -155,6 +164,8 @@ class CallAdapter(Adapter):
 
     def _change(self, record: Record, key: str) -> Default | None:
         """Return the other version's default of a field, or None if it has not changed."""
+        if (record.name, key) in self._attached:
+            return None
         if (record.kind, key) not in self._changes:
             find = self._recorded_change if key in self._written else self._change_in_signature
             self._changes[record.kind, key] = find(record, record.fields[key])

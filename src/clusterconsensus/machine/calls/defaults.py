@@ -4,7 +4,7 @@ A logged value arrives like a given one, which a record may convert, change or r
 logged only if the record that they give is exactly the record that the plain data gives. The
 exception is a value from a clock or from chance, which no member could compute again.
 
-Constants are recorded instead; ``recorded_defaults`` decides which defaults count as such.
+``logged_defaults`` attaches the values that stay omitted here, unless they are plain constants.
 
 The defaults of a method's own parameters are logged in its ``Signature`` instead.
 """

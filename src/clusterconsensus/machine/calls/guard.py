@@ -8,21 +8,26 @@ not fit quarantines the member (``Guard``). Older entries are checked at startup
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
-from functools import lru_cache
 from typing import Any
 
 import msgspec
 
+from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.codec.models import decode_as, encode_canonical
 from clusterconsensus.errors import ReplayError
 from clusterconsensus.levels import CHECKED_LEVEL, OMITTED_CONSTANTS_LEVEL
 from clusterconsensus.machine import base
 from clusterconsensus.machine.base import REJECTED, Machine, RejectedCallError
+from clusterconsensus.machine.calls.attachments import attach
 from clusterconsensus.machine.calls.defaults import with_defaults
 from clusterconsensus.machine.calls.legacy.unvalidated_calls import Suspect, UnvalidatedCalls
-from clusterconsensus.machine.calls.methods import Method, Signature
+from clusterconsensus.machine.calls.logged_defaults import TOO_LARGE, logged_defaults_of
+from clusterconsensus.machine.calls.methods import Arguments, Method, Signature
 from clusterconsensus.machine.calls.recorded_defaults import Defaults
+from clusterconsensus.machine.calls.restored_defaults import AttachedCall
+from clusterconsensus.machine.calls.signatures import logged_with
 from clusterconsensus.machine.fields import encode_default, layout_of
 from clusterconsensus.machine.snapshots.attributes import DECODE_ERRORS
 from clusterconsensus.machine.snapshots.clock_checks import hint_for
@@ -34,13 +39,13 @@ from clusterconsensus.util.printable import printable
 
 MAX_REASON_CHARACTERS = 500
 
-_DEFAULTS = "="
-"""Follows a method's name in the key of its ``Defaults``. They are not part of its signature, which
-a member of 0.9.0 would then take for that of another class."""
 
+def screen(state: Machine, codec: Codec, data: bytes, max_bytes: float = math.inf) -> bytes:
+    """Return what to submit for an encoded change: the call with its defaults, or its rejection.
 
-def screen(state: Machine, codec: Codec, data: bytes) -> bytes:
-    """Return what to log for an encoded change: the call with its defaults, or its rejection."""
+    Arguments:
+        max_bytes: The size above which a call gets no attachment.
+    """
     if type(state).apply is not Machine.apply:
         return data
     try:
@@ -49,11 +54,13 @@ def screen(state: Machine, codec: Codec, data: bytes) -> bytes:
         run = clean_context().run
         if method.takes_factories:  # these see the caller's context, because their value is logged
             data = with_defaults(method, codec, data, method.bind(state, args, named))
-            run(method.bind, state, *codec.decode_change(data)[1:])
         else:
             bound = run(method.bind, state, args, named)
             if method.takes_defaults:
-                return run(with_defaults, method, codec, data, bound)
+                data = run(with_defaults, method, codec, data, bound)
+        if method.takes_factories or logged_defaults_of(method).exist:
+            bound = run(method.bind, state, *codec.decode_change(data)[1:])
+            data = run(_with_attachment, method, codec, data, bound, max_bytes)
     except Exception as error:
         try:
             reason = printable(str(error), MAX_REASON_CHARACTERS)
@@ -64,6 +71,33 @@ def screen(state: Machine, codec: Codec, data: bytes) -> bytes:
     return data
 
 
+def _with_attachment(
+    method: Method, codec: Codec, data: bytes, bound: Arguments, max_bytes: float
+) -> bytes:
+    """Attach the defaults that a call still omits, or warn that they cannot be logged."""
+    defaults = logged_defaults_of(method)
+    if not defaults.exist:
+        return data
+    _, args, named = codec.decode_change(data)  # again, since validators may have changed it
+    attachment = defaults.collect(args, named, bound)
+    if not (attachment.fields or attachment.parameters):
+        return data
+    if type(codec) is not MsgpackCodec:
+        defaults.warn_of_all(attachment, "the member has a custom codec")
+        return data
+    attached = attach(data, attachment)
+    if len(attached) > max_bytes:
+        defaults.warn_of_all(attachment, TOO_LARGE)
+        return data
+    if defaults.has_hooks:
+        try:
+            AttachedCall(method, None, None, args, named, attachment).bind()
+        except Exception:  # in the log, this would stop every member
+            defaults.warn_of_all(attachment, "a hook of its record is not deterministic")
+            return data
+    return attached
+
+
 def objection(state: Machine, codec: Codec, data: bytes, signatures: bytes) -> str:
     """Return why a class would fail to apply another member's encoded call, or "" if it would not.
 
@@ -72,30 +106,10 @@ def objection(state: Machine, codec: Codec, data: bytes, signatures: bytes) -> s
     try:
         change = codec.decode_change(data)
         if is_call(change):
-            clean_context().run(base.resolve, state, change, *_signature(change, signatures))
+            clean_context().run(base.resolve, state, change, *logged_with(change, signatures))
     except Exception as error:
         return printable(str(error) or type(error).__name__, MAX_REASON_CHARACTERS)
     return ""
-
-
-def signatures_of(name: str, method: Method) -> list[tuple[str, bytes]]:
-    """Return the items that a method adds to the signatures of a group."""
-    items = [(name, method.encoded_signature), (name + _DEFAULTS, method.encoded_defaults)]
-    return [(key, data) for key, data in items if data]
-
-
-@lru_cache(maxsize=64)
-def _decode_signatures(data: bytes) -> dict[str, tuple[bytes, bytes]]:
-    items = msgspec.msgpack.decode(data, type=dict[str, bytes])
-    return {name: (each, items.get(name + _DEFAULTS, b"")) for name, each in items.items()}
-
-
-def _signature(change: Any, signatures: bytes) -> tuple[bytes, bytes]:
-    """Return the signature and the defaults that were logged with a call's group, or b""."""
-    match change:
-        case [str(name), _, _] if signatures:
-            return _decode_signatures(signatures).get(name, (b"", b""))
-    return b"", b""
 
 
 class Description(msgspec.Struct, frozen=True):
@@ -140,7 +154,7 @@ class Guard:
     def apply(self, change: Any, context: Context, signatures: bytes, *, verify: bool) -> Any:
         """Apply a change like ``Machine.apply``. Without ``verify``, skip it if it does not fit."""
         try:
-            method, bound = base.resolve(self._machine, change, *_signature(change, signatures))
+            method, bound = base.resolve(self._machine, change, *logged_with(change, signatures))
         except MemoryError:
             raise
         except Exception as error:
@@ -162,9 +176,9 @@ class Guard:
         if not is_call(change):
             return
         name, args, named = change
-        signature, defaults = _signature(change, signatures)
+        signature, defaults, attachment = logged_with(change, signatures)
         try:
-            method, _ = base.resolve(self._machine, change, signature, defaults)
+            method, _ = base.resolve(self._machine, change, signature, defaults, attachment)
         except Exception as error:
             if level < CHECKED_LEVEL and has_checksum:
                 return

@@ -12,7 +12,7 @@ import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy, deepcopy
 from types import GenericAlias
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -88,6 +88,15 @@ class DetailedSignature(Signature, frozen=True, array_like=True):
 decode_signature = msgspec.msgpack.Decoder(DetailedSignature).decode
 
 
+class Caller(NamedTuple):
+    """Another version of a method, which has received a call."""
+
+    signature: Signature
+    defaults: Defaults
+    attached: frozenset[tuple[str, str]] = frozenset()
+    """The records and keys whose recorded defaults do not matter, as the call has their values."""
+
+
 def _check_argument(name: str, sent: object, arrived: object) -> None:
     for difference in differences(sent, arrived, load_model):
         raise TypeError(difference.describe(name))
@@ -157,6 +166,9 @@ class Method:
         self._inspect_result()
         self._inspect_arguments()
         self._annotate_variadic(parameters)
+        self.optional_parameters = {
+            each.name: self._as_field(each) for each in parameters if each.default is not each.empty
+        }
         self._describe(parameters)
         self._positional_types = [self.annotations.get(name) for name in self.signature.positional]
         self._simple_counts = set()
@@ -206,6 +218,11 @@ class Method:
             elif parameter.kind is parameter.VAR_KEYWORD:
                 self.annotations[parameter.name] = GenericAlias(dict, (str, item))
 
+    def _as_field(self, parameter: inspect.Parameter) -> Field:
+        name = parameter.name
+        annotation = self.annotations.get(name, Any)
+        return Field(name, name, annotation, b"", plain_default=parameter.default)
+
     def _describe(self, parameters: list[inspect.Parameter]) -> None:
         """Build the signature and the recorded defaults, which are logged with the calls."""
         defaults = {each.name: encode_default(each.default) for each in parameters}
@@ -221,15 +238,16 @@ class Method:
         self._defaults, self.recorded_defaults = defaults_in(*self.annotations.values())
         for each in parameters:
             if each.default is not each.empty and each.name not in self.signature.defaults:
-                self._record_default(each, self.annotations.get(each.name, Any))
+                self._record_default(each)
         self.encoded_defaults = encode(self.recorded_defaults) if self.recorded_defaults else b""
         """The defaults that are logged beside the signature, which does not describe them."""
 
-    def _record_default(self, parameter: inspect.Parameter, annotation: Any) -> None:
+    def _record_default(self, parameter: inspect.Parameter) -> None:
         """Record a default if any version can pass it by name. A record's fields may change."""
-        default = default_of(Field("", "", annotation, b"", plain_default=parameter.default))
+        field = self.optional_parameters[parameter.name]
+        default = default_of(field)
         has_name = parameter.kind is not parameter.POSITIONAL_ONLY
-        if default.is_exact and has_name and not fields_in(annotation):
+        if default.is_exact and has_name and not fields_in(field.annotation):
             self.recorded_defaults.setdefault(_PARAMETERS, []).append((parameter.name, default))
 
     def _detailed_signature(self) -> Signature:
@@ -265,6 +283,22 @@ class Method:
                 bound.arguments[name] = convert(value, annotation)
         return bound
 
+    def by_name(self, bound: Arguments) -> inspect.BoundArguments:
+        """Return converted arguments by parameter name, with the defaults of omitted ones."""
+        arguments = self._python.bind(*bound[0], **bound[1])
+        arguments.apply_defaults()
+        return arguments
+
+    def given_values(
+        self, args: Sequence[object], named: Collection[str], bound: Arguments
+    ) -> dict[int | str, object]:
+        """Return the converted arguments of a call, by the index or name that it has used."""
+        positional = bound[0][1:]
+        by_name = dict(zip(self.signature.positional, positional, strict=False)) | dict(bound[1])
+        values: dict[int | str, object] = dict(enumerate(positional[: len(args)]))
+        values.update((name, by_name[name]) for name in named)
+        return values
+
     def check_unchanged(
         self, args: Sequence[Any], named: Mapping[str, Any], bound: Arguments
     ) -> None:
@@ -288,8 +322,7 @@ class Method:
 
     def bind_as(
         self,
-        written: Signature,
-        defaults: Defaults,
+        caller: Caller,
         machine: object,
         args: Sequence[Any],
         named: Mapping[str, Any],
@@ -299,12 +332,14 @@ class Method:
         Raises:
             TypeError, msgspec.ValidationError: the call would fail or change its meaning.
         """
+        written = caller.signature
         check_order(written, self.signature, len(args))
+        recorded = caller.defaults.get(_PARAMETERS, ())
         own = dict(self.recorded_defaults.get(_PARAMETERS, ()))
-        other = {key: old.data for key, old in defaults.get(_PARAMETERS, ()) if old != own.get(key)}
+        other = {key: old.data for key, old in recorded if old != own.get(key)}
         written = msgspec.structs.replace(written, defaults=written.defaults | other)
         named = {**named, **self.changed_defaults(written, args, named)}
-        adapter = self._adapter_for(written, defaults)
+        adapter = self._adapter_for(caller)
         bound = self._bind_plain(adapter, machine, args, named)
         adapter.check()
 
@@ -341,7 +376,7 @@ class Method:
         if changed := self.changed_defaults(written, args, named):
             raise TypeError(f"the default of {min(changed)!r} has changed")
         check_order(written, self.signature, len(args))
-        adapter = self._adapter_for(written, defaults)
+        adapter = self._adapter_for(Caller(written, defaults))
         self._bind_plain(adapter, None, args, named)
         adapter.check()
         if adapter.refusal:
@@ -356,12 +391,25 @@ class Method:
         written = decode_signature(signature)
         lost = lost_defaults(written.fields, written.arguments, self._taken, self._defaults)
         if lost:
-            self.bind_as(written, lost, None, args, named)
+            self.bind_as(Caller(written, lost), None, args, named)
 
-    def _adapter_for(self, written: Signature, defaults: Defaults) -> CallAdapter:
+    def value_adapter(self, caller: Caller) -> Adapter:
+        """Return an adapter for the complete values that another version has saved."""
+        return Adapter(self._writer_for(caller), *self.annotations.values())
+
+    def _adapter_for(self, caller: Caller) -> CallAdapter:
+        return CallAdapter(
+            self._writer_for(caller),
+            caller.defaults,
+            self._defaults,
+            *self.annotations.values(),
+            attached=caller.attached,
+        )
+
+    def _writer_for(self, caller: Caller) -> Writer:
+        written = caller.signature
         records = written.arguments if isinstance(written, DetailedSignature) else None
-        writer = Writer(written.fields, self.signature.fields, self._retired, records)
-        return CallAdapter(writer, defaults, self._defaults, *self.annotations.values())
+        return Writer(written.fields, self.signature.fields, self._retired, records)
 
     def _bind_plain(
         self, adapter: Adapter, machine: object, args: Sequence[Any], named: Mapping[str, Any]

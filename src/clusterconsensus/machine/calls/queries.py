@@ -54,8 +54,9 @@ def bind_query(machine: Machine, question: Any) -> Callable[[Machine], Any]:
         InvalidChangeError: the call is invalid, or the method is not a query.
     """
     try:
-        method, (args, named) = resolve(machine, question)
+        name, plain_args, plain_named = question  # a client must not send an attachment
+        method, (args, named) = resolve(machine, [name, plain_args, plain_named])
     except BIND_ERRORS as error:
         raise InvalidChangeError(f"invalid query of {type(machine).__name__}: {error}") from None
-    check_query(getattr(machine, question[0]))
+    check_query(getattr(machine, name))
     return functools.wraps(method.function)(lambda _: method.function(*args, **named))

@@ -1,8 +1,8 @@
-"""Decides whether the default of an omitted field is logged with its call, or recorded.
+"""Records the defaults of the version that received a call, once for each group of calls.
 
-A value that can differ between members is logged (``must_log``). Every other default is recorded
-for the version that received the call: in its ``Signature`` if that describes it fully, and
-otherwise in its ``Defaults``. A default that is neither logged nor known is recorded as unknown.
+A default is in the method's ``Signature`` if that describes it fully, and otherwise in its
+``Defaults``, perhaps as unknown. That suffices for plain constants. For other defaults, it serves
+only the calls that lack an attachment, such as those of earlier releases.
 """
 
 from __future__ import annotations

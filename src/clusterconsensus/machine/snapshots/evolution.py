@@ -150,7 +150,7 @@ class Adapter:
         if len(defaults) == 1 and omits_defaults(record.kind):
             return {key: _decode(defaults[0])}
         if defaults:
-            self._note(str(changed_default(record, key)))
+            self._note(str(changed_default(record.name, key)))
         return {}
 
     def _adapt_array(self, data: Sequence[Any], record: Record, slot: Slot) -> Any:
@@ -172,10 +172,10 @@ class Adapter:
         self._problem = self._problem or problem
 
 
-def changed_default(record: Record, key: str) -> TypeError:
+def changed_default(record: str, key: str) -> TypeError:
     """Return the error for an omitted field that cannot get the default of another version."""
     return TypeError(
-        f"the default of the field {record.name}.{key} has changed, and the other version's "
+        f"the default of the field {record}.{key} has changed, and the other version's "
         "cannot be used: follow the steps in docs/versions.md#changing-a-default"
     )
 

@@ -29,7 +29,10 @@ from clusterconsensus.consensus.sessions import (
 )
 from clusterconsensus.consensus.types import ITSELF, Incarnation, Role, member_id_of
 from clusterconsensus.machine.base import REJECTED, Machine, methods_of
-from clusterconsensus.machine.calls.guard import MAX_REASON_CHARACTERS, objection, signatures_of
+from clusterconsensus.machine.calls.attachments import call_key, decode_attachment, detach
+from clusterconsensus.machine.calls.guard import MAX_REASON_CHARACTERS, objection
+from clusterconsensus.machine.calls.logged_defaults import TOO_LARGE, logged_defaults_of
+from clusterconsensus.machine.calls.signatures import signatures_of, with_attachments
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.util.printable import printable
 
@@ -76,6 +79,10 @@ class DeployGate:
         self.is_active = self._machine is not None
         methods = {} if self._machine is None else methods_of(type(self._machine))
         self._signatures = {name: signatures_of(name, method) for name, method in methods.items()}
+        self._logged = {name: logged_defaults_of(method) for name, method in methods.items()}
+        self._has_attachments = type(self._codec) is MsgpackCodec and any(
+            defaults.exist for defaults in self._logged.values()
+        )
         self._queue: deque[Submission] = deque()
         self._queued_bytes = 0
         self._number = host.first_number
@@ -86,7 +93,11 @@ class DeployGate:
 
     def submit(self, master: Incarnation, attempt: int, group: Group) -> None:
         """Pass a group of this member to the master, which may be the local core."""
-        message = messages.Submit(attempt, group, self._sign(group))
+        if self._has_attachments:
+            group, signatures = self._sign_with_attachments(group)
+        else:
+            signatures = self._sign(group)
+        message = messages.Submit(attempt, group, signatures)
         if master == ITSELF:
             self._admit(ITSELF, message, self._host.enter)
         else:
@@ -104,6 +115,29 @@ class DeployGate:
         items = {key: data for name in names if name in own for key, data in own[name]}
         signatures = msgspec.msgpack.encode(items)
         return signatures if len(group.body) + len(signatures) <= self._max_bytes else b""
+
+    def _sign_with_attachments(self, group: Group) -> tuple[Group, bytes]:
+        """Return a group without the attachments of its calls, and signatures that hold them."""
+        calls: dict[int, bytes] = {}
+        attachments: dict[bytes, bytes] = {}
+        by_method: set[tuple[str, bytes]] = set()
+        for index, data in enumerate(_calls(group.body)):
+            call, attachment = detach(data)
+            if attachment:
+                change = self._codec.decode_change(call)
+                calls[index] = call
+                attachments[call_key(change)] = attachment
+                by_method.add((change[0], attachment))
+        if not calls:
+            return group, self._sign(group)
+        group = msgspec.structs.replace(group, body=_replaced(group.body, calls))
+        signatures = self._sign(group)
+        extended = with_attachments(signatures, attachments)
+        if len(group.body) + len(extended) <= self._max_bytes:
+            return group, extended
+        for name, attachment in sorted(by_method):
+            self._logged[name].warn_of_all(decode_attachment(attachment), TOO_LARGE)
+        return group, signatures
 
     # -- a voter's side
 

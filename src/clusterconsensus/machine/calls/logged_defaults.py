@@ -1,0 +1,237 @@
+"""Logs in full every default of a call that is not a plain constant.
+
+``defaults`` has already added the values that a record accepts like given ones. This module saves
+all others in an ``Attachment``. It reads them from the converted arguments, so it need not
+understand the code that has computed them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence, Set
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.codec.models import convert
+from clusterconsensus.codec.nesting import SETS, SIMPLE, is_flat
+from clusterconsensus.codec.records import (
+    is_array_like,
+    is_model,
+    is_root_model,
+    runs_own_code,
+    tag_of,
+)
+from clusterconsensus.machine.calls.attachments import (
+    Attachment,
+    OmittedFields,
+    Path,
+    Step,
+    parts_of,
+    value_of,
+)
+from clusterconsensus.machine.calls.methods import Arguments, Method
+from clusterconsensus.machine.calls.recorded_defaults import constant_of, default_of, rebuild
+from clusterconsensus.machine.calls.sameness import is_same, parts
+from clusterconsensus.machine.fields import Field, record_fields, record_types_in, types_in
+from clusterconsensus.machine.saved_values import SavedValue, Saver, save
+
+logger = logging.getLogger("clusterconsensus.machine")
+
+_UNKNOWN = object()
+"""Stands for the plain data of a value that a hook has built or moved."""
+
+TOO_LARGE = "that would exceed max_change_bytes"
+_NOT_SAVABLE = "a snapshot could not restore its value"
+
+
+class LoggedDefaults:
+    """The defaults of one method that its calls carry in full."""
+
+    def __init__(self, method: Method) -> None:
+        self._method = method
+        annotations = method.annotations.values()
+        self._recorded_types = types_in(*annotations, with_bounds=True)
+        self._fields: dict[type, list[Field]] = {}
+        self._parameters = {
+            field.name: save(field.plain_default, field.annotation)
+            for field in method.optional_parameters.values()
+            if not _is_described(method, field)
+        }
+        self._warned: set[str] = set()
+        kinds = record_types_in(*annotations)
+        self.exist = bool(self._parameters) or any(map(self.fields_of, kinds))
+        """Whether any call of the method can need an attachment."""
+        self.has_hooks = any(map(runs_own_code, kinds))
+        """Whether the application's code runs while the arguments are converted."""
+
+    def fields_of(self, kind: type) -> list[Field]:
+        """Return the fields of a record type whose defaults are logged."""
+        if kind not in self._fields:
+            is_recorded = kind in self._recorded_types
+            self._fields[kind] = [
+                field
+                for field in record_fields(kind) or ()
+                if field.has_default and not (is_recorded and _is_plain(field))
+            ]
+        return self._fields[kind]
+
+    def collect(
+        self, args: Sequence[object], named: Mapping[str, object], bound: Arguments
+    ) -> Attachment:
+        """Return the defaults that the plain arguments of a call have got in ``bound``."""
+        collector = _Collector(self)
+        for step, value in self._method.given_values(args, named, bound).items():
+            plain = args[step] if isinstance(step, int) else named[step]
+            try:
+                collector.visit(value, plain, (step,), is_below_hook=False)
+            except RecursionError:
+                self.warn(f"a field in argument {step}", "its records refer to each other")
+        given = {*self._method.signature.positional[: len(args)], *named}
+        parameters = {}
+        for name, saved in self._parameters.items():
+            if name in given:
+                continue
+            if saved is None:
+                self.warn(name, _NOT_SAVABLE)
+            else:
+                parameters[name] = saved
+        return Attachment(list(collector.found.values()), parameters)
+
+    def warn_of_all(self, attachment: Attachment, reason: str) -> None:
+        """Warn of each default of an attachment that cannot be logged."""
+        for omitted in attachment.fields:
+            for key in omitted.values:
+                self.warn(f"{omitted.record}.{key}", reason)
+        for name in attachment.parameters:
+            self.warn(name, reason)
+
+    def warn(self, name: str, reason: str) -> None:
+        """Warn once that the default of a field or parameter cannot be logged."""
+        if name not in self._warned:
+            self._warned.add(name)
+            logger.warning(
+                "the default of %s was not logged with a call of %s, because %s. Before you change "
+                "it, follow the steps in docs/versions.md#changing-a-default",
+                name,
+                self._method.function.__qualname__,
+                reason,
+            )
+
+
+@lru_cache(maxsize=1024)
+def logged_defaults_of(method: Method) -> LoggedDefaults:
+    """Return the defaults that the calls of a method carry in full."""
+    return LoggedDefaults(method)
+
+
+def _is_plain(field: Field) -> bool:
+    """Return whether a default is a constant or an empty container of its annotated type."""
+    if field.plain_default is msgspec.UNSET:
+        return True
+    if callable(field.factory) and not constant_of(field):
+        return False
+    default = default_of(field)
+    if not default.is_exact:
+        return False
+    value = rebuild(field, default.data)
+    if parts(value) or (isinstance(value, SETS) and value):
+        return False
+    with suppress(Exception):  # only pydantic understands some annotations
+        return is_same(convert(msgspec.msgpack.decode(default.data), field.annotation), value)
+    return type(value) in types_in(field.annotation)
+
+
+def _is_described(method: Method, parameter: Field) -> bool:
+    """Return whether the signature gives a parameter's default, or that is only a sentinel."""
+    value = parameter.plain_default
+    if type(value) in (*SIMPLE, object) or value is ... or value is msgspec.UNSET:
+        return True
+    return parameter.name in method.signature.defaults and _is_plain(parameter)
+
+
+class _Collector:
+    """A walk through the arguments of one call, beside their plain data."""
+
+    def __init__(self, defaults: LoggedDefaults) -> None:
+        self._defaults = defaults
+        self._saver = Saver()
+        self._seen: set[int] = set()
+        self.found: dict[tuple[object, ...], OmittedFields] = {}
+
+    def visit(self, value: object, plain: object, path: Path, *, is_below_hook: bool) -> None:
+        """Collect the logged defaults of all records in a value."""
+        if value is plain or is_flat(value) or id(value) in self._seen:
+            return
+        self._seen.add(id(value))
+        kind: type = type(value)
+        given = _plain_parts(kind, plain)
+        omitted: list[Field] = []
+        if record_fields(kind):
+            may_have_moved = is_below_hook and isinstance(path[-1], int)
+            if given and may_have_moved and not _holds_given_values(value, given):
+                given = None
+            omitted = self._omitted_fields(value, given)
+            self._add(value, omitted, path, is_in_data=given is not None)
+            is_below_hook = is_below_hook or runs_own_code(kind)
+        elif isinstance(value, SETS):
+            self._warn_of_members(value, given or {})
+        logged = {field.key for field in omitted}
+        for step, part in parts_of(value):
+            if type(part) not in SIMPLE and step not in logged:
+                data = given.get(step, _UNKNOWN) if given else _UNKNOWN
+                self.visit(part, data, (*path, step), is_below_hook=is_below_hook)
+
+    def _omitted_fields(self, record: Any, given: Mapping[Step, object] | None) -> list[Field]:
+        """Return the fields that may hold a logged default."""
+        fields = self._defaults.fields_of(type(record))
+        keys = set(given or ())
+        if is_model(type(record)):  # a validator may have added or removed keys
+            keys = record.model_fields_set if given is None else keys & record.model_fields_set
+        return [field for field in fields if field.key not in keys]
+
+    def _add(self, record: object, fields: list[Field], path: Path, *, is_in_data: bool) -> None:
+        name = type(record).__name__
+        values: dict[str, SavedValue] = {}
+        for field in fields:
+            saved = self._saver.save(field, value_of(record, field.name))
+            if saved is None:
+                self._defaults.warn(f"{name}.{field.name}", _NOT_SAVABLE)
+            else:
+                values[field.key] = saved
+        if values:
+            key = (name, is_in_data, *values.items())
+            omitted = self.found.setdefault(key, OmittedFields(name, values, [], is_in_data))
+            omitted.paths.append(path)
+
+    def _warn_of_members(self, members: Set[object], given: Mapping[Step, object]) -> None:
+        """Warn of the omitted fields of a set's records, to which no path leads."""
+        for kind in {type(member) for member in members}:
+            for field in self._defaults.fields_of(kind):
+                items = (_plain_parts(kind, item) or {} for item in given.values())
+                if any(field.key not in item for item in items):
+                    self._defaults.warn(f"{kind.__name__}.{field.name}", "its record is in a set")
+
+
+def _plain_parts(kind: type, plain: object) -> Mapping[Step, object] | None:
+    """Return the parts of a value's plain data by step, or None if the data has another shape."""
+    if is_root_model(kind):
+        return {"root": plain}
+    if isinstance(plain, dict):
+        return plain
+    if not isinstance(plain, list | tuple):
+        return None
+    fields = record_fields(kind)
+    if fields is None:
+        return dict(enumerate(plain))
+    if is_array_like(kind) or issubclass(kind, tuple):
+        keys = [*tag_of(kind), *(field.key for field in fields)]
+        return dict(zip(keys, plain, strict=False))
+    return None
+
+
+def _holds_given_values(record: object, given: Mapping[Step, object]) -> bool:
+    simple = [(key, part) for key, part in parts_of(record) if type(part) in SIMPLE]
+    return all(given[key] == part for key, part in simple if key in given)

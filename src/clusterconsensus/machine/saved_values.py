@@ -1,0 +1,107 @@
+"""Saves one default as a snapshot would, so that another version of the class can restore it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.codec.models import convert, decode_as, encode
+from clusterconsensus.codec.nesting import TEXTS
+from clusterconsensus.codec.records import is_record, is_root_model, values_of
+from clusterconsensus.machine.calls.sameness import encode_value
+from clusterconsensus.machine.fields import Field, types_in
+from clusterconsensus.machine.snapshots.corrections import (
+    Correction,
+    apply_corrections,
+    find_corrections,
+)
+
+Adapt = Callable[[object, Any], object]
+"""Takes plain data and its annotation, and gives its records the fields of this version."""
+
+_decode = msgspec.msgpack.Decoder().decode
+_decode_corrections = msgspec.msgpack.Decoder(list[Correction]).decode
+
+
+class SavedValue(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """An encoded value, with the corrections that make it exact."""
+
+    data: bytes
+    corrections: bytes = b""
+    type_name: str = ""
+    """The type to decode it as, if its annotation does not fit, as in ``note: str = None``."""
+
+    def load(self, annotation: Any, adapt: Adapt | None = None) -> object:
+        """Return a new copy of the value.
+
+        Raises:
+            Exception: it does not fit the annotation. Validators may raise anything.
+        """
+        kind = _type_named(self.type_name, annotation)
+        if adapt is None:
+            value = decode_as(self.data, kind)
+        else:
+            value = convert(adapt(_decode(self.data), kind), kind)
+        if not self.corrections:
+            return value
+        return apply_corrections(value, _decode_corrections(self.corrections), {})
+
+    def resembles(self, value: object) -> bool:
+        """Return whether a value is equal as plain data, apart from added and removed fields."""
+        with suppress(TypeError, ValueError, msgspec.MsgspecError):
+            return _resembles(_decode(self.data), value)
+        return False
+
+
+def save(value: object, annotation: Any) -> SavedValue | None:
+    """Save a value, or return None if it could not be restored exactly."""
+    for type_name in ("", type(value).__name__, "Any"):
+        with suppress(Exception):  # validators may raise anything
+            data = encode_value(value)
+            decoded = decode_as(data, _type_named(type_name, annotation))
+            corrections = list(find_corrections(value, decoded))
+            return SavedValue(data, encode(corrections) if corrections else b"", type_name)
+    return None
+
+
+class Saver:
+    """Saves the defaults of one call, whose records mostly have equal ones."""
+
+    def __init__(self) -> None:
+        self._latest: dict[int, tuple[object, SavedValue | None]] = {}
+
+    def save(self, field: Field, value: object) -> SavedValue | None:
+        """Like ``save``. The values must not change while this object is in use."""
+        if id(field) in self._latest:
+            latest, saved = self._latest[id(field)]
+            with suppress(Exception):  # the values differ, or cannot be compared
+                if value is latest or not any(find_corrections(value, latest)):
+                    return saved
+        saved = save(value, field.annotation)
+        self._latest[id(field)] = (value, saved)
+        return saved
+
+
+def _type_named(name: str, annotation: Any) -> Any:
+    """Look up a ``type_name``. Saved data must never cause an import."""
+    if not name:
+        return annotation
+    for kind in (*types_in(annotation), *TEXTS, Any):
+        if getattr(kind, "__name__", "") == name:
+            return kind
+    raise TypeError(f"the annotation lacks the type {name!r}")
+
+
+def _resembles(plain: object, value: object) -> bool:
+    kind: type = type(value)
+    if isinstance(plain, dict) and is_record(kind) and not is_root_model(kind):
+        fields = values_of(value)
+        return all(_resembles(plain[key], fields[key]) for key in plain if key in fields)
+    if isinstance(plain, dict) and isinstance(value, dict) and plain.keys() == value.keys():
+        return all(_resembles(plain[key], value[key]) for key in plain)
+    if isinstance(plain, list) and isinstance(value, list | tuple) and len(plain) == len(value):
+        return all(map(_resembles, plain, value))
+    return bool(plain == _decode(encode_value(value)))
