@@ -3,7 +3,7 @@
 from celery import Celery
 
 from clusterconsensus.celery import outages
-from clusterconsensus.celery.stores import get_store
+from clusterconsensus.celery.stores import access_for
 
 
 def application(**settings):
@@ -14,7 +14,7 @@ def application(**settings):
 
 def fail_next(monkeypatch, method, *errors, is_applied=False):
     """Make the next calls of one of the store's methods raise, and be repeated without a pause."""
-    real, remaining = getattr(get_store(), method), list(errors)
+    real, remaining = getattr(access_for(None).store, method), list(errors)
 
     def call(*args, **options):
         if not remaining:
@@ -23,5 +23,5 @@ def fail_next(monkeypatch, method, *errors, is_applied=False):
             real(*args, **options)
         raise remaining.pop(0)
 
-    monkeypatch.setitem(vars(get_store()), method, call)
+    monkeypatch.setitem(vars(access_for(None).store), method, call)
     monkeypatch.setattr(outages.waiting, "OUTAGE_RETRY_SECONDS", 0)

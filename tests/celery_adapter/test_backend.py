@@ -9,7 +9,7 @@ import celery
 import pytest
 from celery import exceptions, states
 
-from clusterconsensus.celery import backend as backend_module
+from clusterconsensus.celery import result_watch, time_limits
 from clusterconsensus.celery.result_watch import MAX_WATCHES, watch_values
 from clusterconsensus.errors import NoMasterError, OutcomeUnknownError, SettingsError
 from clusterconsensus.store import CompactedError, QuotaExceededError
@@ -110,8 +110,8 @@ def test_success_outlasts_an_outage_and_the_soft_time_limit(app, monkeypatch, is
 
 def test_hard_time_limit_in_an_outage_waits_for_a_late_success(app, monkeypatch):
     fail_next(monkeypatch, "get", NoMasterError())
-    monkeypatch.setattr(backend_module, "OUTAGE_RETRY_SECONDS", 0)
-    late = backend_module.LATE_RESULT_SECONDS
+    monkeypatch.setattr(time_limits, "OUTAGE_RETRY_SECONDS", 0)
+    late = time_limits.LATE_RESULT_SECONDS
     monkeypatch.setattr(time, "sleep", lambda s: s == late and app.backend.mark_as_done("a", 1))
     for id in "ab":
         app.backend.mark_as_failure(id, exceptions.TimeLimitExceeded(1))
@@ -257,7 +257,7 @@ def test_success_outlasts_the_time_limit_of_gevent(app, monkeypatch):
 
 
 def test_hard_time_limit_fails_a_started_task(app, monkeypatch):
-    monkeypatch.setattr(backend_module, "LATE_RESULT_SECONDS", 0)
+    monkeypatch.setattr(time_limits, "LATE_RESULT_SECONDS", 0)
     app.backend.mark_as_started("a")
     app.backend.mark_as_failure("a", exceptions.TimeLimitExceeded(1))
     assert app.AsyncResult("a").state == states.FAILURE
@@ -273,8 +273,8 @@ def waits(monkeypatch):
         raise TimeoutError
 
     waits = []
-    monkeypatch.setattr(backend_module, "Stream", lambda *_: Mock(next=wait))
-    monkeypatch.setattr(backend_module, "time", Mock(monotonic=lambda: 100 + sum(waits)))
+    monkeypatch.setattr(result_watch, "Stream", lambda *_: Mock(next=wait))
+    monkeypatch.setattr(result_watch, "time", Mock(monotonic=lambda: 100 + sum(waits)))
     return waits
 
 

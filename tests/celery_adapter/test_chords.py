@@ -7,8 +7,8 @@ import pytest
 from celery import exceptions, states
 from celery.app.task import Context
 
-from clusterconsensus.celery import backend, chords
-from clusterconsensus.celery.stores import get_store
+from clusterconsensus.celery import chord_callbacks, chords, time_limits
+from clusterconsensus.celery.stores import access_for
 from clusterconsensus.errors import NoMasterError, OutcomeUnknownError
 from clusterconsensus.store import QuotaExceededError, RequestTooLargeError
 from tests.celery_adapter.backend_support import application, fail_next
@@ -57,8 +57,8 @@ def raising(error, cause=None):
 @pytest.fixture
 def workers(store, monkeypatch):
     monkeypatch.setattr(chords, "TAKEOVER_SECONDS", 0)
-    monkeypatch.setattr(backend, "LATE_RESULT_SECONDS", 0)
-    monkeypatch.setattr(backend, "OUTAGE_RETRY_SECONDS", 0)
+    monkeypatch.setattr(time_limits, "LATE_RESULT_SECONDS", 0)
+    monkeypatch.setattr(chord_callbacks, "OUTAGE_RETRY_SECONDS", 0)
     with application(result_expires=60) as app:
         yield Workers(app)
     assert all(kv.key.startswith(b"celery/results/") for kv in store.range().kvs)
@@ -127,7 +127,7 @@ def test_chord_that_is_closed_and_opened_during_the_read_sends_nothing(workers, 
         workers.start(1)
         return found
 
-    store = get_store()
+    store = access_for(None).store
     real = store.range
     workers.start(1)
     with monkeypatch.context() as patch:
@@ -284,9 +284,9 @@ def test_chord_waits_for_its_lock_and_for_its_close(workers, monkeypatch):
         return lambda *arguments: raising(errors.pop())() if errors else method(*arguments)
 
     def fail_close():
-        monkeypatch.setattr(chords.Chord, "_change", failing_once(chords.Chord._change))
+        monkeypatch.setattr(chords.Chord, "_change_lease", failing_once(chords.Chord._change_lease))
 
-    lock = type(get_store().lock("any"))
+    lock = type(access_for(None).store.lock("any"))
     monkeypatch.setattr(lock, "acquire", failing_once(lock.acquire))
     monkeypatch.setattr("clusterconsensus.store.caller.waiting.OUTAGE_RETRY_SECONDS", 0)
     monkeypatch.setattr(chords, "time", None)  # only a takeover pauses
@@ -298,7 +298,7 @@ def test_chord_waits_for_its_lock_and_for_its_close(workers, monkeypatch):
 
 def test_broker_is_retried_with_a_pause_and_each_failure_is_logged(workers, monkeypatch, caplog):
     pauses = []
-    monkeypatch.setattr(backend, "time", SimpleNamespace(sleep=pauses.append))
+    monkeypatch.setattr(chord_callbacks, "time", SimpleNamespace(sleep=pauses.append))
     workers.start(1)
     workers.before_send = [raising(exceptions.OperationalError("down")), raising(TypeError("bad"))]
     workers.finish(0)

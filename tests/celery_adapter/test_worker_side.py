@@ -13,7 +13,7 @@ from celery.worker import state
 from kombu import Exchange, Queue, uuid
 
 from clusterconsensus import NoMasterError
-from clusterconsensus.celery import backend, exchanges, result_watch, stores
+from clusterconsensus.celery import exchanges, result_watch, stores, time_limits
 from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS
 from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.store.wire import Events
@@ -100,7 +100,7 @@ def test_success_with_acks_late_is_stored_before_its_chord_is_closed(store):
 
 
 def test_hard_time_limit_without_an_outage_is_stored_without_a_pause(store, monkeypatch):
-    monkeypatch.setattr(backend, "time", clock := Mock(monotonic=lambda: 100))
+    monkeypatch.setattr(time_limits, "time", clock := Mock(monotonic=lambda: 100))
     app = backend_support.application()
     app.backend.mark_as_failure("id", exceptions.TimeLimitExceeded(1))
     assert (app.backend.get_state("id"), clock.sleep.called) == (states.FAILURE, False)
@@ -112,7 +112,7 @@ def test_hard_time_limit_without_an_outage_is_stored_without_a_pause(store, monk
 def test_delayed_hard_time_limit_kills_only_the_process_of_the_running_try(
     store, monkeypatch, started, has_hub, is_killed
 ):
-    monkeypatch.setattr(backend, "time", Mock(monotonic=lambda: 0, time=lambda: 100))
+    monkeypatch.setattr(time_limits, "time", Mock(monotonic=lambda: 0, time=lambda: 100))
     consumer, id = Mock(hub=has_hub), uuid()
     requests = [
         Mock(id=id, time_start=1, worker_pid="of an earlier try"),

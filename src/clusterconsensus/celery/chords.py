@@ -5,92 +5,169 @@ have its id in their names. So one change renews or removes them all, a part tha
 the end writes nothing, and a chord that is applied again under the same id starts empty.
 """
 
+import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from dataclasses import dataclass
+from typing import TypeAlias, cast
 
-from clusterconsensus.celery.stores import get_store, request
+from clusterconsensus.celery.outages import BlockingStore, call_store
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store import KeyValue, LeaseNotFoundError
 from clusterconsensus.store.model.layout import end_of_directory, written_in
-from clusterconsensus.store.model.operations import Put, Range, RenewLease, RevokeLease
+from clusterconsensus.store.model.operations import Put, Range, RangeResult, RenewLease, RevokeLease
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 
-COLLECTING, SENDING = b"collecting", b"sending"
-"""The values of a head."""
+# The values of a head.
+COLLECTING = b"collecting"
+SENDING = b"sending"
+
+# The names of the other keys. A task's id follows a slash.
+SIZE = "size"
+SHAPE = "shape"
+ADDED = "added/"
+PARTS = "parts/"
 
 TAKEOVER_SECONDS = 5.0
 """The time in which a sender that has lost its lock in an outage can still close the chord."""
+
+Shape: TypeAlias = Sequence["str | Shape"]
+"""The ids of a chord's parts, with a list for each nested group."""
+
+
+@dataclass(frozen=True)
+class Header:
+    """The parts of a complete chord."""
+
+    outcomes: dict[str, bytes]
+    """The encoded outcome for each task id, oldest first."""
+    shape: Shape | None
+    """None unless the header has nested groups."""
 
 
 class Chord:
     """The keys of one chord. Every method is idempotent, and only ``open`` affects a closed one."""
 
-    def __init__(self, key: bytes) -> None:
-        self._store, self._key = get_store(), key
+    def __init__(self, store: BlockingStore, head_key: bytes) -> None:
+        self.store = store
+        self._head_key = head_key
+
+    # -- collecting
 
     def open(self, ttl: float) -> None:
         """Start to collect parts. The chord expires if none is recorded for ``ttl`` seconds."""
-        while (head := self._store.entry(self._key)) is None or head.value == SENDING:
+        while True:
+            head = self.store.entry(self._head_key)
+            if head is not None and head.value != SENDING:
+                return
             revision = head.mod_revision if head else 0
-            self._store.put_if(self._key, COLLECTING, revision=revision, ttl=ttl)
+            self.store.put_if(self._head_key, COLLECTING, revision=revision, ttl=ttl)
 
-    def record(self, name: str, value: bytes = b"") -> KeyValue | None:
-        """Keep the first value for a name. Return the head if all parts have now been recorded.
+    def record_size(self, size: int) -> None:
+        """Record the number of parts in the header."""
+        self._record(SIZE, b"%d" % size)
 
-        The chord expects as many names below ``parts/`` as the value of ``size`` says, and one more
-        for each name below ``added/``.
-        """
-        if (head := self._store.entry(self._key)) is None:
+    def record_shape(self, shape: Shape) -> None:
+        """Record how the callback's argument is nested."""
+        self._record(SHAPE, json.dumps(shape).encode())
+
+    def expect_part(self, task_id: str) -> None:
+        """Wait for a part in addition to those of the header."""
+        self._record(f"{ADDED}{task_id}", b"")
+
+    def record_part(self, task_id: str, outcome: bytes) -> KeyValue | None:
+        """Keep the first outcome of a part. Return the head if the chord is now complete."""
+        return self._record(f"{PARTS}{task_id}", outcome)
+
+    def _record(self, name: str, value: bytes) -> KeyValue | None:
+        """Keep the first value for a name. Return the head if the chord is now complete."""
+        head = self.store.entry(self._head_key)
+        if head is None:
             return None
-        key, counted = _key(head, name), (_key(head, "parts/"), _key(head, "added/"))
-        reads = [Range(each, end_of_directory(each), count_only=True) for each in counted]
-        reads.append(Range(_key(head, "size")))
+        key = _key_below(head, name)
+        put = Put(key, value, head.lease)
+        reads = _progress_reads(head)
         try:
-            put = Put(key, value, head.lease)
-            done: Any = self._store.transaction([written_in(key, 0)], [put, *reads], reads)
+            done = self.store.transaction([written_in(key, 0)], [put, *reads], reads)
         except LeaseNotFoundError:
             return None
-        self._change(RenewLease(head.lease))
-        *_, parts, added, size = done.responses
-        return head if size.kvs and parts.count >= int(size.kvs[0].value) + added.count else None
+        self._change_lease(RenewLease(head.lease))
+        progress = cast(Sequence[RangeResult], done.responses[-len(reads) :])
+        return head if _is_complete(progress) else None
 
-    def finish(self, head: KeyValue, send: Callable[..., Any], on_sent: Callable[[], Any]) -> None:
-        """Pass all that was recorded to ``send`` and close the chord, unless another worker does.
+    # -- sending
+
+    def finish(
+        self, head: KeyValue, send: Callable[[Header], None], on_sent: Callable[[], object]
+    ) -> None:
+        """Pass the header to ``send`` and close the chord, unless another worker does.
 
         A worker that finds another one sending must wait: if it acknowledged its message and the
         sender died, no message would be left to send the callback.
         """
-        lock = self._store.lock(self._key)
-        request(lock.acquire, is_patient=True)
+        store = self.store
+        lock = store.lock(self._head_key)
+        call_store(store, lock.acquire, waits_for_store=True)
         try:
-            if recorded := request(lambda: self._begin_sending(head), is_patient=True):
-                send(recorded)
+            header = call_store(store, lambda: self._begin_sending(head), waits_for_store=True)
+            if header is not None:
+                send(header)
+                close = RevokeLease(head.lease)
                 try:
                     on_sent()
                 finally:
-                    request(lambda: self._change(RevokeLease(head.lease)), is_patient=True)
+                    call_store(store, lambda: self._change_lease(close), waits_for_store=True)
         finally:
             with suppress(ConsensusError):  # the lock then expires
                 lock.release()
 
-    def _begin_sending(self, complete: KeyValue) -> dict[str, bytes] | None:
-        """Mark the head, and return the records, oldest first. Return None if it was closed."""
-        prefix = _key(complete, "")
-        while (head := self._store.entry(self._key)) and head.lease == complete.lease:
+    def _begin_sending(self, complete_head: KeyValue) -> Header | None:
+        """Mark the head, and return the header. Return None if the chord was closed."""
+        while True:
+            head = self.store.entry(self._head_key)
+            if head is None or head.lease != complete_head.lease:
+                return None
             if head.value == SENDING:
                 time.sleep(TAKEOVER_SECONDS)
-            kvs = sorted(self._store.range(prefix).kvs, key=lambda kv: kv.create_revision)
-            mark = Put(self._key, SENDING, head.lease)
-            if self._store.transaction([written_in(head.key, head.mod_revision)], [mark]).succeeded:
-                return {kv.key.removeprefix(prefix).decode(): kv.value for kv in kvs}
-        return None
+            header = self._read_header(head)
+            is_unchanged = written_in(head.key, head.mod_revision)
+            mark = Put(head.key, SENDING, head.lease)
+            if self.store.transaction([is_unchanged], [mark]).succeeded:
+                return header
 
-    def _change(self, change: RenewLease | RevokeLease) -> None:
+    def _read_header(self, head: KeyValue) -> Header:
+        prefix = _key_below(head, "")
+        outcomes = {}
+        shape = None
+        for entry in sorted(self.store.range(prefix).kvs, key=lambda kv: kv.create_revision):
+            name = entry.key.removeprefix(prefix).decode()
+            if name.startswith(PARTS):
+                outcomes[name.removeprefix(PARTS)] = entry.value
+            elif name == SHAPE:
+                shape = json.loads(entry.value)
+        return Header(outcomes, shape)
+
+    def _change_lease(self, change: RenewLease | RevokeLease) -> None:
         with suppress(LeaseNotFoundError):
-            bridge_of(self._store).call(lambda: wrapped(self._store).change(change))
+            bridge_of(self.store).call(lambda: wrapped(self.store).change(change))
 
 
-def _key(head: KeyValue, name: str) -> bytes:
+def _key_below(head: KeyValue, name: str) -> bytes:
     return head.key + f"/{head.lease:x}/{name}".encode()
+
+
+def _progress_reads(head: KeyValue) -> list[Range]:
+    """Return the reads whose results ``_is_complete`` needs."""
+    parts = _key_below(head, PARTS)
+    added = _key_below(head, ADDED)
+    return [
+        Range(parts, end_of_directory(parts), count_only=True),
+        Range(added, end_of_directory(added), count_only=True),
+        Range(_key_below(head, SIZE)),
+    ]
+
+
+def _is_complete(progress: Sequence[RangeResult]) -> bool:
+    parts, added, size = progress
+    return bool(size.kvs) and parts.count >= int(size.kvs[0].value) + added.count

@@ -1,37 +1,103 @@
-"""Reads and watches the keys of any number of results, in the store's event loop."""
+"""Reads the keys of any number of results, and waits for their new values."""
 
 import asyncio
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
+import math
+import time
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable
+from contextlib import aclosing, closing, suppress
+from functools import partial
 
+from celery import exceptions
+
+from clusterconsensus.celery.backend_calls import read_store
+from clusterconsensus.celery.outages import BlockingStore
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store import BaseStore, CompactedError, Event, KeyValue, Range
+from clusterconsensus.store.caller.arguments import ATTEMPT_SECONDS
 from clusterconsensus.store.caller.waiting import RETRY_SECONDS, is_transient
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
+from clusterconsensus.store.model.operations import RangeResult
+from clusterconsensus.sync.stream import Stream
+from clusterconsensus.sync.wrapper import any_bridge_of, wrapped
 
 MAX_WATCHES = 32
 """More keys share one watch of their range, which also receives the results of other tasks."""
 
 
+# -- in the caller's thread
+
+
+def wait_for_values(
+    store: BlockingStore,
+    keys: list[bytes],
+    *,
+    timeout: float | None,
+    interval: float,
+    on_interval: Callable[[], object] | None,
+    max_intervals: float,
+) -> Generator[KeyValue]:
+    """Yield each value of the keys, and call ``on_interval`` every ``interval`` seconds.
+
+    Raises:
+        celery.exceptions.TimeoutError: the caller wanted a further value after ``timeout`` seconds.
+    """
+    began = time.monotonic()
+    deadline = math.inf if timeout is None else began + timeout
+    interval_end = began + interval
+    intervals = 0
+    wait_seconds = ATTEMPT_SECONDS  # the first read has this long, even with a timeout of 0
+    stream = Stream(any_bridge_of(store), lambda: watch_values(wrapped(store), keys))
+    with closing(stream):
+        while intervals < max_intervals:
+            try:
+                entries = read_store(store, partial(stream.next, wait_seconds))
+            except TimeoutError:
+                entries = []
+            yield from entries
+            if time.monotonic() >= deadline:
+                raise exceptions.TimeoutError("The operation timed out.")
+            if time.monotonic() >= interval_end:
+                if on_interval:
+                    with suppress(exceptions.BackendGetMetaError):  # it reads the parents
+                        on_interval()
+                interval_end = time.monotonic() + interval
+                intervals += 1
+            wait_seconds = max(0, min(deadline, interval_end) - time.monotonic())
+
+
+# -- in the store's event loop
+
+
+async def read_keys(store: BaseStore, keys: list[bytes]) -> list[RangeResult]:
+    """Return a result for each key. Each page of keys is one linearizable read."""
+    results = []
+    for start in range(0, len(keys), MAX_OPERATIONS):
+        page = keys[start : start + MAX_OPERATIONS]
+        results += await store.ask_all([Range(key) for key in page])
+    return results
+
+
 async def watch_values(store: BaseStore, keys: list[bytes]) -> AsyncGenerator[list[KeyValue]]:
     """Yield the keys that exist, and then their new values, also across outages."""
-    revisions = dict.fromkeys(keys, 0)
+    seen_revisions = dict.fromkeys(keys, 0)
 
-    def unseen(kvs: list[KeyValue]) -> list[KeyValue]:
-        kvs = [kv for kv in kvs if kv.key in revisions and kv.mod_revision > revisions[kv.key]]
-        revisions.update((kv.key, kv.mod_revision) for kv in kvs)
-        return kvs
+    def take_unseen(entries: Iterable[KeyValue]) -> list[KeyValue]:
+        unseen = []
+        for entry in entries:
+            if entry.key in seen_revisions and entry.mod_revision > seen_revisions[entry.key]:
+                seen_revisions[entry.key] = entry.mod_revision
+                unseen.append(entry)
+        return unseen
 
     while True:
         try:
-            found = []
-            for start in range(0, len(keys), MAX_OPERATIONS):
-                found += await store.ask_all(list(map(Range, keys[start : start + MAX_OPERATIONS])))
-            yield unseen([kv for each in found for kv in each.kvs])
-            async with aclosing(_events(store, keys, found[0].revision + 1)) as stream:
+            results = await read_keys(store, keys)
+            yield take_unseen(entry for result in results for entry in result.kvs)
+            async with aclosing(_events(store, keys, results[0].revision + 1)) as stream:
                 async for events in stream:
-                    if kvs := unseen([event.kv for event in events if not event.deleted]):
-                        yield kvs
+                    entries = take_unseen(event.kv for event in events if not event.deleted)
+                    if entries:
+                        yield entries
         except ConsensusError as error:
             if not (is_transient(error) or isinstance(error, CompactedError)):
                 raise

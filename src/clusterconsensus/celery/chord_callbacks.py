@@ -1,0 +1,71 @@
+"""Builds the argument of a chord's callback from the outcomes of its parts, and sends it."""
+
+import math
+import time
+from collections.abc import Iterable
+
+from celery import states
+from celery.backends.base import Backend
+from celery.canvas import Signature
+from celery.exceptions import ChordError, SoftTimeLimitExceeded
+from celery.result import ResultBase, ResultSet
+
+from clusterconsensus.celery.chords import Header, Shape
+from clusterconsensus.celery.outages import logger
+from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS
+from clusterconsensus.store.model.keys import encoded
+
+
+def shape_of(results: Iterable[ResultBase]) -> Shape:
+    """Return the ids of a header's results, with a list for each nested group."""
+    return [shape_of(each) if isinstance(each, ResultSet) else each.id for each in results]
+
+
+def encode_outcome(backend: Backend, index: int | None, state: str, result: object) -> bytes:
+    """Return the value that a chord keeps for the part at ``index`` of its header."""
+    return encoded(backend.encode([index, state, backend.encode_result(result, state)]))
+
+
+def send_or_fail_callback(backend: Backend, callback: Signature, header: Header) -> None:
+    """Send the callback. If a part or the send has failed, call its error handlers and fail it."""
+    try:
+        _send_callback(backend, callback, _callback_argument(backend, header))
+    except SoftTimeLimitExceeded:
+        raise
+    except Exception as error:
+        logger.exception("the chord of the callback %r failed", callback.id)
+        is_of_part = isinstance(error, ChordError)
+        failure = error if is_of_part else ChordError(f"failed to send: {error!r}")
+        backend.chord_error_from_stack(callback, failure)
+
+
+def _callback_argument(backend: Backend, header: Header) -> list[object]:
+    """Return the results of the parts, or raise ``ChordError`` for the first one to fail."""
+    results: dict[str, object] = {}
+    positions: dict[str, float] = {}
+    for task_id, outcome in header.outcomes.items():
+        index, state, result = backend.decode(outcome)
+        if state in states.PROPAGATE_STATES:
+            cause = backend.exception_to_python(result)
+            # Applications take the id from this text, which all backends share.
+            raise ChordError(f"Dependency {task_id} raised {cause!r}") from cause
+        results[task_id] = result
+        positions[task_id] = math.inf if index is None else index
+    return _arrange(results, header.shape or sorted(results, key=positions.__getitem__))
+
+
+def _arrange(results: dict[str, object], shape: Shape) -> list[object]:
+    return [results[each] if isinstance(each, str) else _arrange(results, each) for each in shape]
+
+
+def _send_callback(backend: Backend, callback: Signature, argument: list[object]) -> None:
+    """Send a callback, however long the broker is unavailable."""
+    while True:
+        try:
+            callback.delay(argument)
+            return
+        except Exception as error:
+            if not backend.exception_safe_to_retry(error):
+                raise
+            logger.warning("failed to send the callback %r, retrying: %s", callback.id, error)
+        time.sleep(OUTAGE_RETRY_SECONDS)
