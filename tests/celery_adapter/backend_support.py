@@ -6,8 +6,8 @@ from clusterconsensus.celery import outages
 from clusterconsensus.celery.stores import access_for
 
 
-def application(**settings):
-    app = Celery(broker="memory://", backend="clusterconsensus://", set_as_current=False, fixups=[])
+def application(url="clusterconsensus://", **settings):
+    app = Celery(broker="memory://", backend=url, set_as_current=False, fixups=[])
     app.conf.update(settings)
     return app
 

@@ -13,6 +13,8 @@ from clusterconsensus.celery import result_watch, time_limits
 from clusterconsensus.celery.result_watch import MAX_WATCHES, watch_values
 from clusterconsensus.errors import NoMasterError, OutcomeUnknownError, SettingsError
 from clusterconsensus.store import CompactedError, QuotaExceededError
+from clusterconsensus.store.model.limits import MAX_OPERATIONS
+from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import TemporaryStore
 from tests.celery_adapter.backend_support import application, fail_next
 from tests.error_table import example
@@ -95,6 +97,7 @@ def test_first_success_is_final(app):
     app.backend.mark_as_failure("a", KeyError())
     app.backend.mark_as_done("a", 1)
     app.backend.mark_as_started("a")
+    app.backend.store_result("a", {"percent": 10}, None)  # ``update_state`` without a state
     app.backend.mark_as_failure("a", KeyError())
     app.backend.mark_as_done("a", 2)
     assert app.AsyncResult("a").result == 1
@@ -294,3 +297,22 @@ def test_get_calls_back_once_per_interval_until_its_timeout(app, waits, options)
 def test_wait_without_a_timeout_ends_after_its_iterations(app, waits):
     assert list(app.backend.get_many(["a"], max_iterations=3)) == []
     assert waits == [0, 0.5, 0.5, 0.5]
+
+
+def test_mget_reads_pages_and_keeps_the_order_of_its_keys(app, store):
+    ids = [str(number) for number in range(2 * MAX_OPERATIONS + 1)]
+    stored = {ids[0], ids[MAX_OPERATIONS - 1], ids[MAX_OPERATIONS], ids[-1]}
+    for id in stored:
+        app.backend.mark_as_done(id, id)
+    reads = wrapped(store).ask_all = Mock(wraps=wrapped(store).ask_all)
+    values = app.backend.mget(map(app.backend.get_key_for_task, ids * 2))
+    results = [value and app.backend.decode_result(value)["result"] for value in values]
+    assert results == [id if id in stored else None for id in ids * 2]
+    assert app.backend.mget([]) == []
+    assert reads.call_count == 3
+
+
+def test_mget_fails_in_an_outage(app, store):
+    wrapped(store).ask_all = Mock(side_effect=NoMasterError("no master"))
+    with pytest.raises(exceptions.BackendGetMetaError, match="no master"):
+        app.backend.mget(["a"])

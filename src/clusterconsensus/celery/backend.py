@@ -19,7 +19,9 @@ from clusterconsensus.celery.backend_calls import read_store, write_store
 from clusterconsensus.celery.chords import Chord
 from clusterconsensus.celery.outages import BlockingStore, logger
 from clusterconsensus.celery.stores import access_for
+from clusterconsensus.celery.urls import is_store_url, without_password
 from clusterconsensus.errors import ConsensusError
+from clusterconsensus.kombu_alias import SCHEME
 from clusterconsensus.store import QuotaExceededError
 from clusterconsensus.store.caller.waiting import is_transient
 from clusterconsensus.store.model.keys import Text, encoded
@@ -62,7 +64,20 @@ class Backend(KeyValueStoreBackend):
 
     def __init__(self, app: Celery, *args: object, **kwargs: object) -> None:
         super().__init__(app, *args, **kwargs)
-        self._access = access_for(None)
+        # With an alias for this class, the URL can be that of another server.
+        self._access = access_for(self.url if is_store_url(self.url) else None)
+
+    def __reduce__(
+        self, args: tuple[object, ...] = (), kwargs: dict[str, object] | None = None
+    ) -> Any:
+        """Keep the URL, so that an unpickled result is read from the same store and namespace."""
+        own_arguments = {"url": self.url, "expires": self.expires}
+        return super().__reduce__(args, own_arguments | (kwargs or {}))
+
+    def as_uri(self, include_password: bool = False) -> str:
+        """Return the backend's URL, with its addresses and its namespace."""
+        url: str = self.url or f"{SCHEME}://"
+        return url if include_password else without_password(url)
 
     # -- keys
 
@@ -73,12 +88,16 @@ class Backend(KeyValueStoreBackend):
         store = self._access.store
         return read_store(store, lambda: store.get(self._store_key(key)))
 
+    def mget(self, keys: Iterable[Text]) -> list[bytes | None]:
+        """Return the value of each key, or None. Each page of 128 keys is one read."""
+        return result_watch.read_values(self._access.store, [self._store_key(key) for key in keys])
+
     def set(self, key: Text, value: Text) -> None:
         """Write a key that expires. A task's success is never overwritten."""
         store = self._access.store
         store_key = self._store_key(key)
         write = _state_write.get()
-        if write is None or not write.state:
+        if write is None:
             write_store(store, lambda: store.put(store_key, value, ttl=self._result_ttl(None)))
             return
         put = partial(self._put_state, store, store_key, encoded(value), write)
