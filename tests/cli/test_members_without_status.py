@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 from clusterconsensus.admin import Admin
-from clusterconsensus.cli.exit_status import CHECK_OPTIONS, RUN_STATUS, explain
 from clusterconsensus.cli.main import main
+from clusterconsensus.command_line.exit_status import CHECK_OPTIONS, RUN_STATUS, explain
 from clusterconsensus.errors import OverloadedError, RemovedError
 from clusterconsensus.store import Store
 from tests.harness.ports import Ports

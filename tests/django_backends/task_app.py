@@ -11,7 +11,7 @@ from django.conf import LazySettings, settings
 from django.core.management import call_command
 from django.test import override_settings
 
-from clusterconsensus.jobs.tasks.steps import drive
+from clusterconsensus.jobs.tasks.store_calls import drive
 from clusterconsensus.store import Entry
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from clusterconsensus.testing import BlockingTemporaryStore

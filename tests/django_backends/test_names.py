@@ -8,7 +8,7 @@ from django.test import override_settings
 
 from clusterconsensus.django.cache import Cache
 from clusterconsensus.django.sessions import SessionStore
-from clusterconsensus.jobs.tasks.steps import drive
+from clusterconsensus.jobs.tasks.store_calls import drive
 from tests.django_backends import task_app
 from tests.django_backends.project import BACKEND, project
 from tests.django_backends.task_app import MODULE, backend, refreshed

@@ -9,9 +9,8 @@ import clusterconsensus.django
 PUBLIC = {f"clusterconsensus{name}" for name in ("", ".store", ".sync", ".jobs")}
 SHARED = {
     "clusterconsensus_worker.py": {
-        "cli.exit_status",  # both workers have the same exit statuses and options
-        "cli.parsers",
-        "cli.parsers.worker",
+        "command_line.exit_status",  # both workers have the same exit statuses and options
+        "command_line",
         "jobs.worker",
         "jobs.worker.process",
         "jobs.worker.threads_child",
@@ -23,24 +22,32 @@ SHARED = {
     # The task backend is an adapter of ``jobs.tasks``.
     "backend.py": {
         "jobs.tasks.records",
-        "jobs.tasks.steps",
+        "jobs.tasks.store_calls",
         "jobs.tasks.task",
         "store.model.tickets",
+        "store.task_record",
     },
     "options.py": {"jobs.tasks"},
-    "results.py": {"jobs.tasks.records"},
-    "records.py": {"jobs.tasks", "jobs.tasks.execution", "jobs.tasks.records", "jobs.tasks.steps"},
+    "results.py": {"jobs.tasks.records", "store.task_record"},
+    "records.py": {
+        "jobs.tasks",
+        "jobs.tasks.execution",
+        "jobs.tasks.store_calls",
+        "store.task_record",
+    },
     "execution.py": {
         "jobs.running_job",  # to name the thread of an async task
         "jobs.orphaned_claims",  # to fail the task of a process that has died
         "jobs.tasks",
         "jobs.tasks.execution",
         "jobs.tasks.records",
-        "jobs.tasks.steps",
+        "jobs.tasks.store_calls",
+        "store.model.tickets",
+        "store.task_record",
         "store.recipes.queue",  # the tasks of a queue have their own backoff
     },
     # They also have their own time limit, and fail when their process has died.
-    "limits.py": {"jobs.running_job", "jobs.orphaned_claims", "jobs.runner", "jobs.tasks.records"},
+    "limits.py": {"jobs.running_job", "jobs.orphaned_claims", "jobs.runner", "store.model.tickets"},
     "schedules.py": {
         "jobs.delegated_ticks",  # to find a tick whose runner has died
         "store.recipes.timetable",  # to check a cron rule without a store

@@ -12,7 +12,7 @@ from clusterconsensus import (
     SessionExpiredError,
 )
 from clusterconsensus.jobs import orphaned_claims
-from clusterconsensus.jobs.tasks.steps import drive
+from clusterconsensus.jobs.tasks.store_calls import drive
 from clusterconsensus.store import QuotaExceededError, UnsupportedOperationError
 from clusterconsensus.store.model.atomic_operations import Finish, Reject
 from clusterconsensus.sync.wrapper import wrapped

@@ -11,7 +11,7 @@ from django.core.management import CommandError
 from django.test import override_settings
 
 from clusterconsensus import OutcomeUnknownError
-from clusterconsensus.jobs.tasks.steps import drive
+from clusterconsensus.jobs.tasks.store_calls import drive
 from clusterconsensus.store.model.operations import SetQuota
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from tests.django_backends import task_app

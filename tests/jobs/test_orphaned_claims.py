@@ -143,11 +143,11 @@ async def test_thread_that_outlasts_its_limit_keeps_the_process_busy(cluster, jo
     with pytest.raises(TimeoutError):
         await executor.perform(None, Mock())
     ready = await started(executor.until_ready())
-    assert (ready.done(), job.attempt, inner.until_ready.called) == (False, attempt, False)
+    assert (ready.done(), job.running_job, inner.until_ready.called) == (False, attempt, False)
     inner.is_running = False
     await ready
     executor.close()
-    assert (job.attempt, inner.until_ready.called, inner.close.called) == (None, True, True)
+    assert (job.running_job, inner.until_ready.called, inner.close.called) == (None, True, True)
     assert caplog.messages == ["the job is still running, so its process takes no other job"]
 
 
@@ -159,4 +159,4 @@ async def test_job_that_fails_before_its_limit_leaves_its_process_usable(cluster
     attempt_of().announce()
     with pytest.raises(KeyError):
         await ProcessExecutor(inner, job, "queue", lambda work: None).perform(None, Mock())
-    assert (job.attempt, job.final_report) == (None, None)
+    assert (job.running_job, job.final_report) == (None, None)

@@ -27,7 +27,7 @@ def process(tmp_path, monkeypatch):
         job = process_job.ProcessJob(
             Permit(locks.fileno()),
             runs_schedules=False,
-            report=lambda: job.reports.append(job.attempt and job.ends_at),
+            report=lambda: job.reports.append(job.running_job and job.ends_at),
             has_descendants=lambda: job.descendants > 0,
         )
         job.reports, job.descendants = [], 0
@@ -134,7 +134,7 @@ async def test_lost_entry_ends_only_a_process_with_descendants_that_must_stop(
     await jobs.queue("q", ttl=2, time_limit=60, stop_at_limit=stops)(sleep).put(30)
     async with jobs:
         await asyncio.sleep(0.1)
-        loop, jobs.store.is_partitioned = process.attempt.loop, True
+        loop, jobs.store.is_partitioned = process.running_job.loop, True
         await asyncio.sleep(3)
         assert loop.is_stopping == bool(stops and descendants)
     ends_at = pytest.approx(2 + process_job.END_SECONDS, abs=0.1)
@@ -157,7 +157,7 @@ async def test_orphaned_entry_is_settled_by_its_blame(cluster, process, fields, 
     id = await job.put(2)
     async with jobs:
         await asyncio.sleep(0.1)
-        report = replace(orphaned_claims.report_of(process.attempt), **fields)
+        report = replace(orphaned_claims.report_of(process.running_job), **fields)
         await orphaned_claims.settle(cluster.process(), report, None)
         assert await job.queue.status(id) == status
         assert [each.error.split(":")[0] for each in await job.queue.dead_letters()] == errors
@@ -199,7 +199,7 @@ async def test_parent_learns_the_backoff_of_a_task_for_the_case_of_a_crash(clust
     await jobs.task(backoff=100)(sleep).enqueue(2)
     async with jobs:
         await asyncio.sleep(1)
-        assert 50 <= orphaned_claims.report_of(process.attempt).failure.delay <= 100
+        assert 50 <= orphaned_claims.report_of(process.running_job).failure.delay <= 100
 
 
 @at_levels(9)

@@ -14,12 +14,12 @@ from msgspec.structs import replace
 from clusterconsensus.jobs import Jobs, current_task
 from clusterconsensus.jobs.delegated_ticks import latest_tick, report_outcome
 from clusterconsensus.jobs.orphaned_claims import JobReport
-from clusterconsensus.jobs.tasks.records import Ticket
-from clusterconsensus.jobs.tasks.steps import drive
+from clusterconsensus.jobs.tasks.store_calls import drive
 from clusterconsensus.store import LeaseLostError
 from clusterconsensus.store.model.layout import parse_deliveries
 from clusterconsensus.store.model.operations import SetQuota
 from clusterconsensus.store.model.schedule_record import SCHEDULES, ScheduleRecord, parse_record
+from clusterconsensus.store.model.tickets import Ticket
 from clusterconsensus.store.recipes.queue import failure_of
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore

@@ -9,7 +9,7 @@ from datetime import date
 import pytest
 
 from clusterconsensus.jobs import Jobs, RetryLater, current_task
-from clusterconsensus.store import WaitTimeoutError
+from clusterconsensus.store import WaitTimeoutError, task_record
 from clusterconsensus.store.model.operations import SetQuota
 from tests.jobs.virtual_tasks import app, bury, end_of, fail, keys, work
 from tests.store.virtual import at_levels, stop
@@ -339,3 +339,17 @@ async def test_wait_for_a_delayed_or_running_subtask_or_outside_a_task_is_silent
     async with jobs:
         await result.wait()
     assert warnings_in(caplog) == []
+
+
+def test_edits_of_a_plain_queue_keep_the_stored_form_and_unknown_fields():
+    start = b'{"id":"1","path":"t","queue_name":"q","priority":0,"run_after":null,'
+    call, no_call = b'"args":[NaN],"kwargs":{"a":"\\udcff"},', b'"args":[],"kwargs":{},'
+    time = b'"enqueued_at":"2026-01-01T00:00:00Z",'
+    outcome = b'"status":"FAILED","finished_at":"2026-01-02T00:00:00Z","is_abandoned":true,'
+    end = b'"result_ttl":5.0,"newer":1}'
+    failed, waiting = start + call + time + outcome + end, start + call + time + end + b"  "
+    assert task_record.as_requeued(failed, room_bytes=2) == waiting
+    assert task_record.without_arguments(waiting) == waiting.replace(call, no_call)
+    assert task_record.as_discarded(failed) == failed.replace(call, no_call).replace(
+        b"true", b"false"
+    )

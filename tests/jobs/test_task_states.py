@@ -20,12 +20,13 @@ from clusterconsensus.errors import SessionExpiredError
 from clusterconsensus.jobs import Jobs, PermanentError, RetryLater, TaskFailedError, current_task
 from clusterconsensus.jobs.orphaned_claims import JobReport
 from clusterconsensus.jobs.running_job import STAY_SECONDS
-from clusterconsensus.jobs.tasks import execution, listing, registered, steps
+from clusterconsensus.jobs.tasks import execution, listing, registered, store_calls
 from clusterconsensus.jobs.tasks.execution import MARGIN_SECONDS, Limits, TaskTry
-from clusterconsensus.jobs.tasks.records import Record, Records, checked_json
+from clusterconsensus.jobs.tasks.records import Records, checked_json
 from clusterconsensus.store import QuotaExceededError, WaitTimeoutError
 from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.store.recipes import consumer
+from clusterconsensus.store.task_record import Record
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.error_table import example
 from tests.jobs.virtual_tasks import app, bury, end_of, fail, keys, now, work
@@ -515,13 +516,13 @@ async def test_running_task_is_listed_behind_a_whole_batch_of_backoffs(cluster, 
 @pytest.mark.parametrize("loop", [None, Mock(is_running=lambda: False)])
 def test_thread_that_outlives_the_event_loop_gets_an_error(loop):
     with pytest.raises(ParticipantClosedError, match="event loop of the store has ended"):
-        steps.drive(steps.StoreCalls(object(), loop).done(call := fail()))
+        store_calls.drive(store_calls.StoreCalls(object(), loop).done(call := fail()))
     assert call.cr_frame is None
 
 
 def test_thread_pauses_without_an_event_loop_and_cannot_await(monkeypatch):
-    monkeypatch.setattr(steps, "time", clock := Mock())
-    steps.drive(steps.StoreCalls(object()).pause(3))
+    monkeypatch.setattr(store_calls, "time", clock := Mock())
+    store_calls.drive(store_calls.StoreCalls(object()).pause(3))
     clock.sleep.assert_called_once_with(3)
     with pytest.raises(RuntimeError, match="suspended outside an event loop"):
-        steps.drive(asyncio.sleep(0))
+        store_calls.drive(asyncio.sleep(0))

@@ -64,10 +64,10 @@ class Worker(contextlib.ExitStack):
         self.theirs.sendall(line_of(claims))
         self.jobs, self.parent = Jobs(cluster.process(), grace=GRACE), None
         if role == "threads":
-            self.parent = threads_child.Parent(self.ours)
+            self.parent = threads_child.ThreadsConnection(self.ours)
         elif role:
             os.set_inheritable(self._locks.fileno(), True)
-            self.parent = pool_child.Pool(self.ours, self._locks.fileno(), role)
+            self.parent = pool_child.PoolConnection(self.ours, self._locks.fileno(), role)
             self.callback(self.parent._lines.close)
             assert not os.get_inheritable(self._locks.fileno())
         return self.jobs

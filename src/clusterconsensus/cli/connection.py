@@ -7,11 +7,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from clusterconsensus.cli.exit_status import explain
 from clusterconsensus.cli.local_socket import socket_address
 from clusterconsensus.cli.parsers.common import flag_of
 from clusterconsensus.cli.parsers.connection import addresses
 from clusterconsensus.client.admin import AdminClient
+from clusterconsensus.command_line.exit_status import explain
 from clusterconsensus.errors import ConsensusError, SettingsError
 from clusterconsensus.store.caller.remote.key_client import KeyClient
 from clusterconsensus.store.config.values import is_path, tls_of

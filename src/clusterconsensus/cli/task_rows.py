@@ -7,10 +7,10 @@ from urllib.parse import unquote_to_bytes
 
 from clusterconsensus.cli.store_tables import TaskRow
 from clusterconsensus.jobs.tasks.listing import TaskPage, queue_names
-from clusterconsensus.jobs.tasks.records import STATUSES, Record
 from clusterconsensus.listings import Listing, display
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.model.tickets import TASK_QUEUES
+from clusterconsensus.store.task_record import STATUSES, Record
 from clusterconsensus.util.printable import printable
 
 

@@ -51,13 +51,15 @@ class JobReport(msgspec.Struct):
     is_logged: bool = False
 
 
-def report_of(attempt: RunningJob) -> JobReport:
+def report_of(running_job: RunningJob) -> JobReport:
     """Describe a running job."""
-    report, work = JobReport(attempt.title, attempt.reason), attempt.work
+    report, work = JobReport(running_job.title, running_job.reason), running_job.work
     if not isinstance(work, Entry):
         return replace(report, tick=unfinished(work))
     tries = charged_tries(work)
-    return replace(report, failure=failure_of(work), id=attempt.id, token=work.token, tries=tries)
+    return replace(
+        report, failure=failure_of(work), id=running_job.id, token=work.token, tries=tries
+    )
 
 
 async def settle(store: KeyStore, report: JobReport, on_timeout: OnTimeout | None) -> None:

@@ -34,7 +34,7 @@ TIMER_SECONDS = 0.01
 
 
 class ProcessJob:
-    """The state of this process's job. It observes the attempts.
+    """The state of this process's job. It observes the running jobs.
 
     Arguments:
         permit: Admits one job at a time.
@@ -56,7 +56,7 @@ class ProcessJob:
         self.runs_schedules = runs_schedules
         self.jobs_left = math.inf
         """How many more jobs the process may start."""
-        self.attempt: RunningJob | None = None
+        self.running_job: RunningJob | None = None
         self.ends_at = math.inf
         """When the parent must kill the process, in ``steady_seconds``."""
         self.stops = False
@@ -74,26 +74,28 @@ class ProcessJob:
         self.permit.is_closed = self.jobs_left <= 0
         self.permit.note_turn(label)
 
-    def on_change(self, attempt: RunningJob) -> None:
+    def on_change(self, running_job: RunningJob) -> None:
         """Report the start of the job, and the start and the timely end of its limit."""
         if self.final_report is not None:
             return
         if (
             self.stops
-            and attempt.deadline is None
+            and running_job.deadline is None
             and steady_seconds() >= self.ends_at - END_SECONDS
         ):
-            attempt.loop.overdue = attempt.reason  # a limit in the event loop does not note that
-        if not attempt.is_running or attempt.loop.overdue:
+            running_job.loop.overdue = (
+                running_job.reason
+            )  # a limit in the event loop does not note that
+        if not running_job.is_running or running_job.loop.overdue:
             return
-        is_new, self.attempt = attempt is not self.attempt, attempt
-        if attempt.deadline is not None:
-            self.ends_at, self.stops = attempt.deadline + END_SECONDS, True
+        is_new, self.running_job = running_job is not self.running_job, running_job
+        if running_job.deadline is not None:
+            self.ends_at, self.stops = running_job.deadline + END_SECONDS, True
         elif self.stops:
             self.ends_at, self.stops = math.inf, False
         elif is_new and self.release_after is not None:
-            attempt.reason = limit_reason(self.release_after)
-            self.ends_at = steady_seconds() + self.release_after + attempt.loop.grace
+            running_job.reason = limit_reason(self.release_after)
+            self.ends_at = steady_seconds() + self.release_after + running_job.loop.grace
         self._report()
 
     def on_lease_end(self, lease: Acquisition) -> None:
@@ -101,29 +103,29 @@ class ProcessJob:
 
         Any other process stays, so that it can refund the try after an outage.
         """
-        if not (lease.was_lost and self.stops and (attempt := self.attempt)):
+        if not (lease.was_lost and self.stops and (running_job := self.running_job)):
             return
-        if attempt.may_be_retried and self._has_descendants():
-            logger.warning("%s has lost its entry; %s", attempt.title, self.remedy)
-            attempt.loop.is_stopping = True
-            self.final_report = JobReport(attempt.title, attempt.reason, is_logged=True)
+        if running_job.may_be_retried and self._has_descendants():
+            logger.warning("%s has lost its entry; %s", running_job.title, self.remedy)
+            running_job.loop.is_stopping = True
+            self.final_report = JobReport(running_job.title, running_job.reason, is_logged=True)
             self.ends_at = min(self.ends_at, steady_seconds() + END_SECONDS)
             self._report()
 
     def withdraw(self) -> None:
         """Report that there is no job, unless it is left to another process."""
-        if self.attempt is not None and self.final_report is None:
-            self.attempt, self.ends_at, self.stops = None, math.inf, False
+        if self.running_job is not None and self.final_report is None:
+            self.running_job, self.ends_at, self.stops = None, math.inf, False
             self._report()
 
-    def leave(self, attempt: RunningJob, lease: Acquisition) -> None:
+    def leave(self, running_job: RunningJob, lease: Acquisition) -> None:
         """Make the process exit after its stopped job, without releasing the claim."""
-        attempt.loop.overdue, attempt.loop.is_stopping = attempt.reason, True
-        self.final_report = replace(report_of(attempt), is_logged=True)
+        running_job.loop.overdue, running_job.loop.is_stopping = running_job.reason, True
+        self.final_report = replace(report_of(running_job), is_logged=True)
         self.ends_at = min(self.ends_at, steady_seconds() + lease.ttl * EXIT_SHARE)
         self._report()
         lease.undo = None
-        if attempt.may_be_retried:  # a tick still records its outcome
+        if running_job.may_be_retried:  # a tick still records its outcome
             lease.end_soon()
 
 
@@ -150,9 +152,9 @@ class ProcessExecutor(Executor):
 
     async def until_ready(self) -> None:
         if self.is_running:
-            if self._job.attempt is not None:
+            if self._job.running_job is not None:
                 text = "%s is still running, so its process takes no other job"
-                logger.warning(text, self._job.attempt.title)
+                logger.warning(text, self._job.running_job.title)
             while self._inner.is_running:  # noqa: ASYNC110 - the executor would replace the thread
                 await asyncio.sleep(POLL_SECONDS)
             self._job.withdraw()
@@ -170,8 +172,8 @@ class ProcessExecutor(Executor):
             has_expired = inner.keeps_lease and elapsed > (inner.time_limit or math.inf)
             raise
         finally:
-            if job.attempt is not None and (has_expired or job.attempt.loop.overdue):
-                job.leave(job.attempt, lease)
+            if job.running_job is not None and (has_expired or job.running_job.loop.overdue):
+                job.leave(job.running_job, lease)
             elif not self.is_running:
                 job.withdraw()
 

@@ -18,7 +18,7 @@ logger = logging.getLogger("clusterconsensus.jobs")
 STAY_SECONDS = 2.0
 """A job that still runs this long after its limit hangs."""
 
-current_job = ContextVar["RunningJob | None"]("clusterconsensus.attempt", default=None)
+current_job = ContextVar["RunningJob | None"]("clusterconsensus.running_job", default=None)
 
 
 class Observer(Protocol):
@@ -27,7 +27,7 @@ class Observer(Protocol):
     remedy: str
     """The remedy for a job that hangs, for the log."""
 
-    def on_change(self, attempt: RunningJob) -> None: ...
+    def on_change(self, running_job: RunningJob) -> None: ...
 
 
 @dataclass(eq=False)

@@ -52,7 +52,7 @@ class TimeLimit:
         self._deadline = steady_seconds() + seconds
         self._reason = reason
         self._on_expiry = on_expiry
-        self._attempt = current_job.get() if stops else None
+        self._running_job = current_job.get() if stops else None
         self._head_start = STAY_SECONDS / 2 if is_async else 0.0  # of the cancellation
         self._raise_at = self._deadline + self._head_start
         self._is_stopping = False
@@ -60,12 +60,12 @@ class TimeLimit:
         self._stop = ThreadStop(self._may_stop)
         self._gate = threading.Lock()  # orders the end of the call and the actions of the watcher
         self._has_left = threading.Event()
-        self._hooks = StopHooks() if self._attempt else None
+        self._hooks = StopHooks() if self._running_job else None
 
     def call(self, function: Callable[[], ValueT]) -> ValueT:
         """Call the function, in the thread that has created this object."""
-        if self._attempt is not None:
-            self._attempt.limit(self._deadline, self._reason)
+        if self._running_job is not None:
+            self._running_job.limit(self._deadline, self._reason)
         watcher = threading.Thread(target=self._watch, name="clusterconsensus limit", daemon=True)
         watcher.start()
         try:
@@ -75,8 +75,8 @@ class TimeLimit:
                 self._leave()  # the last point at which the exception can arrive
         finally:
             self._leave()
-            if self._attempt is not None:
-                self._attempt.limit(None, self._reason)
+            if self._running_job is not None:
+                self._running_job.limit(None, self._reason)
             if self.has_expired or self._is_stopping:
                 watcher.join()
                 self._stop.withdraw()
@@ -92,7 +92,7 @@ class TimeLimit:
             self._has_left.set()
 
     def _may_stop(self) -> bool:
-        is_shielded = self._attempt is not None and self._attempt.is_shielded
+        is_shielded = self._running_job is not None and self._running_job.is_shielded
         return not (is_shielded or self._has_left.is_set())
 
     def _watch(self) -> None:
@@ -102,25 +102,25 @@ class TimeLimit:
                 return
             self.has_expired = True
             report = threading.Thread(target=self._report, args=[self._error()], daemon=True)
-            if self._attempt is not None:
-                self._attempt.loop.overdue = self._reason
+            if self._running_job is not None:
+                self._running_job.loop.overdue = self._reason
         report.start()  # it may wait for the store
-        if self._attempt is not None and not self._wait(steady_seconds() + STAY_SECONDS):
-            self._attempt.report_hang(self._error())
+        if self._running_job is not None and not self._wait(steady_seconds() + STAY_SECONDS):
+            self._running_job.report_hang(self._error())
             self._wait(float("inf"))
         report.join()
 
     def _wait(self, deadline: float) -> bool:
         """Wait for the end of the call, and interrupt it when due. Return whether it has ended."""
         while (pause := deadline - (now := steady_seconds())) > 0:
-            if self._attempt is not None:
-                if self._attempt.may_be_retried and not self._attempt.work.held:
+            if self._running_job is not None:
+                if self._running_job.may_be_retried and not self._running_job.work.held:
                     self._raise_at = min(self._raise_at, now + self._head_start)
                 if is_due := now >= self._raise_at and not self._stop.was_raised:
                     self._interrupt(now)
                 else:
                     self._stop.withdraw()
-                is_urgent = is_due and not self._attempt.hangs
+                is_urgent = is_due and not self._running_job.hangs
                 pause = min(pause, RETRY_SECONDS if is_urgent else HELD_CHECK_SECONDS)
             if self._has_left.wait(pause):
                 return True
@@ -147,12 +147,12 @@ class TimeLimit:
 
 
 def limited(
-    job: Job, attempt_of: Callable[[Any], RunningJob], seconds: float | None, *, is_async: bool
+    job: Job, track: Callable[[Any], RunningJob], seconds: float | None, *, is_async: bool
 ) -> Job:
-    """Return a blocking job that runs as an attempt, and is stopped after ``seconds``, if any."""
+    """Return a blocking job that has a ``RunningJob``, and is stopped after ``seconds``, if any."""
 
     def run(work: Any) -> object:
-        with attempt_of(work).running():
+        with track(work).running():
             if seconds is None:
                 return job(work)
             limit = TimeLimit(seconds, limit_reason(seconds), stops=True, is_async=is_async)
@@ -161,7 +161,7 @@ def limited(
     return run
 
 
-def limited_async(job: Job, attempt_of: Callable[[Any], RunningJob], seconds: float | None) -> Job:
+def limited_async(job: Job, track: Callable[[Any], RunningJob], seconds: float | None) -> Job:
     """Like ``limited``, for a job in the store's event loop, which its executor cancels."""
 
     async def run(work: Any) -> None:
@@ -170,11 +170,11 @@ def limited_async(job: Job, attempt_of: Callable[[Any], RunningJob], seconds: fl
             while inspect.iscoroutine(awaited) and awaited.cr_frame is not None:
                 frames.append(awaited.cr_frame)
                 awaited = awaited.cr_await  # type: ignore[assignment]
-            attempt.report_hang(_timeout_in(frames[:0:-1], attempt.reason))
+            running_job.report_hang(_timeout_in(frames[:0:-1], running_job.reason))
 
-        with attempt_of(work).running() as attempt, contextlib.ExitStack() as timers:
+        with track(work).running() as running_job, contextlib.ExitStack() as timers:
             if seconds is not None:
-                attempt.limit(steady_seconds() + seconds, limit_reason(seconds))
+                running_job.limit(steady_seconds() + seconds, limit_reason(seconds))
                 timer = asyncio.get_running_loop().call_later(seconds + STAY_SECONDS, report_hang)
                 timers.callback(timer.cancel)
             await (running := call_async_job(job, work))

@@ -11,9 +11,9 @@ import sys
 
 from clusterconsensus.cli.commands.lock import TIMED_OUT, check_grace, report
 from clusterconsensus.cli.connection import run_with_store
-from clusterconsensus.cli.exit_status import INVALID_OPTIONS
 from clusterconsensus.cli.supervised import run_supervised
 from clusterconsensus.cli.supervisor import LOST, NOT_EXECUTABLE, NOT_FOUND
+from clusterconsensus.command_line.exit_status import INVALID_OPTIONS
 from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.model.errors import InvalidOperationError, LeaseLostError

@@ -5,13 +5,13 @@ from __future__ import annotations
 import argparse
 
 from clusterconsensus.calls import Permission
-from clusterconsensus.cli.parsers import values
 from clusterconsensus.cli.parsers.common import (
     Commands,
     add_actions,
     add_command,
     add_json,
 )
+from clusterconsensus.command_line import values
 from clusterconsensus.store.config import values as config
 from clusterconsensus.transport.address import parse_address
 

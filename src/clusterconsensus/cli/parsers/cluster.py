@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 
-from clusterconsensus.cli.parsers import values
 from clusterconsensus.cli.parsers.common import (
     Commands,
     add_actions,
@@ -12,6 +11,7 @@ from clusterconsensus.cli.parsers.common import (
     add_json,
 )
 from clusterconsensus.cli.parsers.connection import add_connection
+from clusterconsensus.command_line import values
 
 STATUSES = (
     "Exit status: 0 success; {one}2 invalid options; 3 no response or no master, try again later; "

@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
-from clusterconsensus.cli.parsers.values import argument
+from clusterconsensus.command_line.values import argument
 from clusterconsensus.util import variables
 
 Commands: TypeAlias = "argparse._SubParsersAction[Any]"

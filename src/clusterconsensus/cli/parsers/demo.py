@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import argparse
 
-from clusterconsensus.cli.parsers import values
 from clusterconsensus.cli.parsers.common import (
     Commands,
     add_command,
     add_json,
 )
+from clusterconsensus.command_line import values
 
 MIN_MEMBERS, MAX_MEMBERS = 1, 9
 MIN_SECONDS, MAX_SECONDS = 3.0, 600.0

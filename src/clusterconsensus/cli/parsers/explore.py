@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from clusterconsensus.cli.parsers import values
 from clusterconsensus.cli.parsers.common import (
     Commands,
     add_command,
     add_json,
 )
+from clusterconsensus.command_line import values
 
 
 def add_to(commands: Commands) -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import argparse
 
-from clusterconsensus.cli.parsers import values
 from clusterconsensus.cli.parsers.common import (
     Commands,
     add_command,
 )
 from clusterconsensus.cli.parsers.connection import add_connection
+from clusterconsensus.command_line import values
 
 
 def add_to(commands: Commands) -> None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import argparse
 
-from clusterconsensus.cli.parsers import values
 from clusterconsensus.cli.parsers.common import (
     Commands,
     add_command,
 )
+from clusterconsensus.command_line import values
 
 
 def _names(text: str) -> tuple[str, ...]:

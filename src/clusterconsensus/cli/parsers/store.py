@@ -6,9 +6,9 @@ import argparse
 import os
 from typing import Any
 
-from clusterconsensus.cli.parsers import values
 from clusterconsensus.cli.parsers.common import Commands, add_actions, add_command, add_json
 from clusterconsensus.cli.parsers.connection import add_connection
+from clusterconsensus.command_line import values
 
 STATUSES = (
     "Exit status: 0 success; 1 nothing to break, remove or requeue; 2 invalid options; 3 the "

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from clusterconsensus.cli.parsers import values
 from clusterconsensus.cli.parsers.common import Commands, add_command
-
-MAX_PROCESSES = 256
-
-MAX_JOBS = 10**9
+from clusterconsensus.command_line import worker_values
 
 
 def add_to(commands: Commands) -> None:
@@ -32,27 +28,27 @@ def add_to(commands: Commands) -> None:
     parallel = worker.add_mutually_exclusive_group()
     parallel.add_argument(
         "--processes",
-        type=values.whole_number(1, MAX_PROCESSES),
+        type=worker_values.processes,
         metavar="COUNT",
         help="jobs that run at once, each in a process of its own, which a time limit or a crash "
         "ends without disturbing other jobs",
     )
     parallel.add_argument(
         "--threads",
-        type=values.whole_number(1, 1000),
+        type=worker_values.threads,
         metavar="COUNT",
         help="jobs of each queue that run at once (default: the concurrency of the Jobs object)",
     )
     worker.add_argument(
         "--max-jobs",
-        type=values.whole_number(1, MAX_JOBS),
+        type=worker_values.max_jobs,
         metavar="COUNT",
         help="jobs after which a process is replaced, if the program leaks memory; needs "
         "--processes",
     )
     worker.add_argument(
         "--grace",
-        type=values.duration_between(0, 86400 * 7),
+        type=worker_values.grace,
         metavar="DURATION",
         help="time that running jobs have to finish after a signal (default: the grace of the Jobs "
         "object)",

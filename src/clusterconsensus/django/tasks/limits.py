@@ -14,8 +14,8 @@ from clusterconsensus.jobs import Jobs
 from clusterconsensus.jobs.orphaned_claims import OnTimeout
 from clusterconsensus.jobs.runner import OwnLimits
 from clusterconsensus.jobs.running_job import RunningJob
-from clusterconsensus.jobs.tasks.records import Ticket
 from clusterconsensus.store import Entry
+from clusterconsensus.store.model.tickets import Ticket
 
 
 class TaskLimits:

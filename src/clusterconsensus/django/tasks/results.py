@@ -13,7 +13,8 @@ from django.utils.module_loading import import_string
 from msgspec.structs import replace
 
 from clusterconsensus.django.tasks.framework import base, normalize_json
-from clusterconsensus.jobs.tasks.records import Record, checked_json
+from clusterconsensus.jobs.tasks.records import checked_json
+from clusterconsensus.store.task_record import Record
 
 MAX_TRACEBACK_CHARACTERS = 20_000
 

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Generic, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -27,13 +27,15 @@ from clusterconsensus.errors import ConsensusError, InvalidChangeError, OutcomeU
 from clusterconsensus.jobs.orphaned_claims import JobReport, acknowledge
 from clusterconsensus.jobs.process_job import ProcessJob
 from clusterconsensus.jobs.running_job import STAY_SECONDS, RunningJob, current_job
-from clusterconsensus.jobs.tasks.records import Record, Records, Revisions, Ticket
-from clusterconsensus.jobs.tasks.steps import Work, drive
+from clusterconsensus.jobs.tasks.records import Records, Revisions
+from clusterconsensus.jobs.tasks.store_calls import Work, drive
 from clusterconsensus.jobs.time_limit import TimeLimit
 from clusterconsensus.store.model.atomic_operations import Reject
 from clusterconsensus.store.model.errors import LeaseLostError, QuotaExceededError
+from clusterconsensus.store.model.tickets import Ticket
 from clusterconsensus.store.recipes.queue import Entry, charged_tries, count_outage
 from clusterconsensus.store.running.executor import await_job
+from clusterconsensus.store.task_record import Record
 from clusterconsensus.util.clock import steady_seconds
 
 RETRY_SECONDS = 1.0
@@ -45,6 +47,8 @@ LEAST_DEATHS = 3
 """The queue needs this many deaths to tell a task that causes them from its neighbours."""
 
 ValueT = TypeVar("ValueT")
+TaskT = TypeVar("TaskT")
+"""A framework's object for a task that this process can run."""
 
 finished_logger = logging.getLogger("clusterconsensus.jobs.finished")
 
@@ -71,12 +75,12 @@ class Limits(msgspec.Struct):
 
 
 @dataclass
-class TaskTry:
+class TaskTry(Generic[TaskT]):
     """One try of a task. ``task`` is what ``Execution.resolve`` has returned."""
 
     record: Record
     revision: int
-    task: Any
+    task: TaskT
     entry: Entry[Ticket]
     delivered: float = 0.0
     limit: TimeLimit | None = None
@@ -87,7 +91,7 @@ class TaskTry:
         return self.entry.held and not (self.limit and self.limit.has_expired)
 
 
-class Execution(ABC):
+class Execution(ABC, Generic[TaskT]):
     """The steps that change records. A subclass connects them to the functions of a framework."""
 
     logger: ClassVar[logging.Logger]
@@ -116,19 +120,19 @@ class Execution(ABC):
         """Return a task's tries and their limit, given its entry's; 0 if the queue limits them."""
 
     @abstractmethod
-    def resolve(self, record: Record) -> Any:
+    def resolve(self, record: Record) -> TaskT:
         """Return the task of a record, or raise an exception if this process cannot run it."""
 
     @abstractmethod
-    async def postpone(self, run: TaskTry, error: Exception) -> str:
+    async def postpone(self, run: TaskTry[None], error: Exception) -> str:
         """Leave a task to a newer worker, or else return the reason for abandoning it."""
 
     @abstractmethod
-    def begin(self, run: TaskTry) -> tuple[Callable[[], Any], bool]:
+    def begin(self, run: TaskTry[TaskT]) -> tuple[Callable[[], Any], bool]:
         """Announce an attempt. Return its call, and whether the function is async."""
 
     @abstractmethod
-    def succeeded(self, run: TaskTry, value: object) -> Record:
+    def succeeded(self, run: TaskTry[TaskT], value: object) -> Record:
         """Return the record after a return, or raise an exception if the value is invalid."""
 
     @abstractmethod
@@ -136,11 +140,11 @@ class Execution(ABC):
         """Return a record that has ended with an error."""
 
     @abstractmethod
-    def on_retry(self, run: TaskTry, error: BaseException) -> None:
+    def on_retry(self, run: TaskTry[TaskT], error: BaseException) -> None:
         """Announce that a failed attempt will be repeated."""
 
     @abstractmethod
-    def on_end(self, record: Record, task: Any) -> None:
+    def on_end(self, record: Record, task: TaskT | None) -> None:
         """Announce a saved outcome while its exception is handled. ``task`` can be None."""
 
     def for_retry(self, record: Record, error: BaseException, is_last: bool) -> Record | None:
@@ -154,7 +158,7 @@ class Execution(ABC):
         """Return a record that names the worker of a new attempt."""
         return replace(record, worker_ids=[*record.worker_ids, worker])
 
-    def outcomes(self, run: TaskTry, record: Record) -> list[Record]:
+    def outcomes(self, run: TaskTry[TaskT], record: Record) -> list[Record]:
         """Return the outcome of an attempt, followed by smaller ones if the store refuses it."""
         return [record]
 
@@ -183,7 +187,7 @@ class Execution(ABC):
         else:
             await self._finish(run, outcome)
 
-    def _remaining_limit(self, run: TaskTry) -> tuple[float | None, str, bool]:
+    def _remaining_limit(self, run: TaskTry[TaskT]) -> tuple[float | None, str, bool]:
         """Return the seconds that an attempt has from now, its error, and whether it is stopped."""
         limits = self.limits_of(run.record)
         if (seconds := limits.time_limit) is None:
@@ -194,7 +198,7 @@ class Execution(ABC):
             seconds -= min(max(0.0, lateness), seconds / 2)
         return seconds, reason, limits.stops
 
-    def _call(self, run: TaskTry, call: Callable[[], Any], is_async: bool) -> object:
+    def _call(self, run: TaskTry[TaskT], call: Callable[[], Any], is_async: bool) -> object:
         seconds, reason, stops = self._remaining_limit(run)
         if seconds is None:
             return call()
@@ -203,7 +207,7 @@ class Execution(ABC):
         )
         return run.limit.call(call)
 
-    async def _await(self, run: TaskTry, call: Callable[[], Any]) -> object:
+    async def _await(self, run: TaskTry[TaskT], call: Callable[[], Any]) -> object:
         """Like ``_call``, for an async function in the event loop of the store."""
 
         async def job(_: object) -> None:
@@ -231,7 +235,7 @@ class Execution(ABC):
             raise TimeoutError(reason)
         return values[0]
 
-    def expire(self, run: TaskTry, error: Exception) -> None:
+    def expire(self, run: TaskTry[TaskT], error: Exception) -> None:
         """Save the failure of an attempt that has reached its limit. Runs in a helper thread."""
         self.logger.warning("task %s (%r): %s", run.record.id, run.record.path, error)
         try:
@@ -240,7 +244,7 @@ class Execution(ABC):
         except ConsensusError as failure:
             self.logger.warning("the timeout of task %s was not saved: %s", run.record.id, failure)
 
-    async def _start(self, entry: Entry[Ticket]) -> TaskTry | None:
+    async def _start(self, entry: Entry[Ticket]) -> TaskTry[TaskT] | None:
         records, id = self.records, entry.value.id
         local = await records.load_if_new(id)  # if it is stale, each write below is refused
         while True:
@@ -290,7 +294,7 @@ class Execution(ABC):
                 _check_held(entry)  # or it may have been cancelled during a slow response
                 return TaskTry(attempt, saved, task, entry)
 
-    async def _retry(self, run: TaskTry, error: BaseException) -> bool:
+    async def _retry(self, run: TaskTry[TaskT], error: BaseException) -> bool:
         """Save a failed attempt and return True, unless it was the last one."""
 
         async def save() -> bool:
@@ -307,7 +311,7 @@ class Execution(ABC):
     async def _save_retry(self, ready: Record, revision: int, entry_id: str) -> int | None:
         return await self.records.start(ready, revision, entry_id, resets_tries=self.resets_tries)
 
-    async def _reload(self, run: TaskTry) -> bool:
+    async def _reload(self, run: TaskTry[TaskT]) -> bool:
         """Return whether an attempt's record has changed only by a request to cancel it."""
         stored, revision = await self.records.load(run.record.id)
         is_same = stored and (stored.status, stored.token) == ("RUNNING", run.record.token)
@@ -316,7 +320,7 @@ class Execution(ABC):
         run.record, run.revision = stored, revision
         return True
 
-    async def _finish(self, run: TaskTry, outcome: Record) -> None:
+    async def _finish(self, run: TaskTry[TaskT], outcome: Record) -> None:
         async def save() -> bool:
             while True:
                 try:
@@ -343,7 +347,7 @@ class Execution(ABC):
             self.logger.warning("the outcome of task %s is dropped: its entry was lost", outcome.id)
 
     async def _end(
-        self, record: Record, revision: int, entry: Entry[Ticket] | None, task: Any = None
+        self, record: Record, revision: int, entry: Entry[Ticket] | None, task: TaskT | None = None
     ) -> bool:
         """Save and announce an outcome, unless the record has changed."""
         if entry is not None and await self.records.acknowledge(record, revision, entry):

@@ -16,13 +16,13 @@ from typing import Literal, get_args
 
 from msgspec.structs import replace
 
-from clusterconsensus.jobs.tasks.records import STATUSES, Record, decode
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.model.keys import prefix_end
 from clusterconsensus.store.model.layout import QUEUES, Failure, QueueKeys, parse_failure
 from clusterconsensus.store.model.operations import KeyValue, Range
 from clusterconsensus.store.model.tickets import TaskKeys, task_of
 from clusterconsensus.store.recipes.dead_letters import MAX_LISTED
+from clusterconsensus.store.task_record import STATUSES, Record, decode
 
 ListedStatus = Literal["waiting", "running", "failed"]
 

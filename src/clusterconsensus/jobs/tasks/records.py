@@ -17,35 +17,30 @@ import contextlib
 import json
 import re
 from collections.abc import Iterable, Mapping
-from datetime import datetime, timedelta
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import quote, unquote
 
-import msgspec
 from msgspec.structs import replace
 
 from clusterconsensus.jobs.delegated_ticks import report_outcome
 from clusterconsensus.jobs.tasks import queue_writes
-from clusterconsensus.jobs.tasks.steps import StoreCalls
+from clusterconsensus.jobs.tasks.store_calls import StoreCalls
 from clusterconsensus.store.caller.connection import Consistency
 from clusterconsensus.store.model.atomic_operations import AppendMany, NewEntry
 from clusterconsensus.store.model.errors import QuotaExceededError, UnsupportedOperationError
 from clusterconsensus.store.model.layout import written_in
 from clusterconsensus.store.model.operations import Delete, Operation, Put
+from clusterconsensus.store.model.tickets import Ticket
 from clusterconsensus.store.recipes.bulk_put import put_entries
 from clusterconsensus.store.recipes.dead_letters import DeadLetter
 from clusterconsensus.store.recipes.queue import Entry, Queue
 from clusterconsensus.store.recipes.task_records import if_held, take_if_free
+from clusterconsensus.store.task_record import Record, decode
 
 PAGE = 500
 
 MAX_JSON_BYTES = 512 * 1024
 """The limit for the arguments of a task, and for its return value. Both share one stored value."""
-
-RESERVED_BYTES = 1500
-"""Room for a task's attempts and a small outcome, so that a store full of tasks can run them."""
-
-SMALL_OUTCOME_BYTES = 500
 
 KEPT_SECONDS = 7 * 86400
 """How long the record of a failure lasts, although other results expire sooner."""
@@ -59,127 +54,7 @@ T = TypeVar("T")
 Revisions = Mapping[bytes, int]
 """Keys, each with the revision in which it must have been written last; 0 if it must be missing."""
 
-TaskStatus = Literal["waiting", "running", "succeeded", "failed", "cancelled"]
-
-STATUSES: dict[str, TaskStatus] = {
-    "READY": "waiting",
-    "RUNNING": "running",
-    "SUCCESSFUL": "succeeded",
-    "FAILED": "failed",
-    "CANCELLED": "cancelled",
-}
-
 _ID = re.compile("[0-9a-f]{32}")
-_compact = json.JSONEncoder(separators=(",", ":")).encode
-
-
-class Ticket(msgspec.Struct):
-    """The value of a queue entry. The path tells operators what a dead letter is."""
-
-    id: str
-    path: str
-
-
-class Record(Ticket, omit_defaults=True):
-    """All that is known about one task. Django workers of 0.8.0 drop the fields after ``tick``."""
-
-    queue_name: str
-    priority: int
-    """As in Django: 100 minus the priority of its entry."""
-    run_after: datetime | None
-    args: list[Any]
-    kwargs: dict[str, Any]
-    enqueued_at: datetime
-    status: Literal["READY", "RUNNING", "FAILED", "SUCCESSFUL", "CANCELLED"] = "READY"
-    started_at: datetime | None = None
-    last_attempted_at: datetime | None = None
-    finished_at: datetime | None = None
-    worker_ids: list[str] = []
-    errors: list[dict[str, str]] = []
-    return_value: Any = None
-    token: int = 0
-    """The fencing token of the latest attempt."""
-    is_abandoned: bool = False
-    """Whether a failed task runs again if its entry is delivered, as after requeuing it."""
-    dead_letter: str = ""
-    """The id of a failed task's entry, once that is a dead letter or was cancelled."""
-    retries: int = 0
-    """The attempts that have failed and were repeated, since the task was enqueued or rerun."""
-    tick: tuple[str, int] | None = None
-    """The store's name of the schedule that enqueued the task, and the token of its tick."""
-    unique: str = ""
-    """The last part of its unique key, if it has one."""
-    result_ttl: float | None = None
-    """Replaces the TTL of the ``Records``."""
-    progress: Any = None
-    """The last progress of a finished task. That of a running one has a key of its own."""
-    is_cancelled: bool = False
-    """Whether a caller has asked to cancel it while it was running."""
-    misses: int = 0
-    """The consecutive deliveries to workers that could not run it."""
-    positional: int | None = None
-    """How many arguments the caller passed by position. Version 0.9.0 does not store it."""
-    run_us: int | None = None
-    """Microseconds from the first start to the success. It is shorter than ``started_at``."""
-
-    @property
-    def is_new(self) -> bool:
-        """Whether nothing has happened to the task since it was enqueued."""
-        return self.status == "READY" and not (self.token or self.errors)
-
-    @property
-    def first_start(self) -> datetime | None:
-        """When the first try started."""
-        if self.finished_at is None or self.run_us is None:
-            return self.started_at
-        return self.finished_at - timedelta(microseconds=self.run_us)
-
-    @property
-    def tries(self) -> int:
-        """The tries that have failed, and the running or final one. Django lists each worker."""
-        has_current = self.status != "READY" and self.first_start is not None
-        return len(self.worker_ids) if self.result_ttl is None else self.retries + has_current
-
-    @property
-    def can_run_again(self) -> bool:
-        """Whether a registered task is unfinished or can be requeued, and so has its arguments."""
-        if self.status == "FAILED":
-            return self.is_abandoned or not self.dead_letter
-        return self.finished_at is None
-
-    @property
-    def needs_report(self) -> bool:
-        """Whether the outcome must be shown as a dead letter, or by a schedule."""
-        return self.status == "FAILED" or self.tick is not None
-
-    def cause(self) -> str:
-        """Return the class and the message of the last error."""
-        if "cause" in (error := self.errors[-1]):
-            return error["cause"]
-        text, name = error["traceback"], error["exception_class_path"].rpartition(".")[2]
-        return text[start:].strip() if (start := text.rfind(f"{name}: ")) >= 0 else name
-
-    def reopened(self) -> Record:
-        """Return the record of a failed task that runs again, or of any other task as it is."""
-        if self.finished_at is None:
-            return self
-        ready = replace(self, status="READY", finished_at=None, is_abandoned=False, dead_letter="")
-        return replace(ready, retries=0, misses=0, is_cancelled=False, progress=None)
-
-    def encode(self) -> str:
-        """Return the record as JSON. Unlike msgspec, ``json`` keeps NaN and lone surrogates."""
-        # The hook gets subclasses of ``datetime``, such as freezegun's.
-        return _compact(msgspec.to_builtins(self, enc_hook=lambda moment: moment.isoformat()))
-
-    def padded(self) -> bytes:
-        """Like ``encode``, but with spaces up to a length that later attempts do not change."""
-        constant = json.dumps([self.path, self.queue_name, self.args, self.kwargs])
-        overflow = max(0, len(json.dumps(self.errors)) - SMALL_OUTCOME_BYTES) if self.errors else 0
-        return self.encode().ljust(len(constant) + overflow + RESERVED_BYTES).encode()
-
-    def ticket(self) -> bytes:
-        """Return the value of its queue entry."""
-        return msgspec.json.encode(Ticket(self.id, self.path))
 
 
 class Records(StoreCalls):
@@ -439,13 +314,6 @@ def checked_json(what: str, value: object, limit: int = MAX_JSON_BYTES) -> str:
     if len(text := json.dumps(value)) > limit:
         raise ValueError(f"{what}: {len(text)} bytes of JSON exceed the limit of {limit}")
     return text
-
-
-def decode(value: bytes) -> Record:
-    """Return the record that is stored in a key."""
-    # The hook is needed if freezegun has replaced the ``datetime`` in the annotations.
-    fields = json.loads(value)
-    return msgspec.convert(fields, Record, dec_hook=lambda _, text: datetime.fromisoformat(text))
 
 
 def _dead_letter(record: Record, entry_id: str) -> DeadLetter:

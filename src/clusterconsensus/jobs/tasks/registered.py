@@ -22,7 +22,7 @@ from clusterconsensus.jobs import functions
 from clusterconsensus.jobs.runner import OwnLimits, Plan, Registration
 from clusterconsensus.jobs.running_job import logger
 from clusterconsensus.jobs.tasks.execution import Execution, Limits, TaskTry
-from clusterconsensus.jobs.tasks.records import Record, Records, Ticket
+from clusterconsensus.jobs.tasks.records import Records
 from clusterconsensus.jobs.tasks.running import (
     PermanentError,
     RetryLater,
@@ -30,12 +30,14 @@ from clusterconsensus.jobs.tasks.running import (
     running_task,
 )
 from clusterconsensus.jobs.tasks.signature import Arguments, Signature
-from clusterconsensus.jobs.tasks.steps import Work, drive
+from clusterconsensus.jobs.tasks.store_calls import Work, drive
 from clusterconsensus.jobs.tasks.subtask_wait import SubtaskWait, subtask_wait
+from clusterconsensus.store.model.tickets import Ticket
 from clusterconsensus.store.recipes.dead_letters import describe
 from clusterconsensus.store.recipes.queue import Entry, end_with_finish, postpone, set_backoff
 from clusterconsensus.store.recipes.schedule import loops_of
 from clusterconsensus.store.running.loops import Loops
+from clusterconsensus.store.task_record import Record
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.util.affinity import is_in_event_loop
 
@@ -188,7 +190,7 @@ class Tasks:
         return work if in_loop else drive(work)
 
 
-class TaskExecution(Execution):
+class TaskExecution(Execution[_Call]):
     """The steps for registered functions."""
 
     logger = logger
@@ -216,7 +218,7 @@ class TaskExecution(Execution):
             raise LookupError(f"this worker has no task {record.path!r:.200}")
         return _Call(known, known.signature.call_of(record), RunningTask())
 
-    async def postpone(self, run: TaskTry, error: Exception) -> str:
+    async def postpone(self, run: TaskTry[None], error: Exception) -> str:
         record, entry = run.record.reopened(), run.entry
         if record.misses >= MAX_MISSES and not run.record.finished_at:
             return f"no worker could run it in {record.misses + 1} deliveries: {describe(error)}"
@@ -232,7 +234,7 @@ class TaskExecution(Execution):
     def started(self, record: Record, worker: str) -> Record:
         return replace(record, worker_ids=[worker], misses=0)
 
-    def begin(self, run: TaskTry) -> tuple[Callable[[], Any], bool]:
+    def begin(self, run: TaskTry[_Call]) -> tuple[Callable[[], Any], bool]:
         call, values = run.task, [None]  # a context can suppress the function's exception
         known, limits, retries = call.definition, call.definition.limits, run.record.retries
         if retries + 1 < limits.max_attempts:
@@ -265,7 +267,7 @@ class TaskExecution(Execution):
 
         return in_loop if is_in_event_loop() else in_thread, known.is_async
 
-    def succeeded(self, run: TaskTry, value: object) -> Record:
+    def succeeded(self, run: TaskTry[_Call], value: object) -> Record:
         known: Definition = run.task.definition
         if inspect.iscoroutine(value):  # from a decorator that hides an async function
             value.close()
@@ -306,7 +308,7 @@ class TaskExecution(Execution):
         ready = super().for_retry(record, error, is_last)
         return ready and _shortened(ready)
 
-    def on_retry(self, run: TaskTry, error: BaseException) -> None:
+    def on_retry(self, run: TaskTry[_Call], error: BaseException) -> None:
         if isinstance(error, RetryLater):
             return postpone(run.entry, error.seconds)
         record, delay = run.record, run.task.delay
@@ -314,7 +316,7 @@ class TaskExecution(Execution):
         logger.error(text, record.retries + 1, record.id, record.path, delay, exc_info=error)
         return postpone(run.entry, delay)
 
-    def outcomes(self, run: TaskTry, record: Record) -> list[Record]:
+    def outcomes(self, run: TaskTry[_Call], record: Record) -> list[Record]:
         writer = run.task.running.internals
         if writer.has_seen_request or (run.record.is_cancelled and record.status == "FAILED"):
             record = self.cancelled(record)
@@ -324,7 +326,7 @@ class TaskExecution(Execution):
             forms.append(self.failed(run.record, error))
         return forms
 
-    def on_end(self, record: Record, task: Any) -> None:
+    def on_end(self, record: Record, task: _Call | None) -> None:
         # Without a running try, the caller logs the reason.
         if record.status == "FAILED" and task is not None and task.running.id:
             text = "task %s (%r) has failed: %r"

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.jobs.tasks.records import STATUSES, Record, TaskStatus, decode
 from clusterconsensus.jobs.tasks.registered import TaskExecution, Tasks
 from clusterconsensus.jobs.tasks.subtask_wait import SubtaskWait, subtask_wait
 from clusterconsensus.store.api import BaseStore as AsyncStore
@@ -29,6 +28,7 @@ from clusterconsensus.store.caller.waiting import (
 from clusterconsensus.store.model.errors import WaitTimeoutError
 from clusterconsensus.store.model.layout import parse_timed_name
 from clusterconsensus.store.model.operations import Event, Put, Range
+from clusterconsensus.store.task_record import STATUSES, Record, TaskStatus, decode
 from clusterconsensus.sync.base_store import BaseStore as BlockingStore
 
 StoreT = TypeVar("StoreT", bound="AsyncStore | BlockingStore[Any]", covariant=True)

@@ -11,11 +11,12 @@ from typing import Any
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.jobs.tasks.conversion import Conversion
 from clusterconsensus.jobs.tasks.execution import TaskTry
-from clusterconsensus.jobs.tasks.records import Records, decode
+from clusterconsensus.jobs.tasks.records import Records
 from clusterconsensus.store.caller.arguments import Duration, time_until
 from clusterconsensus.store.caller.waiting import next_change, read_at_least
 from clusterconsensus.store.model.operations import Put, Range
 from clusterconsensus.store.recipes.queue import accompany
+from clusterconsensus.store.task_record import decode
 from clusterconsensus.sync.wrapper import wrapped
 
 MAX_PROGRESS_BYTES = 4096
@@ -44,7 +45,7 @@ class PermanentError(Exception):
 class RunningTask:
     """The current try of a task, as ``current_task`` returns it. Using it never blocks."""
 
-    def __init__(self, run: TaskTry | None = None, records: Records | None = None) -> None:
+    def __init__(self, run: TaskTry[Any] | None = None, records: Records | None = None) -> None:
         self.id = run.record.id if run else ""
         """The id of the task's result; empty in a direct call."""
         self.tries = run.record.retries + 1 if run else 1
@@ -69,7 +70,7 @@ class RunningTask:
 class ProgressWriter:
     """Watches the record of a try and writes its progress, in the event loop of the store."""
 
-    def __init__(self, run: TaskTry | None, records: Records | None) -> None:
+    def __init__(self, run: TaskTry[Any] | None, records: Records | None) -> None:
         self.progress: Any = None
         self.has_request = self.has_seen_request = False
         self._entry, self._is_writing = run and run.entry, False

@@ -18,8 +18,9 @@ from msgspec import Raw
 
 from clusterconsensus.jobs.functions import Function, annotation_of, name_of, wrappers_accept
 from clusterconsensus.jobs.tasks.conversion import ArgumentConversion, Conversion
-from clusterconsensus.jobs.tasks.records import MAX_JSON_BYTES, Record, checked_json
+from clusterconsensus.jobs.tasks.records import MAX_JSON_BYTES, checked_json
 from clusterconsensus.store.running.job_checks import signature_of
+from clusterconsensus.store.task_record import Record
 
 Arguments = tuple[list[Any], dict[str, Any]]
 

@@ -10,9 +10,10 @@ from contextvars import ContextVar
 from weakref import WeakKeyDictionary
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.jobs.tasks.records import Record, Records
+from clusterconsensus.jobs.tasks.records import Records
 from clusterconsensus.store.model.layout import QueueKeys
 from clusterconsensus.store.model.operations import Range
+from clusterconsensus.store.task_record import Record
 
 logger = logging.getLogger("clusterconsensus.jobs")
 

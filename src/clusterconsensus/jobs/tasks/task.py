@@ -18,13 +18,13 @@ from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError, Outcome
 from clusterconsensus.jobs.functions import Function, Registered
-from clusterconsensus.jobs.tasks.records import Record
 from clusterconsensus.jobs.tasks.registered import Definition, TaskExecution, Tasks
 from clusterconsensus.jobs.tasks.result import StoreT, TaskResult, ValueT
 from clusterconsensus.store.api import BaseStore as AsyncStore
 from clusterconsensus.store.caller.arguments import Duration, time_until
 from clusterconsensus.store.model.errors import PartlyAddedError
 from clusterconsensus.store.recipes.bulk_put import checked_iterable, checked_priority
+from clusterconsensus.store.task_record import Record
 from clusterconsensus.sync.base_store import BaseStore as BlockingStore
 
 Params = ParamSpec("Params")

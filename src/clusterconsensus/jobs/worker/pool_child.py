@@ -36,7 +36,7 @@ from clusterconsensus.jobs.worker.pool_parent import main
 sys.exit(main(sys.argv[2:]))"""
 
 
-class Pool:
+class PoolConnection:
     """The connection to the parent process."""
 
     _runner: Runner
@@ -103,23 +103,25 @@ class Pool:
     async def _beat(self) -> None:
         while True:
             await asyncio.sleep(pool_parent.BEAT_SECONDS)
-            if self.job.attempt is not None:
+            if self.job.running_job is not None:
                 self.report()
 
     def report(self, **fields: object) -> None:
         """Send the state of the job, which also shows that the process is not blocked."""
         with self._lock, contextlib.suppress(OSError):  # the parent has died
-            attempt = self.job.attempt
-            run = None if attempt is None else self._describe(attempt)
+            running_job = self.job.running_job
+            run = None if running_job is None else self._describe(running_job)
             self._socket.sendall(msgspec.json.encode({"run": run, **fields}) + b"\n")
 
-    def _describe(self, attempt: RunningJob) -> dict[str, Any]:
+    def _describe(self, running_job: RunningJob) -> dict[str, Any]:
         job = self.job
         return {
-            "claim": job.final_report or report_of(attempt),
+            "claim": job.final_report or report_of(running_job),
             "ends_at": None if job.ends_at == math.inf else job.ends_at,
-            "max_silence": threads_child.max_silence(attempt) if job.stops else sys.float_info.max,
-            "is_overdue": bool(attempt.loop.overdue or job.final_report),
+            "max_silence": threads_child.max_silence(running_job)
+            if job.stops
+            else sys.float_info.max,
+            "is_overdue": bool(running_job.loop.overdue or job.final_report),
         }
 
 
@@ -128,12 +130,12 @@ def _has_descendants() -> bool:
     return len(pool_keeper.JobTree(root=os.getppid()).scan()) > 1
 
 
-def find_pool() -> Pool | None:
+def find_pool() -> PoolConnection | None:
     """Connect to the parent, if ``start_pool`` has started this process."""
     if IS_WINDOWS or not (value := os.environ.pop(pool_parent.VARIABLE, "")):
         return None
     pid, descriptor, locks, role = value.split(":")
-    return Pool(threads_child.connect(int(pid), int(descriptor)), int(locks), role)
+    return PoolConnection(threads_child.connect(int(pid), int(descriptor)), int(locks), role)
 
 
 def start_pool(size: int) -> NoReturn:

@@ -18,9 +18,9 @@ from typing import Any
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.jobs.runner import Runner
 from clusterconsensus.jobs.worker import pool_child, reloading, threads_child
-from clusterconsensus.jobs.worker.pool_child import Pool
+from clusterconsensus.jobs.worker.pool_child import PoolConnection
 from clusterconsensus.jobs.worker.reloading import Reloader
-from clusterconsensus.jobs.worker.threads_child import Parent, start_parent
+from clusterconsensus.jobs.worker.threads_child import ThreadsConnection, start_parent
 from clusterconsensus.runtime.exit_deadline import ExitDeadline
 from clusterconsensus.store.recipes.queue import EXIT_SECONDS
 from clusterconsensus.store.running.executor import Executor
@@ -55,7 +55,9 @@ class OptionError(Exception):
     """An option of the worker cannot work on this system, or with this store or program."""
 
 
-def join_parent(processes: int | None, max_jobs: int | None, reloads: bool) -> Parent | Pool | None:
+def join_parent(
+    processes: int | None, max_jobs: int | None, reloads: bool
+) -> ThreadsConnection | PoolConnection | None:
     """Connect to the parent process, if there is one. With ``processes``, become the parent.
 
     Raises:
@@ -70,7 +72,7 @@ def join_parent(processes: int | None, max_jobs: int | None, reloads: bool) -> P
     parent = threads_child.find_parent() or pool_child.find_pool()
     if processes and parent is None and not reloading.is_check():
         pool_child.start_pool(processes)
-    if max_jobs and isinstance(parent, Pool):
+    if max_jobs and isinstance(parent, PoolConnection):
         parent.job.jobs_left = max_jobs
     return parent
 
@@ -84,7 +86,7 @@ def check_shareable(jobs: Jobs[Any]) -> None:
         )
 
 
-def _check_gevent(jobs: Jobs[Any], parent: Parent | Pool | None) -> None:
+def _check_gevent(jobs: Jobs[Any], parent: ThreadsConnection | PoolConnection | None) -> None:
     """Refuse greenlets that would call a blocking store, or wait on a parent's unpatched socket."""
     is_blocking = jobs.internals.is_blocking
     if uses_gevent() and (is_blocking or (parent is not None and not _BEGAN_UNDER_GEVENT)):
@@ -95,7 +97,7 @@ def _check_gevent(jobs: Jobs[Any], parent: Parent | Pool | None) -> None:
 
 def serve(
     jobs: Jobs[Any],
-    parent: Parent | Pool | None,
+    parent: ThreadsConnection | PoolConnection | None,
     reloader: Reloader | None,
     later: Sequence[Jobs[Any]] = (),
 ) -> int:
@@ -138,7 +140,7 @@ class _Worker:
     def __init__(
         self,
         jobs: Jobs[Any],
-        parent: Parent | Pool | None,
+        parent: ThreadsConnection | PoolConnection | None,
         reloader: Reloader | None,
         later: Sequence[Jobs[Any]],
     ) -> None:
@@ -179,7 +181,7 @@ class _Worker:
                 self._reloader.start(self._stop)
             await self._stopping.wait()
             deadline = self._limit_exit(self._plan.grace)
-        if isinstance(self._parent, Pool):
+        if isinstance(self._parent, PoolConnection):
             _log.info("process %d of the worker has stopped", os.getpid())
         else:
             _log.info("the worker has stopped")
@@ -197,7 +199,7 @@ class _Worker:
     def _serving(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Return the block that runs the jobs, and reports them to the parent."""
         on_stop = partial(self._on_signal, "parent")
-        if isinstance(self._parent, Pool):
+        if isinstance(self._parent, PoolConnection):
             return self._parent.serving(self._jobs, on_stop, self._plan.grace + CLOSE_SECONDS + 1)
         if self._parent is None:
             return self._jobs.lifespan()
@@ -205,7 +207,7 @@ class _Worker:
         return self._reporting(self._parent)
 
     @contextlib.asynccontextmanager
-    async def _reporting(self, parent: Parent) -> AsyncIterator[None]:
+    async def _reporting(self, parent: ThreadsConnection) -> AsyncIterator[None]:
         self._plan.claims = parent.claims
         beats = asyncio.create_task(self._report(parent))
         try:
@@ -215,7 +217,7 @@ class _Worker:
             beats.cancel()
             parent.end_reports()
 
-    async def _report(self, parent: Parent) -> None:
+    async def _report(self, parent: ThreadsConnection) -> None:
         """Report to the parent. While a job hangs, take no work, and then have the worker replaced.
 
         The other jobs get the grace period. If the hang ends meanwhile, the worker goes on.
@@ -266,7 +268,7 @@ class _Worker:
     def _on_end(self, error: Exception | None) -> None:
         if error is not None:
             self._status = FAILED
-            if isinstance(self._parent, Pool):
+            if isinstance(self._parent, PoolConnection):
                 self._parent.report(has_failed=True)
         self._stop()
 

@@ -32,15 +32,15 @@ TICK_TTL = 30.0
 DIRECTORY = os.getcwd()  # before the program is imported
 
 
-class Parent:
-    """The connection to the parent process. It observes this process's attempts."""
+class ThreadsConnection:
+    """The connection to the parent process. It observes this process's running jobs."""
 
     remedy = "replacing the worker unless it ends"
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         self._lock = threading.Lock()
-        self._attempts: set[RunningJob] = set()
+        self._running_jobs: set[RunningJob] = set()
         with self._socket.makefile("rb") as file:  # nothing follows before the first report
             self.claims = msgspec.json.decode(file.readline(), type=list[JobReport])
             """The claims that the previous process has left."""
@@ -59,40 +59,44 @@ class Parent:
 
         threading.Thread(target=run, name="clusterconsensus parent", daemon=True).start()
 
-    def on_change(self, attempt: RunningJob) -> None:
-        """Report the start of an attempt or of its limit, or their end."""
+    def on_change(self, running_job: RunningJob) -> None:
+        """Report the start of a job or of its limit, or their end."""
         with self._lock:
-            (self._attempts.add if attempt.is_running else self._attempts.discard)(attempt)
-            self._send([attempt])
+            (self._running_jobs.add if running_job.is_running else self._running_jobs.discard)(
+                running_job
+            )
+            self._send([running_job])
 
     def report(self, **fields: float) -> None:
         """Show that the process is not blocked. ``replace_in`` asks for a successor."""
         with self._lock:
-            self._send(self._attempts, **fields)
+            self._send(self._running_jobs, **fields)
 
     def request_successor(self, seconds: float) -> None:
         """Ask to be replaced within some seconds. The successor repeats the healthy ticks."""
         with self._lock:
-            healthy = [each for each in self._attempts if not each.loop.overdue]
+            healthy = [each for each in self._running_jobs if not each.loop.overdue]
             self._ticks += [report_of(each) for each in healthy if not each.may_be_retried]
-            self._send(self._attempts, replace_in=seconds)
+            self._send(self._running_jobs, replace_in=seconds)
 
     def end_reports(self) -> None:
-        """Withdraw all attempts, because their loops have ended, and silence is now no hang."""
+        """Withdraw all jobs, because their loops have ended, and silence is now no hang."""
         RunningJob.observer = None
         with self._lock:
-            for each in self._attempts:
+            for each in self._running_jobs:
                 each.is_running = False
-            self._send(self._attempts)
+            self._send(self._running_jobs)
 
     def hangs(self) -> dict[object, float]:
         """Return the loops whose jobs hang, and since when, in ``steady_seconds``."""
         with self._lock:
-            limits = {each.loop: each.deadline for each in self._attempts if each.hangs}
+            limits = {each.loop: each.deadline for each in self._running_jobs if each.hangs}
         return {loop: end + STAY_SECONDS for loop, end in limits.items() if end is not None}
 
-    def _send(self, attempts: Iterable[RunningJob], **fields: float) -> None:
-        runs = {str(id(each)): _describe(each) if each.is_running else None for each in attempts}
+    def _send(self, running_jobs: Iterable[RunningJob], **fields: float) -> None:
+        runs = {
+            str(id(each)): _describe(each) if each.is_running else None for each in running_jobs
+        }
         self._ticks = [each for each in self._ticks if each.tick and each.tick.is_pending]
         message = {"runs": runs, "ticks": self._ticks, **fields}
         with contextlib.suppress(OSError):  # the parent has died
@@ -100,34 +104,36 @@ class Parent:
 
 
 def observe_jobs(observer: Observer) -> None:
-    """Pass the attempts of this process to an observer, but not those of its forks."""
+    """Pass the running jobs of this process to an observer, but not those of its forks."""
     RunningJob.observer = observer
     os.register_at_fork(after_in_child=lambda: setattr(RunningJob, "observer", None))
 
 
-def max_silence(attempt: RunningJob) -> float:
+def max_silence(running_job: RunningJob) -> float:
     """Return the seconds for which a job that stops at its limit may block the process."""
-    return BLOCKED_SHARE * (attempt.ttl if attempt.may_be_retried else max(attempt.ttl, TICK_TTL))
+    return BLOCKED_SHARE * (
+        running_job.ttl if running_job.may_be_retried else max(running_job.ttl, TICK_TTL)
+    )
 
 
-def _describe(attempt: RunningJob) -> dict[str, Any]:
-    deadline = attempt.deadline
+def _describe(running_job: RunningJob) -> dict[str, Any]:
+    deadline = running_job.deadline
     return {
-        "threads": attempt.threads,
+        "threads": running_job.threads,
         "hangs_at": None if deadline is None else deadline + STAY_SECONDS,
-        "max_silence": max_silence(attempt),
-        "grace": attempt.loop.grace,
-        "is_overdue": bool(attempt.loop.overdue),
-        "claim": report_of(attempt),
+        "max_silence": max_silence(running_job),
+        "grace": running_job.loop.grace,
+        "is_overdue": bool(running_job.loop.overdue),
+        "claim": report_of(running_job),
     }
 
 
-def find_parent() -> Parent | None:
+def find_parent() -> ThreadsConnection | None:
     """Connect to the parent, if ``start_parent`` has started this process."""
     if IS_WINDOWS:
         return None
     pid, _, descriptor = os.environ.pop(threads_parent.VARIABLE, "").partition(":")
-    return Parent(connect(int(pid), int(descriptor))) if pid else None
+    return ThreadsConnection(connect(int(pid), int(descriptor))) if pid else None
 
 
 def connect(pid: int, descriptor: int) -> socket.socket:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import islice
 
 from clusterconsensus.store.model.keys import prefix_end
@@ -15,19 +16,38 @@ SAMPLE = 200
 """Ids are random, so the first records are a fair sample."""
 
 MAX_OWNERS = 20
+MAX_QUEUES = 1000
 
 
 def result_bytes(keys: SortedMap[KeyValue]) -> int:
     """Return the approximate quota that finished tasks use, of ``Jobs`` and Django's backends."""
-    owners, total = list[bytes](), 0
-    for prefix in TASK_KEYS:
-        start, end = prefix, prefix_end(prefix)
-        while len(owners) < MAX_OWNERS and (kv := next(keys.values(start, end), None)):
-            owners.append(kv.key.partition(b"/")[0] + b"/")
-            start = end_of_directory(owners[-1])
-    for owner in owners:
-        bounds = owner + b"results/", end_of_directory(owner + b"results/")
-        if sample := list(islice(keys.values(*bounds), SAMPLE)):
-            finished = (kv for kv in sample if not kv.value.endswith(b" "))  # others are padded
-            total += sum(map(quota_bytes, finished)) * keys.count(*bounds) // len(sample)
-    return total
+    owners = (owner for prefix in TASK_KEYS for owner in _directories(keys, prefix, depth=1))
+    return sum(_result_bytes_of(keys, owner) for owner in islice(owners, MAX_OWNERS))
+
+
+def _result_bytes_of(keys: SortedMap[KeyValue], owner: bytes) -> int:
+    start = owner + b"results/"
+    end = end_of_directory(start)
+    sample = {kv.key.removeprefix(start): kv for kv in islice(keys.values(start, end), SAMPLE)}
+    if not sample:
+        return 0
+    unfinished = set(islice(_unfinished_ids(keys, owner, last_id=max(sample)), SAMPLE))
+    sample_bytes = sum(quota_bytes(kv) for id, kv in sample.items() if id not in unfinished)
+    return sample_bytes * keys.count(start, end) // len(sample)
+
+
+def _unfinished_ids(keys: SortedMap[KeyValue], owner: bytes, last_id: bytes) -> Iterator[bytes]:
+    """Yield the ids, up to one, of the tasks that have a pointer. Decoding records is slower."""
+    pointers = owner + b"unfinished/"
+    for queue in islice(_directories(keys, pointers, depth=3), MAX_QUEUES):
+        for pointer in keys.values(queue, queue + last_id + b"\0"):
+            yield pointer.key.removeprefix(queue)
+
+
+def _directories(keys: SortedMap[KeyValue], prefix: bytes, depth: int) -> Iterator[bytes]:
+    """Yield each distinct start, of ``depth`` path segments, of the keys that have a prefix."""
+    start = prefix
+    while kv := next(keys.values(start, prefix_end(prefix)), None):
+        directory = b"/".join(kv.key.split(b"/")[:depth]) + b"/"
+        yield directory
+        start = end_of_directory(directory)

@@ -18,12 +18,14 @@ MAX_TICKET_BYTES = 4096
 _UUID = re.compile("[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
 
 
-class _Ticket(msgspec.Struct):
+class Ticket(msgspec.Struct):
+    """The value of a task's queue entry. The path tells operators what a dead letter is."""
+
     id: str
     path: str
 
 
-_decode = msgspec.json.Decoder(_Ticket).decode
+_decode = msgspec.json.Decoder(Ticket).decode
 
 
 def task_of(key: bytes, value: bytes) -> tuple[str, str]:

@@ -110,7 +110,7 @@ async def await_job(
 
     async def run() -> None:
         try:
-            with _around_job(), job_hooks.around_async_job():
+            with _exits_as_failures(), job_hooks.around_async_job():
                 await call_async_job(job, argument)
         except BaseException as error:  # asyncio would raise a signal's exception twice
             outcome.append(error)
@@ -124,7 +124,9 @@ async def await_job(
         await task
     except asyncio.CancelledError as error:  # it came before the job's start, or after its end
         if outcome == [None]:  # the caller must first send the acknowledgement
-            task.get_loop().call_soon(_cancel_again, task.owner, owner_cancelling, error)
+            task.get_loop().call_soon(
+                _deliver_postponed_cancellation, task.owner, owner_cancelling, error
+            )
         elif not outcome or task.caller.cancelling() > cancelling:
             outcome.append(error)
     failure = outcome.pop()
@@ -136,7 +138,9 @@ async def await_job(
         raise failure
 
 
-def _cancel_again(task: asyncio.Task[Any], cancelling: int, error: asyncio.CancelledError) -> None:
+def _deliver_postponed_cancellation(
+    task: asyncio.Task[Any], cancelling: int, error: asyncio.CancelledError
+) -> None:
     """Deliver a postponed cancellation, unless its source, such as a timeout, has withdrawn it."""
     if task.cancelling() > cancelling:
         task.uncancel()
@@ -157,7 +161,7 @@ def call_job(job: Callable[[ArgumentT], object], argument: ArgumentT) -> None:
         _warn_about_preload()
     job_hooks.between_jobs()
     try:
-        with job_hooks.reporting_scope(), _around_job():
+        with job_hooks.reporting_scope(), _exits_as_failures():
             _check_finished(job(argument))
     except asyncio.CancelledError as error:  # from the job's own ``asyncio.run``
         raise RuntimeError("the job was cancelled") from error
@@ -167,7 +171,7 @@ def call_job(job: Callable[[ArgumentT], object], argument: ArgumentT) -> None:
 
 
 @contextlib.contextmanager
-def _around_job() -> Iterator[None]:
+def _exits_as_failures() -> Iterator[None]:
     """Turn what would end the loop, such as ``sys.exit()``, into a failure; flush the output."""
     pid = os.getpid()
     try:

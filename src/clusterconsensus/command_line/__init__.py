@@ -1,0 +1,1 @@
+"""Argument types and exit statuses that ``cli`` and Django's commands share. Not public."""
