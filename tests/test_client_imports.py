@@ -35,6 +35,12 @@ with app.connection() as connection, connection.SimpleQueue("celery") as queue:
     message.ack()
 assert result.get() == 3
 """
+CELERY_BY_URL = """
+import os
+from clusterconsensus.celery.stores import access_for
+del os.environ["CLUSTERCONSENSUS_ADDRESS"]
+access_for(f"clusterconsensus://{address}").store.put("key", "value")
+"""
 BLOCKING = """
 from clusterconsensus.sync import Store, StoreClient
 for store in StoreClient(address), Store.from_env(), Store.from_env(lazy=True):
@@ -65,7 +71,13 @@ from django.core.cache import cache
 cache.set("key", 1)
 assert cache.get("key") == 1
 """
-PROGRAMS = {"celery": CELERY, "stores": BLOCKING + ASYNC, "tasks": TASKS, "django": DJANGO}
+PROGRAMS = {
+    "celery": CELERY,
+    "url": CELERY_BY_URL,
+    "stores": BLOCKING + ASYNC,
+    "tasks": TASKS,
+    "django": DJANGO,
+}
 
 FIRST_REQUEST = """
 import os, sys
@@ -95,7 +107,7 @@ def own_modules_printed_by(program, env=None):
     [
         "celery",
         "stores",
-        *(pytest.param(each, marks=pytest.mark.slow) for each in ("tasks", "django")),
+        *(pytest.param(each, marks=pytest.mark.slow) for each in ("url", "tasks", "django")),
     ],
 )
 def test_client_loads_no_member_code(name, served):
