@@ -8,14 +8,13 @@ from pathlib import Path
 from celery import Celery, signals
 from celery.exceptions import Reject
 
-from clusterconsensus.celery import claims, exchanges
-from clusterconsensus.celery import transport as broker
+from clusterconsensus.celery import broadcasts, deliveries
 from clusterconsensus.celery.beat import Scheduler
 
 HOME = Path(os.environ["APP_HOME"])
 
 if seconds := os.environ.get("APP_LEASE_SECONDS"):
-    claims.LEASE_SECONDS = broker.LEASE_SECONDS = exchanges.BROADCAST_SECONDS = int(seconds)
+    deliveries.LEASE_SECONDS = broadcasts.BROADCAST_SECONDS = int(seconds)
 
 app = Celery("broker_app")
 app.conf.update(json.loads(os.environ["APP_SETTINGS"]))

@@ -8,14 +8,24 @@ import msgspec
 import pytest
 
 from clusterconsensus import SettingsError
-from clusterconsensus.celery import claims, exchanges, messages, result_watch, revocations, stores
+from clusterconsensus.celery import (
+    broadcasts,
+    deliveries,
+    events,
+    messages,
+    outages,
+    prefetch,
+    result_watch,
+    revocations,
+)
+from clusterconsensus.celery.bindings import Binding
 from clusterconsensus.store import CompactedError
-from clusterconsensus.store.model.atomic_operations import Verdict
 from clusterconsensus.store.model.operations import RevokeLease
+from tests.celery_adapter.broker_parts import ACCESS, REVOCATIONS, new_prefetch
 from tests.error_table import example
 from tests.store.virtual import at_levels, started, stop
 
-LISTENER = exchanges.Binding("events", "monitor", ".*", True)
+LISTENER = Binding("events", "monitor", ".*", True)
 
 
 def message(body=b"", **fields):
@@ -25,12 +35,12 @@ def message(body=b"", **fields):
 
 async def consumer_of(store, limit, **sizes):
     """Fill queues, and return their consumer and its feeds."""
-    consumer, feeds = claims.Claims(lambda error: None), [*map(claims.Feed, sizes)]
+    consumer, feeds = new_prefetch(), [*map(deliveries.QueueFeed, sizes)]
     await consumer.set_limit(store, limit)
     for feed in feeds:
         await store.queue(f"celery:{feed.queue}").put_many([message()] * sizes[feed.queue])
     for feed in feeds:
-        await consumer.add(store, feed)
+        await consumer.add_feed(store, feed)
     return consumer, *feeds
 
 
@@ -43,7 +53,7 @@ async def test_backlog_fills_the_prefetch_count_in_few_rounds_and_without_surplu
     await asyncio.sleep(0.5)
     for count in (1, 3, 7, 12, 12):
         await asyncio.sleep(1)
-        assert len(consumer.held) == count
+        assert len(consumer.deliveries.held) == count
     assert len(cluster.changes) == 12
 
 
@@ -52,11 +62,11 @@ async def test_queues_take_turns_without_a_pause(cluster, monkeypatch):
     store, order = cluster.process(), ""
     consumer, *_ = await consumer_of(store, 1, a=3, b=3, c=3)
     await asyncio.sleep(1)
-    monkeypatch.setattr(claims, "REFILL_SECONDS", 60)
+    monkeypatch.setattr(prefetch, "REFILL_SECONDS", 60)
     for _ in range(6):
-        [tag] = consumer.held
+        [tag] = consumer.deliveries.held
         order += tag[0]
-        await consumer.settle(store, tag, Verdict.DONE)
+        await consumer.acknowledge(store, tag)
         await asyncio.sleep(1)
     assert (sorted(order[:3]), order[3:]) == (["a", "b", "c"], order[:3])
 
@@ -66,8 +76,8 @@ async def test_turn_of_an_empty_queue_does_not_block_another(cluster):
     consumer, *_ = await consumer_of(store := cluster.process(), 1, a=1, b=3)
     for _ in range(4):
         await asyncio.sleep(1)
-        [tag] = consumer.held
-        await consumer.settle(store, tag, Verdict.DONE)
+        [tag] = consumer.deliveries.held
+        await consumer.acknowledge(store, tag)
     assert await store.queue("celery:b").size() == 0
 
 
@@ -77,23 +87,23 @@ async def test_lower_prefetch_count_and_a_removed_queue_get_no_more_messages(clu
     await asyncio.sleep(1)
     await consumer.set_limit(store, 1)
     for count in (2, 1, 1):
-        await consumer.settle(store, next(iter(consumer.held)), Verdict.DONE)
+        await consumer.acknowledge(store, next(iter(consumer.deliveries.held)))
         await asyncio.sleep(1)
-        assert len(consumer.held) == len(cluster.state.leases) == count
-    await consumer.remove(store, feed)
+        assert len(consumer.deliveries.held) == len(cluster.state.leases) == count
+    await consumer.remove_feed(store, feed)
     await asyncio.sleep(1)
-    assert (consumer.held, await store.queue("celery:a").size()) == ({}, 3)
+    assert (consumer.deliveries.held, await store.queue("celery:a").size()) == ({}, 3)
 
 
 @at_levels(9)
-@pytest.mark.parametrize("ticket", [None, "ticket"])
-async def test_acknowledgement_in_an_outage_returns_and_is_made_later(cluster, ticket):
-    store, consumer = cluster.process(), claims.Claims(lambda error: None)
-    await store.queue("celery:a").put(message(ticket=ticket), id_key=ticket)
-    tag = (await consumer.get(store, "a"))["properties"]["delivery_tag"]
+@pytest.mark.parametrize("delay_key", [None, "delay_key"])
+async def test_acknowledgement_in_an_outage_returns_and_is_made_later(cluster, delay_key):
+    store, consumer = cluster.process(), new_prefetch()
+    await store.queue("celery:a").put(message(ticket=delay_key), id_key=delay_key)
+    tag = (await consumer.deliveries.fetch(store, "a"))["properties"]["delivery_tag"]
     store.is_partitioned = True
-    await consumer.settle(store, tag, Verdict.DONE)
-    assert round(store.now()) == claims.CONFIRM_SECONDS
+    await consumer.acknowledge(store, tag)
+    assert round(store.now()) == deliveries.CONFIRM_SECONDS
     store.is_partitioned = False
     await asyncio.sleep(15)
     assert ((await store.range()).kvs, len(cluster.state.leases)) == ((), 0)
@@ -103,7 +113,7 @@ async def test_acknowledgement_in_an_outage_returns_and_is_made_later(cluster, t
 async def test_message_of_a_closed_store_counts_as_redelivered(cluster):
     await cluster.process().queue("celery:a").put(message())
     for expected in (False, True):
-        payload = await claims.Claims(Mock()).get(store := cluster.process(), "a")
+        payload = await new_prefetch().deliveries.fetch(store := cluster.process(), "a")
         assert payload["properties"]["delivery_info"]["redelivered"] == expected
         await store.aclose()
 
@@ -111,25 +121,25 @@ async def test_message_of_a_closed_store_counts_as_redelivered(cluster):
 @at_levels(9)
 async def test_delayed_task_that_its_earlier_holder_removes_is_not_taken_for_revoked(cluster):
     store, other = cluster.process(), cluster.process()
-    await store.queue("celery:a").put(message(ticket="ticket"), id_key="ticket")
-    await (earlier := claims.Claims(Mock())).get(other, "a")
+    await store.queue("celery:a").put(message(ticket="delay_key"), id_key="delay_key")
+    await (earlier := new_prefetch()).deliveries.fetch(other, "a")
     await cluster.apply(RevokeLease(*cluster.state.leases))
     store.response_seconds = 0.5
-    getting = await started(claims.Claims(Mock()).get(store, "a"))
-    await earlier.settle(other, *earlier.held, Verdict.DONE)
+    getting = await started(new_prefetch().deliveries.fetch(store, "a"))
+    await earlier.acknowledge(other, *earlier.deliveries.held)
     assert await getting is None
 
 
 @at_levels(9)
 async def test_events_are_dropped_in_an_outage_and_beyond_their_limit(cluster, monkeypatch):
-    monkeypatch.setattr(exchanges, "MAX_EVENTS", 2)
+    monkeypatch.setattr(broadcasts, "MAX_BUFFERED", 2)
     store = cluster.process()
-    revision = await store.put(LISTENER.key, msgspec.json.encode(LISTENER))
+    revision = await store.put(LISTENER.key(ACCESS), msgspec.json.encode(LISTENER))
     for store.is_partitioned, bodies in [(True, "ab"), (False, "cde")]:
         for body in bodies:
-            await exchanges.send_event(store, "events", "any\nkey", message(body))
+            await events.send_event(store, ACCESS, "events", "any\nkey", message(body))
         await asyncio.sleep(1)
-    async with aclosing(exchanges.listen(store, LISTENER, revision)) as stream:
+    async with aclosing(broadcasts.listen(store, ACCESS, LISTENER, revision)) as stream:
         assert [(await anext(stream))["body"] for _ in range(2)] == [b"d", b"e"]
 
 
@@ -140,10 +150,10 @@ async def test_listener_goes_on_after_a_compaction_and_a_foreign_value(cluster):
             raise example(CompactedError)
         return cluster.process().watch(key)
 
-    async with aclosing(exchanges.listen(Mock(watch=watch), LISTENER, 1)) as stream:
+    async with aclosing(broadcasts.listen(Mock(watch=watch), ACCESS, LISTENER, 1)) as stream:
         reading = await started(anext(stream))
         for value in (b"foreign", message("new")):
-            await exchanges._broadcast(cluster.process(), "events", [("key", value)])
+            await broadcasts.broadcast(cluster.process(), ACCESS, "events", [("key", value)])
         assert (await reading)["body"] == b"new"
 
 
@@ -158,7 +168,7 @@ async def test_wait_for_results_pauses_in_an_outage_and_ends_at_a_lasting_error(
         await waiting
     for each in (error, KeyError()):
         failures = []
-        await stores.outlast(Mock(side_effect=each), failures.append)
+        await outages.retry_during_outage(Mock(side_effect=each), failures.append)
         assert failures == [each]
 
 
@@ -180,13 +190,13 @@ async def test_wait_for_results_closes_its_few_watches(cluster, count, watches):
 
 @at_levels(9)
 async def test_revocations_have_the_limits_of_a_worker_and_spare_longer_ids(cluster, monkeypatch):
-    monkeypatch.setattr(revocations, "state", Mock(REVOKE_EXPIRES=5, REVOKES_MAX=2))
+    monkeypatch.setattr(revocations, "worker_state", lambda: Mock(REVOKE_EXPIRES=5, REVOKES_MAX=2))
     store = cluster.process()
-    await store.put(ticket := revocations.new_ticket("a/b", "q"), "entry")
+    await store.put(delay_key := REVOCATIONS.new_delay_key("a/b", "q"), "entry")
     for ids in ("a", ["b", "c", "b"], None):
         command = {"method": "terminate", "arguments": {"task_id": ids}}
-        await revocations.record_revocation(store, command)
+        await REVOCATIONS.record_command(store, command)
     for seconds, count in [(4, 2), (3, 0)]:
         await asyncio.sleep(seconds)
-        assert len(await revocations.recent_revocations(store)) == count
-    assert await store.get(ticket)
+        assert len(await REVOCATIONS.read_recent_ids(store)) == count
+    assert await store.get(delay_key)

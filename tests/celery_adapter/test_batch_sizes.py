@@ -6,9 +6,18 @@ from contextlib import aclosing
 import msgspec
 import pytest
 
-from clusterconsensus.celery import claims, exchanges, messages, result_watch, revocations
+from clusterconsensus.celery import (
+    broadcasts,
+    deliveries,
+    events,
+    messages,
+    prefetch,
+    result_watch,
+)
+from clusterconsensus.celery.bindings import Binding
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
 from clusterconsensus.store.model.operations import Put
+from tests.celery_adapter.broker_parts import ACCESS, REVOCATIONS, new_prefetch
 from tests.store.virtual import at_levels
 
 
@@ -32,14 +41,14 @@ async def test_wait_receives_each_stored_and_each_later_value_of_its_keys(cluste
 
 @at_levels(9)
 async def test_events_beyond_a_batch_arrive_in_order(cluster):
-    store, binding = cluster.process(), exchanges.Binding("events", "monitor", ".*", True)
-    revision = await store.put(binding.key, msgspec.json.encode(binding))
-    bodies = [letter * (exchanges.BATCH_BYTES // 2) for letter in (b"a", b"b", b"c")]
-    async with aclosing(exchanges.listen(store, binding, revision)) as stream:
+    store, binding = cluster.process(), Binding("events", "monitor", ".*", True)
+    revision = await store.put(binding.key(ACCESS), msgspec.json.encode(binding))
+    bodies = [letter * (events.BATCH_BYTES // 2) for letter in (b"a", b"b", b"c")]
+    async with aclosing(broadcasts.listen(store, ACCESS, binding, revision)) as stream:
         for _ in range(2):
             cluster.reset_counts()
             for body in bodies:
-                await exchanges.send_event(store, "events", "key", message(body))
+                await events.send_event(store, ACCESS, "events", "key", message(body))
             await asyncio.sleep(1)
             assert len(cluster.changes) == 2
             assert [(await anext(stream))["body"] for _ in bodies] == bodies
@@ -47,40 +56,40 @@ async def test_events_beyond_a_batch_arrive_in_order(cluster):
 
 @at_levels(9)
 async def test_consumer_holds_exactly_its_prefetch_count_as_that_rises(cluster, monkeypatch):
-    monkeypatch.setattr(claims, "DEFAULT_PREFETCH", 8)
-    store, consumer = cluster.process(), claims.Claims(lambda error: None)
+    monkeypatch.setattr(prefetch, "DEFAULT_PREFETCH", 8)
+    store, consumer = cluster.process(), new_prefetch()
     await consumer.set_limit(store, 1)
     for name in "ab":
         await store.queue(f"celery:{name}").put_many([message(b"")] * 5)
-        await consumer.add(store, claims.Feed(name))
+        await consumer.add_feed(store, deliveries.QueueFeed(name))
     for limit in (1, 4, 0):
         await consumer.set_limit(store, limit)
         await asyncio.sleep(1)
         stored = [kv for kv in (await store.range("queue/")).kvs if b"/claims/" in kv.key]
-        assert len(consumer.held) == len(stored) == (limit or 8)
+        assert len(consumer.deliveries.held) == len(stored) == (limit or 8)
 
 
 @at_levels(9)
-async def test_revocation_and_purge_remove_more_tickets_than_one_change_has(cluster):
+async def test_revocation_and_purge_remove_more_delay_keys_than_one_change_has(cluster):
     store, ids = cluster.process(), [f"{number:03}" for number in range(MAX_OPERATIONS + 1)]
     command = {"method": "revoke", "arguments": {"task_id": ids}}
-    await store.queue("q").put("", id_key=(kept := revocations.new_ticket("0", "q")))
+    await store.queue("q").put("", id_key=(kept := REVOCATIONS.new_delay_key("0", "q")))
     for remove in (
-        lambda: revocations.record_revocation(store, command),
-        lambda: revocations.remove_unused_tickets(store),
+        lambda: REVOCATIONS.record_command(store, command),
+        lambda: REVOCATIONS.remove_stray_delay_keys(store),
     ):
         for id in ids:
-            await cluster.apply(Put(revocations.new_ticket(id, "q").encode(), b"gone"))
+            await cluster.apply(Put(REVOCATIONS.new_delay_key(id, "q").encode(), b"gone"))
         await remove()
-        assert [kv.key.decode() for kv in (await store.range(revocations.TICKETS)).kvs] == [kept]
-    assert await revocations.recent_revocations(store) == ids
+        assert [kv.key.decode() for kv in (await store.range("celery/delayed/")).kvs] == [kept]
+    assert await REVOCATIONS.read_recent_ids(store) == ids
 
 
 @at_levels(9)
 async def test_consumer_with_room_takes_each_message_that_arrives_alone(cluster):
-    store, consumer = cluster.process(), claims.Claims(lambda error: None)
-    await consumer.add(store, claims.Feed("a"))
+    store, consumer = cluster.process(), new_prefetch()
+    await consumer.add_feed(store, deliveries.QueueFeed("a"))
     for count in (1, 2, 3):
         await store.queue("celery:a").put(message(b""))
         await asyncio.sleep(1)
-        assert len(consumer.held) == count
+        assert len(consumer.deliveries.held) == count

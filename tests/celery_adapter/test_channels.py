@@ -9,7 +9,12 @@ from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 
 from clusterconsensus import OutcomeUnknownError
-from clusterconsensus.celery import Transport, exchanges, messages, transport
+from clusterconsensus.celery import (
+    Transport,
+    broadcasts,
+    events,
+    messages,
+)
 from tests.error_table import example
 from tests.harness.waiting import until
 from tests.patience import PATIENCE
@@ -54,7 +59,7 @@ def test_queue_is_stored_or_listens_by_its_exchange_and_options(
     assert [bool(kv.lease) for kv in bindings(store)] == [is_temporary]
     channel.basic_publish(message("1"), exchange, None)
     assert store.queue("celery:q").size() == is_stored
-    assert bool(store.range(exchanges.BROADCASTS).kvs) != is_stored
+    assert bool(store.range("celery/broadcasts/").kvs) != is_stored
     channel.basic_consume("q", True, received.append, "tag")
     connection.drain_events(timeout=PATIENCE)
     info = {"exchange": exchange, "routing_key": "", "redelivered": False}
@@ -94,7 +99,7 @@ def test_message_without_headers_is_invalid():
 
 
 def test_stored_temporary_queue_does_not_watch_broadcasts(connection, monkeypatch):
-    monkeypatch.setattr(exchanges, "listen", listen := Mock())
+    monkeypatch.setattr(broadcasts, "listen", listen := Mock())
     (queue := Queue("q", Exchange("x"), auto_delete=True)(connection)).declare()
     assert (queue.get(), listen.called) == (None, False)
 
@@ -127,7 +132,7 @@ def test_only_a_transient_reply_expires(connection, store):
 def test_other_message_is_taken_neither_for_an_event_nor_for_a_command(
     connection, store, monkeypatch, exchange, kind
 ):
-    monkeypatch.setattr(exchanges, "send_event", send_event := Mock())
+    monkeypatch.setattr(events, "send_event", send_event := Mock())
     Exchange(exchange, kind)(connection).declare()
     body = json.dumps({"method": "revoke", "arguments": {"task_id": "id"}})
     connection.default_channel.basic_publish(message(body, {"hostname": "a"}), exchange, "")
@@ -137,7 +142,7 @@ def test_other_message_is_taken_neither_for_an_event_nor_for_a_command(
 def test_outage_fails_no_event_and_repeats_no_broadcast(connection, monkeypatch):
     channel = connection.channel()
     Queue("q", Exchange("celeryev", "topic"), "#")(channel).declare()
-    monkeypatch.setattr(exchanges, "_broadcast", Mock(side_effect=example(OutcomeUnknownError)))
+    monkeypatch.setattr(broadcasts, "broadcast", Mock(side_effect=example(OutcomeUnknownError)))
     channel.basic_publish(message("1", {"hostname": "a"}), "celeryev", "a")
     with pytest.raises(OperationalError, match="may have been sent"):
         channel.basic_publish(message("1"), "celeryev", "a")
@@ -182,25 +187,24 @@ def test_forked_child_closes_a_channel_without_returning_its_messages(connection
     channel = connection.channel()
     channel.basic_publish(message("1"), "", "q")
     assert channel.basic_get("q")
-    monkeypatch.setattr(transport, "os", Mock(getpid=lambda: 0))
+    monkeypatch.setattr("clusterconsensus.celery.channel.os", Mock(getpid=lambda: 0))
     channel.close()
     assert connection.channel().basic_get("q") is None
 
 
 def test_hub_gets_commands_before_tasks_one_at_a_time_and_then_sleeps(connection, monkeypatch):
-    monkeypatch.setattr(exchanges, "MAX_EVENTS", 1)
+    monkeypatch.setattr(broadcasts, "MAX_BUFFERED", 1)
     for _ in range(2):
         connection.register_with_event_loop(hub := Mock())
     (reader, on_readable), received = hub.add_reader.call_args.args, []
-    connection.channel()  # Kombu has created this one in advance, with the real ``notify``
-    connection.transport.notify = arrivals = Mock()
+    connection.transport.reader.wake = arrivals = Mock()
     consume(channel := connection.channel(), Queue("tasks"), received)
     consume(connection.channel(), Queue("commands", Exchange("x.pidbox", "fanout")), received)
     for body, exchange in [("task", ""), ("dropped", "x.pidbox"), ("command", "x.pidbox")]:
         channel.basic_publish(message(json.dumps(body)), exchange, "tasks")
     until(lambda: arrivals.call_count == 3)
-    del connection.transport.notify
-    connection.transport.notify(None)
+    del connection.transport.reader.wake
+    connection.transport.reader.wake()
     for expected in (["command"], ["command", "task"], ["command", "task"]):
         assert select.select([reader], [], [], 0)[0]
         on_readable()
@@ -210,15 +214,17 @@ def test_hub_gets_commands_before_tasks_one_at_a_time_and_then_sleeps(connection
 
 def test_wakeups_without_a_message_do_not_extend_a_timeout(connection, monkeypatch):
     latch = Mock(**{"wait.side_effect": [True, True, False]})
-    monkeypatch.setattr(transport, "Latch", create := Mock(return_value=latch))
-    monkeypatch.setattr(transport, "time", Mock(monotonic=iter([100, 101, 104, 106]).__next__))
+    monkeypatch.setattr("clusterconsensus.celery.reader.Latch", create := Mock(return_value=latch))
+    monkeypatch.setattr(
+        "clusterconsensus.celery.reader.time", Mock(monotonic=iter([100, 101, 104, 106]).__next__)
+    )
     with pytest.raises(TimeoutError):
         connection.drain_events(timeout=5)
     assert ([each.args[0] for each in latch.wait.mock_calls], create.call_count) == ([4, 1, 0], 3)
 
 
 def test_consumer_reports_the_first_of_its_errors(connection):
-    for error in (OSError("the cause"), None, OSError("its effect")):
-        connection.transport.notify(error)
+    for error in (OSError("the cause"), OSError("its effect")):
+        connection.transport.reader.fail(error)
     with pytest.raises(OperationalError, match="the cause"):
         connection.drain_events(timeout=0)

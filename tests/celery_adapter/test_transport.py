@@ -15,9 +15,16 @@ from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 
 from clusterconsensus import sync
-from clusterconsensus.celery import exchanges, outages, stores, transport
+from clusterconsensus.celery import (
+    broadcasts,
+    outages,
+    publishing,
+    stores,
+    transport,
+)
 from clusterconsensus.errors import NoMasterError, OutcomeUnknownError, SessionExpiredError
 from clusterconsensus.store.model.operations import RevokeLease
+from tests.celery_adapter.broker_parts import ACCESS
 from tests.celery_adapter.broker_site import application
 from tests.harness.waiting import until
 from tests.patience import PATIENCE
@@ -193,7 +200,7 @@ def test_task_and_control_command_can_be_sent_from_an_event_loop(app, read):
 
 def lose_claims(store):
     for claim in held(store):
-        stores.in_loop(lambda store, lease: store.change(RevokeLease(lease)), claim.lease)
+        outages.call_in_loop(store, lambda store, id=claim.lease: store.change(RevokeLease(id)))
 
 
 def test_messages_of_consumers_that_died_repeatedly_are_still_prefetched_together(app, store, read):
@@ -330,7 +337,7 @@ def test_broadcast_reaches_each_consumer_and_leaves_no_key(app, store, read):
     for reader in readers:
         assert reader.finish(2) == ["a", "b"]
         reader.connection.close()
-    store.advance(exchanges.BROADCAST_SECONDS + 1)
+    store.advance(broadcasts.BROADCAST_SECONDS + 1)
     until(lambda: not keys(store))
 
 
@@ -363,7 +370,7 @@ def test_unread_results_of_the_rpc_backend_expire(store):
         request = type("Request", (), {"reply_to": "gone", "correlation_id": "id", "children": []})
         app.backend.store_result("id", 1, "SUCCESS", request=request)
     assert store.queue("celery:gone").size() == 1
-    store.advance(exchanges.REPLY_SECONDS + 1)
+    store.advance(publishing.REPLY_SECONDS + 1)
     until(lambda: not keys(store))
 
 
@@ -430,7 +437,7 @@ def test_task_waits_for_the_store_and_resends_in_the_same_session(app, store, mo
     expired = SessionExpiredError("expired", 1)
     with (
         patch.object(type(store.queue("any")), "put", side_effect=[unknown, unknown, "id"]) as put,
-        patch.object(stores.get_store(), "retry", side_effect=[down, expired]) as retry,
+        patch.object(ACCESS.store, "retry", side_effect=[down, expired]) as retry,
         app.producer_or_acquire() as producer,
     ):
         producer.publish("", "celery")

@@ -13,12 +13,18 @@ from celery.worker import state
 from kombu import Exchange, Queue, uuid
 
 from clusterconsensus import NoMasterError
-from clusterconsensus.celery import exchanges, result_watch, stores, time_limits
+from clusterconsensus.celery import (
+    events,
+    outages,
+    result_watch,
+    time_limits,
+)
 from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS
 from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.store.wire import Events
 from clusterconsensus.sync.wrapper import wrapped
 from tests.celery_adapter import backend_support, broker_site
+from tests.celery_adapter.broker_parts import ACCESS
 from tests.harness.waiting import until
 from tests.patience import PATIENCE
 from tests.store.recorded import Requests
@@ -43,7 +49,7 @@ def test_hub_is_woken_for_each_message_and_never_blocks_the_store(app, store):
             assert select.select([reader], [], [], PATIENCE)[0]
             on_readable()
         for _ in range(2000):  # more than the socket's buffer holds
-            connection.transport.notify(None)
+            connection.transport.reader.wake()
         for message in received:
             message.ack()
         until(lambda: not store.queue("celery:celery").size())
@@ -128,7 +134,7 @@ def test_delayed_hard_time_limit_kills_only_the_process_of_the_running_try(
 
 @at_levels(9)
 async def test_events_without_a_listener_are_not_written(cluster):
-    await exchanges.send_event(cluster.process(), "events", "key", b"event")
+    await events.send_event(cluster.process(), ACCESS, "events", "key", b"event")
     await asyncio.sleep(1)
     assert cluster.changes == []
 
@@ -137,7 +143,7 @@ async def test_events_without_a_listener_are_not_written(cluster):
 async def test_consumer_outlasts_an_outage_with_pauses_and_one_warning(cluster, caplog):
     store, fail = cluster.process(), Mock()
     attempt = Mock(side_effect=[NoMasterError("none"), NoMasterError("none"), asyncio.sleep(0, 7)])
-    assert (await stores.outlast(attempt, fail), fail.called) == (7, False)
+    assert (await outages.retry_during_outage(attempt, fail), fail.called) == (7, False)
     assert store.now() == pytest.approx(2 * OUTAGE_RETRY_SECONDS)
     assert [each.levelname for each in caplog.records].count("WARNING") == 1
 

@@ -9,18 +9,22 @@ from kombu.utils.json import dumps, loads
 Payload = dict[str, Any]
 """A message in the form that Kombu's virtual transports use."""
 
+DELAY_KEY_FIELD = "ticket"
+"""The stored field that names the delay key of a task. Released workers read it by this name."""
+
 EARLIEST_ZONE = timezone(timedelta(hours=14))
 
-
-def queue_name(name: str) -> str:
-    """Return the store's name for a Celery queue. A slash could reach another queue's keys."""
-    return "celery:" + name.replace("%", "%25").replace("/", "%2F")
+TRANSIENT = 1
+"""The ``delivery_mode`` of a message that need not be kept."""
 
 
 def encode(payload: Payload) -> bytes:
     """Return the stored form of a message."""
-    body, metadata = payload["body"] or b"", dumps(payload | {"body": None})
-    return b"%b\n%b" % (metadata.encode(), body.encode() if isinstance(body, str) else body)
+    metadata = dumps(payload | {"body": None})
+    body = payload["body"] or b""
+    if isinstance(body, str):
+        body = body.encode()
+    return b"%b\n%b" % (metadata.encode(), body)
 
 
 def decode(value: bytes) -> Payload:
@@ -34,6 +38,18 @@ def decode(value: bytes) -> Payload:
     except Exception as error:  # Kombu calls the decoders that the application has registered
         raise ValueError(f"the value is not a message of this broker: {error!r:.200}") from error
     return payload | {"body": body}
+
+
+def delay_key_of(payload: Payload) -> bytes:
+    """Return the delay key of a stored message, which is empty unless the message has an ETA."""
+    return str(payload.get(DELAY_KEY_FIELD) or "").encode()
+
+
+def is_transient_reply(payload: Payload) -> bool:
+    """Return whether a message has the form of a result of the ``rpc`` backend that can expire."""
+    properties = payload["properties"]
+    is_reply = not payload["headers"] and "correlation_id" in properties
+    return is_reply and properties.get("delivery_mode") == TRANSIENT
 
 
 def seconds_until_due(payload: Payload) -> float | None:

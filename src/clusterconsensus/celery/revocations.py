@@ -1,69 +1,85 @@
 """Makes revocations outlast the workers, which keep them only in memory.
 
-A delayed task has a *ticket*: a key that is written and removed with its queue entry. Revoking the
-task deletes the ticket, which holds for any delay. For other tasks, a record of the revocation
-lasts as long as a worker would remember it, and workers read these records when they connect.
+A delayed task has a *delay key*, which is written and removed with its queue entry. Revoking the
+task deletes that key, which holds for any delay. For other tasks, a record of the revocation lasts
+as long as a worker would remember it, and workers read these records when they connect.
 """
 
+from collections.abc import Sequence
+from typing import Any
 from urllib.parse import quote, unquote
 
-from celery.worker import state
 from kombu.utils.functional import maybe_list
 
-from clusterconsensus.store import BaseStore, Delete, Put, Range
-from clusterconsensus.store.model.layout import QueueKeys, end_of_directory
+from clusterconsensus.celery.stores import StoreAccess
+from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.model.layout import end_of_directory
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
-from clusterconsensus.store.model.operations import GrantLease
-
-TICKETS = "celery/delayed/"
-RECORDS = "celery/revoked/"
+from clusterconsensus.store.model.operations import Delete, GrantLease, KeyValue, Put
+from clusterconsensus.store.recipes.held_entries import entries_exist
 
 
-def _tickets_of(task_id: object) -> str:
-    return f"{TICKETS}{quote(str(task_id), safe='')}/"
+def worker_state() -> Any:
+    """Return Celery's module with the revoked tasks. A sender need not import the worker."""
+    from celery.worker import state
+
+    return state
 
 
-def new_ticket(task_id: object, queue: str) -> str:
-    """Return the key of a ticket, whose value must be the entry's id. Each retry has its own."""
-    return f"{_tickets_of(task_id)}{BaseStore.chance.getrandbits(64):x}/{quote(queue)}"
+class Revocations:
+    """The delay keys and the records of revocations in one namespace."""
+
+    def __init__(self, access: StoreAccess) -> None:
+        self._delay_keys = f"{access.key_prefix}delayed/"
+        self._records = f"{access.key_prefix}revoked/"
+
+    def new_delay_key(self, task_id: object, queue: str) -> str:
+        """Return a delay key, whose value must be the entry's id. Each retry has its own."""
+        unique = BaseStore.chance.getrandbits(64)
+        return f"{self._delay_keys_of(task_id)}{unique:x}/{quote(queue)}"
+
+    def _delay_keys_of(self, task_id: object) -> str:
+        return f"{self._delay_keys}{quote(str(task_id), safe='')}/"
+
+    async def record_command(self, store: BaseStore, command: object) -> None:
+        """Store the effect of a control command, if it revokes tasks."""
+        match command:
+            case {"method": "revoke" | "terminate", "arguments": {"task_id": task_ids}}:
+                await self._revoke(store, set(maybe_list(task_ids) or ()))
+
+    async def _revoke(self, store: BaseStore, task_ids: set[object]) -> None:
+        lease = store.chance.getrandbits(63) or 1
+        ttl = max(1, round(worker_state().REVOKE_EXPIRES))
+        await store.change(GrantLease(lease, ttl))
+        writes: list[Put | Delete] = []
+        for task_id in task_ids:
+            prefix = self._delay_keys_of(task_id).encode()
+            writes.append(Put(f"{self._records}{task_id}".encode(), b"", lease))
+            writes.append(Delete(prefix, end_of_directory(prefix)))
+        for start in range(0, len(writes), MAX_OPERATIONS):
+            await store.transaction([], writes[start : start + MAX_OPERATIONS])
+
+    async def apply_earlier_revocation(self, store: BaseStore, task_id: object) -> None:
+        """Delete the delay key of a retry or a chain's step that was revoked before it was sent."""
+        if await store.entry(f"{self._records}{task_id}"):
+            await store.delete_range(self._delay_keys_of(task_id))
+
+    async def read_recent_ids(self, store: BaseStore) -> list[str]:
+        """Return the ids of the tasks that a running worker would remember as revoked."""
+        found = await store.range(self._records, limit=worker_state().REVOKES_MAX)
+        return [kv.key.decode().removeprefix(self._records) for kv in found.kvs]
+
+    async def remove_stray_delay_keys(self, store: BaseStore) -> None:
+        """Scan the delay keys of all queues, and delete those whose entries are gone."""
+        after = None
+        while page := (await store.range(self._delay_keys, after=after, limit=MAX_OPERATIONS)).kvs:
+            await _remove_if_stray(store, page)
+            after = page[-1].key
 
 
-async def record_revocation(store: BaseStore, command: object) -> None:
-    """Store the effect of a control command, if it revokes tasks."""
-    match command:
-        case {"method": "revoke" | "terminate", "arguments": {"task_id": ids}}:
-            lease = store.chance.getrandbits(63) or 1
-            await store.change(GrantLease(lease, max(1, round(state.REVOKE_EXPIRES))))
-            writes: list[Put | Delete] = []
-            for id in set(maybe_list(ids) or ()):
-                prefix = _tickets_of(id).encode()
-                writes.append(Put(f"{RECORDS}{id}".encode(), b"", lease))
-                writes.append(Delete(prefix, end_of_directory(prefix)))
-            for start in range(0, len(writes), MAX_OPERATIONS):
-                await store.transaction([], writes[start : start + MAX_OPERATIONS])
-
-
-async def apply_earlier_revocation(store: BaseStore, task_id: object) -> None:
-    """Delete the ticket of a retry or a chain's next step that was revoked before it was sent."""
-    if await store.entry(f"{RECORDS}{task_id}"):
-        await store.delete_range(_tickets_of(task_id))
-
-
-async def recent_revocations(store: BaseStore) -> list[str]:
-    """Return the ids of the tasks that a running worker would remember as revoked."""
-    found = await store.range(RECORDS, limit=state.REVOKES_MAX)
-    return [kv.key.decode().removeprefix(RECORDS) for kv in found.kvs]
-
-
-async def remove_unused_tickets(store: BaseStore) -> None:
-    """Delete the tickets whose entries have been purged."""
-    after = None
-    while page := (await store.range(TICKETS, after=after, limit=MAX_OPERATIONS)).kvs:
-        entries = []
-        for ticket in page:
-            queue = unquote(ticket.key.rpartition(b"/")[2]).encode()
-            entries.append(Range(QueueKeys(queue).entries + ticket.value, keys_only=True))
-        pairs = zip(page, await store.ask_all(entries), strict=True)
-        if deletes := [Delete(ticket.key) for ticket, entry in pairs if not entry.kvs]:
-            await store.transaction([], deletes)
-        after = page[-1].key
+async def _remove_if_stray(store: BaseStore, delay_keys: Sequence[KeyValue]) -> None:
+    entries = [(unquote(kv.key.rpartition(b"/")[2]), kv.value) for kv in delay_keys]
+    pairs = zip(delay_keys, await entries_exist(store, entries), strict=True)
+    removals = [Delete(kv.key) for kv, has_entry in pairs if not has_entry]
+    if removals:
+        await store.transaction([], removals)

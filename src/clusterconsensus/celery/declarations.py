@@ -1,0 +1,137 @@
+"""The queues and bindings that one channel has declared.
+
+A binding of an ordinary queue stays in the store. That of a temporary queue or of a listener is on
+a lease, so it ends with its channel or its process.
+"""
+
+import asyncio
+import re
+from collections import deque
+from functools import partial
+
+import msgspec
+from kombu.transport.virtual.exchange import ExchangeType
+
+from clusterconsensus.celery import broadcasts, deliveries
+from clusterconsensus.celery.bindings import ANY_ROUTING_KEY, CONTROL_SUFFIX, Binding
+from clusterconsensus.celery.link import StoreLink
+from clusterconsensus.celery.outages import retry_during_outage
+from clusterconsensus.celery.reader import Feed, Reader
+from clusterconsensus.celery.revocations import Revocations
+from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.caller.acquisition import Acquisition
+from clusterconsensus.store.model.atomic_operations import Applied, PutExpiring
+from clusterconsensus.store.recipes.lease_guard import obtain
+from clusterconsensus.sync.call_queue import Call
+from clusterconsensus.sync.threads import Latch
+
+EVENT_EXCHANGE = "celeryev"
+
+
+class Declarations:
+    """A channel's temporary queues, listeners and bindings."""
+
+    def __init__(self, link: StoreLink, reader: Reader) -> None:
+        self.listeners: dict[str, Feed] = {}
+        self._link = link
+        self._reader = reader
+        self._temporary_queues: set[str] = set()
+        self._transient_queues: set[str] = set()
+        """The temporary queues that are not durable."""
+        self._lasting_bindings: set[Binding] = set()
+        self._leased_bindings: dict[Binding, Call[None]] = {}
+        """Each with the call that maintains it."""
+
+    def add_temporary_queue(self, queue: str, *, is_durable: bool) -> None:
+        """Note that the bindings of a queue must end with the channel."""
+        self._temporary_queues.add(queue)
+        if not is_durable:
+            self._transient_queues.add(queue)
+
+    def remove_queue(self, queue: str) -> None:
+        """Remove a queue's bindings and its listener."""
+        for binding in (*self._lasting_bindings, *self._leased_bindings):
+            if binding.queue == queue:
+                self.unbind(binding)
+        self._temporary_queues.discard(queue)
+        self._transient_queues.discard(queue)
+        self.listeners.pop(queue, None)
+
+    def make_binding(
+        self, queue: str, exchange: str, kind: ExchangeType, routing_key: str
+    ) -> Binding:
+        """Return the stored form of a binding."""
+        is_listener = exchange.endswith(CONTROL_SUFFIX) or exchange == EVENT_EXCHANGE
+        if kind.type == "fanout":
+            pattern = ANY_ROUTING_KEY
+            is_listener = is_listener or queue in self._temporary_queues
+        elif kind.type == "topic":
+            pattern = kind.key_to_pattern(routing_key)
+            is_listener = is_listener or queue in self._transient_queues
+        else:
+            pattern = re.escape(routing_key)
+        return Binding(exchange, queue, pattern, is_listener)
+
+    def bind(self, binding: Binding) -> None:
+        """Store a binding, unless this channel has done so."""
+        if binding in self._lasting_bindings or binding in self._leased_bindings:
+            return
+        if binding.is_listener or binding.queue in self._temporary_queues:
+            self._bind_on_lease(binding)
+            return
+        link = self._link
+        key = binding.key(link.access)
+        if link.call(partial(link.store.get, key)) is None:
+            link.call(partial(link.store.put, key, msgspec.json.encode(binding)))
+        self._lasting_bindings.add(binding)
+
+    def unbind(self, binding: Binding) -> None:
+        """Remove a lasting binding, or a leased one of this channel."""
+        if binding in self._leased_bindings:
+            self._leased_bindings.pop(binding).cancel()
+        else:
+            self._lasting_bindings.discard(binding)
+            self._link.call(partial(self._link.store.delete, binding.key(self._link.access)))
+
+    def close(self) -> None:
+        """Begin to remove the leased bindings."""
+        for call in self._leased_bindings.values():
+            call.cancel()
+
+    def _bind_on_lease(self, binding: Binding) -> None:
+        feed = None
+        if binding.is_listener:
+            new_feed = Feed(binding.queue, deque(maxlen=broadcasts.MAX_BUFFERED))
+            feed = self.listeners.setdefault(binding.queue, new_feed)
+        tried = Latch()
+        self._leased_bindings[binding] = self._link.begin(
+            lambda store: self._maintain_binding(store, binding, feed, tried), on_done=tried.set
+        )
+        tried.wait()
+
+    async def _maintain_binding(
+        self, store: BaseStore, binding: Binding, feed: Feed | None, tried: Latch
+    ) -> None:
+        """Keep a binding on a lease, and pass a listener's messages to its feed."""
+        access = self._link.access
+
+        async def hold(lease: Acquisition) -> None:
+            key = f"{binding.key(access)}#{lease.requested_id:x}".encode()
+            put = PutExpiring(key, msgspec.json.encode(binding), lease.requested_id, lease.ttl)
+            try:
+                written = await lease.request(put, Applied, None)
+                if binding.receives_commands:
+                    revoked_ids = await Revocations(access).read_recent_ids(store)
+                    self._reader.revoked_ids.extend(revoked_ids)
+            finally:
+                tried.set()  # a worker must start even if the store is full, to drain it
+            if feed is None:
+                await asyncio.Future()
+            else:
+                async for payload in broadcasts.listen(store, access, binding, written.revision):
+                    feed.unseen.append(payload)
+                    self._reader.wake()
+
+        await retry_during_outage(
+            lambda: obtain(store, deliveries.LEASE_SECONDS, hold), self._reader.fail
+        )

@@ -1,0 +1,158 @@
+"""The unacknowledged messages of a channel. Each is a queue entry that is held on a lease.
+
+This code runs in the store's event loop.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+
+from clusterconsensus.celery import messages
+from clusterconsensus.celery.messages import Payload
+from clusterconsensus.celery.outages import logger, retry_during_outage
+from clusterconsensus.celery.reader import Feed
+from clusterconsensus.celery.stores import StoreAccess
+from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.recipes.dead_letters import describe
+from clusterconsensus.store.recipes.held_entries import HeldEntry, claim_entry
+
+LEASE_SECONDS = 40
+"""The time after which a dead process's messages are delivered again, and its bindings end."""
+
+CONFIRM_SECONDS = 10.0
+"""How long a caller waits for settlements. The attempts then continue in the background."""
+
+REMEMBERED_ACKNOWLEDGEMENTS = 1000
+
+Settlement = asyncio.Task[None]
+"""The task that ends the claim of a message."""
+
+
+@dataclass(eq=False)
+class QueueFeed(Feed):
+    """The feed of a queue in the store."""
+
+    has_backlog: bool = False
+    """Whether the queue had an available message when this channel last saw it."""
+
+
+@dataclass
+class Delivery:
+    """A claimed message."""
+
+    tag: str
+    feed: QueueFeed
+    entry: HeldEntry
+    store: BaseStore
+
+
+class Deliveries:
+    """Claims and settles the messages of one channel. ``fail`` receives a permanent error."""
+
+    def __init__(self, access: StoreAccess, fail: Callable[[Exception], None]) -> None:
+        self.held: dict[str, Delivery] = {}
+        """The unacknowledged messages, by delivery tag."""
+        self._access = access
+        self._fail = fail
+        self._acknowledged: deque[str] = deque(maxlen=REMEMBERED_ACKNOWLEDGEMENTS)
+        """The latest acknowledged tags. A new claim can overtake the removal of a lost one."""
+
+    # -- claiming
+
+    async def fetch(self, store: BaseStore, queue: str) -> Payload | None:
+        """Claim a message if one is available, without a consumer."""
+        feed = QueueFeed(queue)
+        payload = None
+        while payload is None:
+            try:
+                payload = await self.claim(store, feed, timeout=0, is_wanted=lambda: True)
+            except TimeoutError:
+                return None
+        return payload
+
+    async def claim(
+        self,
+        store: BaseStore,
+        feed: QueueFeed,
+        *,
+        timeout: float | None,
+        is_wanted: Callable[[], bool],
+    ) -> Payload | None:
+        """Claim an entry and return its message, or None if that must not be delivered.
+
+        ``is_wanted`` is called after the wait, and returns whether the caller still has room.
+        """
+        queue = self._access.queue_name(feed.queue)
+        entry, value = await claim_entry(store, queue, ttl=LEASE_SECONDS, timeout=timeout)
+        feed.has_backlog = entry.has_successor
+        tag = f"{feed.queue}/{entry.id.hex()}"
+        if tag in self.held:  # its claim has expired in an outage, but Celery still has the task
+            self.held[tag].entry.replace_lost_claim(entry)
+            return None
+
+        delivery = Delivery(tag, feed, entry, store)
+        try:
+            payload = await self._read_message(delivery, value)
+        except ValueError as error:
+            await confirm(self.make_dead_letter(delivery, error))
+            return None
+        except (Exception, asyncio.CancelledError):
+            self.release_unseen(delivery)
+            raise
+        if payload is None or not is_wanted():
+            self.release_unseen(delivery)
+            return None
+        entry.count_delivery()
+        self.held[tag] = delivery
+        return payload
+
+    async def _read_message(self, delivery: Delivery, value: bytes) -> Payload | None:
+        """Return the message for Kombu, or None if it has been acknowledged already."""
+        entry = delivery.entry
+        is_redelivered = entry.deliveries > 1
+        if is_redelivered and delivery.tag in self._acknowledged:
+            return None
+        payload = messages.decode(value)
+        payload["properties"]["delivery_tag"] = delivery.tag
+        payload["properties"]["delivery_info"]["redelivered"] = is_redelivered
+        entry.id_key = messages.delay_key_of(payload)
+        if entry.id_key:
+            has_delay_key = await entry.has_id_key()
+            if has_delay_key is None:
+                return None
+            payload["is_revoked"] = not has_delay_key
+        return payload
+
+    # -- settling
+
+    def acknowledge(self, delivery: Delivery) -> Settlement:
+        """Begin to remove a message from its queue."""
+        self._acknowledged.append(delivery.tag)
+        return self._settle(delivery, delivery.entry.remove)
+
+    def release(self, delivery: Delivery) -> Settlement:
+        """Begin to return a message to its position in the queue."""
+        return self._settle(delivery, delivery.entry.release)
+
+    def release_unseen(self, delivery: Delivery) -> Settlement:
+        """Begin to return a message that Kombu has not seen, so that it is not ``redelivered``."""
+        return self._settle(delivery, delivery.entry.release_unseen)
+
+    def make_dead_letter(self, delivery: Delivery, error: Exception) -> Settlement:
+        """Begin to set aside a message that no worker could read."""
+        reason = describe(error, "failed to decode the message: ")
+        logger.error("a message of queue %r is now a dead letter: %r", delivery.feed.queue, reason)
+        return self._settle(delivery, partial(delivery.entry.make_dead_letter, reason))
+
+    def _settle(self, delivery: Delivery, attempt: Callable[[], Awaitable[None]]) -> Settlement:
+        if self.held.get(delivery.tag) is delivery:
+            del self.held[delivery.tag]
+        return delivery.store.spawn(retry_during_outage(attempt, self._fail))
+
+
+async def confirm(*settlements: Settlement) -> None:
+    """Wait for settlements, for at most ``CONFIRM_SECONDS``."""
+    if settlements:
+        await asyncio.wait(settlements, timeout=CONFIRM_SECONDS)

@@ -1,0 +1,158 @@
+"""Decides when a channel claims a message, and from which queue. It runs in the store's event loop.
+
+A *taker* is a task that waits for one message of a queue. The queues share the prefetch count, and
+take turns. An idle queue has one taker, and a queue with a backlog as many as its share allows.
+"""
+
+import asyncio
+from collections.abc import Callable
+
+from clusterconsensus.celery.deliveries import Deliveries, Delivery, QueueFeed, Settlement, confirm
+from clusterconsensus.celery.outages import retry_during_outage
+from clusterconsensus.celery.reader import Reader
+from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.recipes.held_entries import HeldEntry
+
+DEFAULT_PREFETCH = 1000
+"""The limit of a channel that has set none."""
+
+REFILL_SECONDS = 0.02
+"""How long the next claim waits for an acknowledgement with which it can share a log entry."""
+
+
+class Prefetch:
+    """The takers of one channel."""
+
+    def __init__(self, deliveries: Deliveries, reader: Reader) -> None:
+        self.deliveries = deliveries
+        self._reader = reader
+        self._limit = DEFAULT_PREFETCH
+        self._takers: dict[QueueFeed, set[asyncio.Task[None]]] = {}
+        """The feed whose turn is next comes first."""
+        self._refill_timer: asyncio.TimerHandle | None = None
+
+    async def set_limit(self, store: BaseStore, count: int) -> None:
+        """Set the prefetch count, which all feeds share."""
+        self._limit = count or DEFAULT_PREFETCH
+        self._refill(store)
+
+    async def add_feed(self, store: BaseStore, feed: QueueFeed) -> None:
+        """Start to claim messages for a feed."""
+        self._takers[feed] = set()
+        self._refill(store)
+
+    async def remove_feed(self, store: BaseStore, feed: QueueFeed) -> None:
+        """Stop a feed, and return the messages that Kombu has not seen."""
+        for taker in self._takers.pop(feed, ()):
+            taker.cancel()
+        settlements = self._release_unseen(feed)
+        self._use_room(store)
+        await confirm(*settlements)
+
+    # -- settling, which makes room
+
+    async def acknowledge(self, store: BaseStore, tag: str) -> None:
+        """Remove a message. If it is its queue's turn, claim the next one in the same change."""
+        delivery = self.deliveries.held.get(tag)
+        if delivery is None:
+            return
+        settlement = self.deliveries.acknowledge(delivery)
+        if self._has_turn(delivery.feed) and not delivery.entry.id_key:
+            delivery.entry.claim_next_on_removal()
+            self._start_taker(store, delivery.feed, after=delivery.entry)
+            self._refill_soon(store)
+        else:
+            self._use_room(store)
+        await confirm(settlement)
+
+    async def settle(
+        self, store: BaseStore, tag: str, action: Callable[[Delivery], Settlement]
+    ) -> None:
+        """End the claim of a message with a method of ``Deliveries``."""
+        delivery = self.deliveries.held.get(tag)
+        if delivery is not None:
+            settlement = action(delivery)
+            self._use_room(store)
+            await confirm(settlement)
+
+    async def release_all(self, store: BaseStore) -> None:
+        """Return all messages to their positions."""
+        held = list(self.deliveries.held.values())
+        settlements = [self.deliveries.release(delivery) for delivery in held]
+        self._use_room(store)
+        await confirm(*settlements)
+
+    def _release_unseen(self, feed: QueueFeed) -> list[Settlement]:
+        settlements = []
+        for payload in iter(feed.pop, None):
+            delivery = self.deliveries.held.get(payload["properties"]["delivery_tag"])
+            if delivery is not None:
+                settlements.append(self.deliveries.release_unseen(delivery))
+        return settlements
+
+    # -- taking turns
+
+    @property
+    def _room(self) -> int:
+        return max(0, self._limit - len(self.deliveries.held))
+
+    def _starved_feeds(self) -> list[QueueFeed]:
+        """Return the feeds that have no taker although there is room."""
+        if not self._room:
+            return []
+        return [feed for feed, takers in self._takers.items() if not takers]
+
+    def _is_below_share(self, feed: QueueFeed) -> bool:
+        """Return whether a feed with a backlog has fewer takers than its share of the room."""
+        rivals = [each for each in self._takers if each.has_backlog]
+        return feed in rivals and len(self._takers[feed]) < self._room // len(rivals)
+
+    def _has_turn(self, feed: QueueFeed) -> bool:
+        starved = self._starved_feeds()
+        return starved[0] is feed if starved else self._is_below_share(feed)
+
+    # -- claiming
+
+    def _use_room(self, store: BaseStore) -> None:
+        starved = self._starved_feeds()
+        if starved:
+            self._start_taker(store, starved[0])
+        self._refill_soon(store)
+
+    def _refill(self, store: BaseStore) -> None:
+        self._refill_timer = None
+        for feed in self._starved_feeds()[: self._room]:
+            self._start_taker(store, feed)
+        self._refill_soon(store)
+
+    def _refill_soon(self, store: BaseStore) -> None:
+        if self._refill_timer is None and self._starved_feeds():
+            loop = asyncio.get_running_loop()
+            self._refill_timer = loop.call_later(REFILL_SECONDS, self._refill, store)
+
+    def _start_taker(
+        self, store: BaseStore, feed: QueueFeed, *, after: HeldEntry | None = None
+    ) -> None:
+        async def take() -> None:
+            if after is not None:
+                await after.until_released()
+            await self._claim_message(store, feed)
+            takers.discard(taker)
+            for _ in range(2):  # the takers double with each commit
+                if self._is_below_share(feed):
+                    self._start_taker(store, feed)
+            self._refill_soon(store)
+
+        taker = store.spawn(retry_during_outage(take, self._reader.fail))
+        takers = self._takers[feed]
+        takers.add(taker)
+
+    async def _claim_message(self, store: BaseStore, feed: QueueFeed) -> None:
+        def is_wanted() -> bool:
+            return self._room > 0  # another queue may have taken the room
+
+        payload = await self.deliveries.claim(store, feed, timeout=None, is_wanted=is_wanted)
+        if payload is not None:
+            self._takers[feed] = self._takers.pop(feed)  # its next turn is the last
+            feed.unseen.append(payload)
+            self._reader.wake()

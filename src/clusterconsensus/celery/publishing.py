@@ -1,0 +1,100 @@
+"""Routes a message to the queues and listeners of its exchange."""
+
+from functools import partial
+
+from celery import current_app
+from kombu.exceptions import OperationalError
+from kombu.serialization import loads
+
+from clusterconsensus.celery import broadcasts, events, messages
+from clusterconsensus.celery.bindings import CONTROL_SUFFIX, read_bindings
+from clusterconsensus.celery.link import StoreLink
+from clusterconsensus.celery.messages import Payload
+from clusterconsensus.celery.outages import call_in_loop, logger
+from clusterconsensus.celery.revocations import Revocations
+from clusterconsensus.store.recipes.held_entries import new_entry_key
+
+REPLY_SECONDS = 86_400
+"""How long an unread result of the ``rpc`` backend stays in its queue."""
+
+
+class Publisher:
+    """The sending half of a channel."""
+
+    def __init__(self, link: StoreLink) -> None:
+        self._link = link
+        self._access = link.access
+        self._revocations = Revocations(link.access)
+
+    def publish(
+        self, payload: Payload, exchange: str, routing_key: str, *, kind: str | None, priority: int
+    ) -> None:
+        """Send a message. ``kind`` is the exchange's type, if the connection has declared it."""
+        payload["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
+        is_event = kind == "topic" and payload["headers"].keys() == {"hostname"}
+        if not exchange:
+            self._enqueue(payload, routing_key, priority)
+        elif is_event:
+            self._send_event(payload, exchange, routing_key)
+        elif kind == "fanout" and exchange.endswith(CONTROL_SUFFIX):
+            self._send_command(payload, exchange, routing_key)
+        else:
+            is_routed = self._route(payload, exchange, routing_key, priority)
+            if not is_routed and "task" in payload["headers"]:
+                _report_dropped_task(exchange, routing_key, kind)
+
+    def _send_event(self, payload: Payload, exchange: str, routing_key: str) -> None:
+        value = messages.encode(payload)
+        call_in_loop(
+            self._link.store,
+            lambda store: events.send_event(store, self._access, exchange, routing_key, value),
+        )
+
+    def _send_command(self, payload: Payload, exchange: str, routing_key: str) -> None:
+        content_type = payload["content-type"]
+        encoding = payload["content-encoding"]
+        command = loads(payload["body"], content_type, encoding, accept=[content_type])
+        self._link.call_async(lambda store: self._revocations.record_command(store, command))
+        self._route(payload, exchange, routing_key, priority=0)
+
+    def _route(self, payload: Payload, exchange: str, routing_key: str, priority: int) -> bool:
+        """Send a message to the queues and listeners that match. Return whether there were any."""
+        bindings = self._link.call_async(lambda store: read_bindings(store, self._access, exchange))
+        matching = [binding for binding in bindings if binding.matches(routing_key)]
+        for queue in {binding.queue for binding in matching if not binding.is_listener}:
+            self._enqueue(payload, queue, priority)
+        if any(binding.is_listener for binding in matching):
+            batch = [(routing_key, messages.encode(payload))]
+            self._link.call_async(
+                lambda store: broadcasts.broadcast(store, self._access, exchange, batch),
+                is_idempotent=False,
+            )
+        return bool(matching)
+
+    def _enqueue(self, payload: Payload, queue: str, priority: int) -> None:
+        """Add a message to a queue, and return when a majority has it."""
+        link = self._link
+        name = self._access.queue_name(queue)
+        task_id = payload["headers"].get("id")
+        delay = messages.seconds_until_due(payload)
+        delay_key = None if delay is None else self._revocations.new_delay_key(task_id, name)
+        value = messages.encode(payload | {messages.DELAY_KEY_FIELD: delay_key})
+        if messages.is_transient_reply(payload):
+            key = new_entry_key(name, priority)
+            link.call(partial(link.store.put, key, value, ttl=REPLY_SECONDS))
+            return
+        stored_queue = link.store.queue(name)
+        link.call(
+            lambda: stored_queue.put(value, priority=priority, delay=delay or 0, id_key=delay_key),
+            is_idempotent=False,
+        )
+        if delay_key and current_app.current_worker_task:
+            link.call_async(partial(self._revocations.apply_earlier_revocation, task_id=task_id))
+
+
+def _report_dropped_task(exchange: str, routing_key: str, kind: str | None) -> None:
+    reason = f"no queue is bound to {exchange!r} with {routing_key!r}"
+    logger.warning("dropped a task: %s", reason)
+    # An undeclared exchange may be that of a ``Broadcast``, which needs no consumer.
+    if kind not in ("fanout", None):
+        raise OperationalError(reason)
