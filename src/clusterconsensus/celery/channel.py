@@ -14,7 +14,7 @@ from clusterconsensus.celery.declarations import Declarations
 from clusterconsensus.celery.deliveries import Deliveries, QueueFeed
 from clusterconsensus.celery.link import StoreLink
 from clusterconsensus.celery.messages import Payload
-from clusterconsensus.celery.outages import call_in_loop, call_store
+from clusterconsensus.celery.outages import UnavailableError, call_in_loop, call_store
 from clusterconsensus.celery.prefetch import Prefetch
 from clusterconsensus.celery.publishing import Publisher
 from clusterconsensus.celery.reader import Feed, Reader
@@ -85,6 +85,9 @@ class Channel(virtual.Channel):
     # -- publishing
 
     def basic_publish(self, message: Payload, exchange: str, routing_key: str, **_: Any) -> None:
+        if self.closed:
+            # Kombu keeps a producer's channel even if it has reconnected to declare a queue.
+            raise UnavailableError("the message was not sent, because its channel is closed")
         kind = self.typeof(exchange).type if exchange in self.state.exchanges else None
         priority = self._get_message_priority(message)
         self._publisher.publish(message, exchange, routing_key or "", kind=kind, priority=priority)

@@ -1,8 +1,10 @@
 """Kombu's transport: one connection to the broker, with its channels."""
 
 import asyncio
+import logging
 from typing import Any, ClassVar, Self
 
+from celery import signals
 from celery.exceptions import ImproperlyConfigured
 from kombu import Connection
 from kombu.transport import virtual
@@ -10,9 +12,10 @@ from kombu.utils.compat import detect_environment
 
 from clusterconsensus.celery.channel import Channel
 from clusterconsensus.celery.link import StoreLink
-from clusterconsensus.celery.outages import UnavailableError
+from clusterconsensus.celery.outages import UnavailableError, logger
 from clusterconsensus.celery.reader import Reader
-from clusterconsensus.celery.stores import access_for
+from clusterconsensus.celery.stores import StoreAccess, access_for, warn_once
+from clusterconsensus.celery.urls import without_password
 from clusterconsensus.kombu_alias import SCHEME
 
 
@@ -20,6 +23,7 @@ class Transport(virtual.Transport):
     """The broker that the URL ``clusterconsensus://`` selects."""
 
     Channel = Channel
+    can_parse_url = True  # so that Kombu passes the whole URL as the host name
     default_connection_params: ClassVar[dict[str, object]] = {}  # or Kombu warns about the host
     driver_type = SCHEME
     driver_name = SCHEME
@@ -38,10 +42,22 @@ class Transport(virtual.Transport):
     def establish_connection(self) -> Self:
         if detect_environment() == "eventlet":
             raise ImproperlyConfigured("eventlet patches the store's thread: use the gevent pool")
-        self.link = StoreLink(access_for(None))
+        if self.channels:  # they belong to the store that ``verify_connection`` has rejected
+            self.close_connection(self)
+            self.reader = Reader(self._deliver_one)
+        self.link = StoreLink(_access_of(self.client))
         self.link.call_async(lambda store: asyncio.sleep(0))  # checks the store's variables
         super().establish_connection()
         return self
+
+    def verify_connection(self, connection: Self) -> bool:
+        """Return whether the URL still selects the same store. Kombu pools connections by URL."""
+        return self.link.store is self.link.access.store
+
+    def as_uri(self, uri: str | None, include_password: bool = False, mask: str = "**") -> str:
+        if uri is None or "://" not in uri:
+            return f"{SCHEME}://"
+        return uri if include_password else without_password(uri, mask)
 
     def close_connection(self, connection: Self) -> None:
         super().close_connection(connection)
@@ -56,3 +72,32 @@ class Transport(virtual.Transport):
     def _deliver_one(self) -> bool:
         commands_first = sorted(self.channels, key=lambda channel: not channel.has_listeners)
         return any(channel.deliver_one() for channel in commands_first)
+
+
+def _access_of(client: Connection) -> StoreAccess:
+    """Return the store and namespace of a connection, or raise ``ImproperlyConfigured``."""
+    if client.transport_options.get("global_keyprefix"):
+        warn_once(
+            "the broker's option global_keyprefix has no effect: to separate applications that "
+            "share a store, add ?namespace=NAME to the URL"
+        )
+    if client.alt:  # Kombu's failover replaces the host name, so check the whole list
+        return access_for(";".join(client.alt) + ";")
+    return access_for(client.hostname)
+
+
+def _log_store_of_worker(instance: Any, **_: Any) -> None:
+    """Log which store a starting worker uses, before it waits for that store."""
+    with instance.app.connection_for_read() as client:
+        if not isinstance(client.transport, Transport):
+            return
+        try:
+            access = _access_of(client)
+        except ImproperlyConfigured:
+            return  # connecting raises this again, and stops the worker
+    # Celery's default level hides INFO, and a private store in a container loses tasks unnoticed.
+    level = logging.WARNING if access.is_private else logging.INFO
+    logger.log(level, "the broker is %s", access.describe())
+
+
+signals.celeryd_after_setup.connect(_log_store_of_worker)
