@@ -348,7 +348,7 @@ def test_function_that_passed_is_checked_again_within_the_budget(till, owner):
 def test_checks_use_up_the_budget(till, owner, monkeypatch):
     copies, clock = [], iter(range(1_000))
     monkeypatch.setattr(ownership, "thread_time", lambda: next(clock))
-    monkeypatch.setattr(ownership, "ShallowCopy", copies.append)
+    monkeypatch.setattr(ownership, "ShallowCopy", lambda machine, **_: copies.append(machine))
     for _ in range(10):
         owner.run_query(lambda s: s.sold)
     assert len(copies) == 1

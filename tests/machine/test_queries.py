@@ -168,9 +168,9 @@ def ask():
 def checks(monkeypatch):
     """Return the list of checks, for which no time budget is left."""
 
-    def copy(machine):
+    def copy(machine, **options):
         made.append(machine)
-        return original(machine)
+        return original(machine, **options)
 
     def exhausted():
         budget = TimeBudget()

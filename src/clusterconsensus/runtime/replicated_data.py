@@ -161,7 +161,7 @@ class ReplicatedData:
             SettingsError: another running member owns it.
         """
         if isinstance(self.state, Machine):
-            self.writing = self.ownership = Ownership(self.state)
+            self.writing = self.ownership = Ownership(self.state, self.clock)
             self.last_calls = dict.fromkeys(methods_of(type(self.state)), 0)
 
     def release(self) -> None:

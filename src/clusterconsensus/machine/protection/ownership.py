@@ -4,6 +4,10 @@ Assignments to its attributes are refused at once. Changes of nested objects can
 so a method or query is *checked*: it runs between a shallow copy and a comparison, and what it has
 changed is restored. Checks cost time in proportion to the state, so a function that has passed one
 is checked again only within a time budget.
+
+The other checks must not add up to a long block of the event loop either. A read waits until the
+loop has rested from earlier checks. A direct call of a method cannot wait: if there is no time, it
+gets a brief check, and a later call gets the full one.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ from typing import Any, TypeVar
 
 from clusterconsensus.errors import InvalidChangeError, SettingsError
 from clusterconsensus.machine.base import Machine
+from clusterconsensus.machine.protection.check_pacer import CheckPacer
 from clusterconsensus.machine.protection.interception import (
     owners,
     refusal,
@@ -39,12 +44,13 @@ class Ownership(WriteAccess):
 
     Inside ``with ownership:`` the current thread may change the machine. The block must not contain
     an ``await``, or other tasks could do so, too. The caller must keep the machine alive.
+    Must be created in the member's event loop, whose ``clock`` spaces the checks.
 
     Raises:
         SettingsError: the machine already has an owner.
     """
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Machine, clock: Callable[[], float] = monotonic) -> None:
         super().__init__()
         wrap_remaining_methods(type(machine), vars(Machine).values())
         self._id = id(machine)
@@ -53,6 +59,10 @@ class Ownership(WriteAccess):
         self._passed: dict[int, object] = {}
         self._caught: dict[int, object] = {}
         """Like ``_passed``, keys by their id: hashing a code object is slow."""
+        self._postponed: dict[int, object] = {}
+        """The functions whose first check was brief."""
+        self._pacer = CheckPacer(clock)
+        self._loop_thread = get_ident()
         if owners.setdefault(self._id, self) is not self:
             raise SettingsError(
                 f"this {type(machine).__name__} is already the state of a running member: give "
@@ -64,6 +74,15 @@ class Ownership(WriteAccess):
     def release(self) -> None:
         """Allow every change again. Idempotent."""
         self._finalizer()
+
+    def delay_seconds(self, query: Callable[[Any], object]) -> float:
+        """Return how long a query should wait, because it needs a check and the loop a rest."""
+        seconds = self._pacer.rest_seconds()
+        return seconds if seconds and self._needs_check(_key_of(query)) else 0.0
+
+    def has_caught(self, query: Callable[[Any], object]) -> bool:
+        """Return whether a query has tried to change the machine, so that each call is checked."""
+        return id(_key_of(query)) in self._caught
 
     def run_query(self, query: Callable[[Any], T]) -> T:
         """Call a function with the machine, and return its result.
@@ -109,24 +128,34 @@ class Ownership(WriteAccess):
         if self._is_active():  # a forked child may have given the machine another owner
             del owners[self._id]
 
-    def _run_if_due(self, key: object, call: partial[T], machine: Machine) -> T:
+    def _needs_check(self, key: object) -> bool:
         is_new = id(key) not in self._passed and len(self._passed) < MAX_FUNCTIONS
-        is_due = is_new or id(key) in self._caught or self.budget.is_available()
+        return is_new or id(key) in self._caught
+
+    def _run_if_due(self, key: object, call: partial[T], machine: Machine) -> T:
+        is_due = self._needs_check(key) or self.budget.is_available()
         if not (is_due and self._is_active()) or get_ident() in self.queue or self.is_checking():
             return call()
+        may_postpone = get_ident() == self._loop_thread and id(key) not in self._caught
+        if may_postpone and id(key) in self._postponed and self._pacer.rest_seconds():
+            return call()
+        is_brief = may_postpone and self._pacer.is_overdrawn()
         check = Check()
         try:
             self.queue.append(check)
             if self.wait_for_head(check):
                 if id(key) not in self._caught:
-                    _remember(self._passed, key)
-                return self._run_checked(check, call, machine)
+                    _remember(self._postponed if is_brief else self._passed, key)
+                with self._pacer.checking():
+                    return self._run_checked(check, call, machine, is_brief=is_brief)
         finally:
             self.queue.remove(check)
         return call()
 
-    def _run_checked(self, check: Check, call: partial[T], machine: Machine) -> T:
-        copy = self._timed(partial(ShallowCopy, machine))
+    def _run_checked(
+        self, check: Check, call: partial[T], machine: Machine, *, is_brief: bool
+    ) -> T:
+        copy = self._timed(partial(ShallowCopy, machine, is_brief=is_brief))
         try:
             result = call()
         except BaseException as error:
@@ -150,7 +179,9 @@ class Ownership(WriteAccess):
         except RuntimeError:  # another thread changed a container
             return None
         finally:
-            self.budget.spend(thread_time() - began)
+            seconds = thread_time() - began
+            self.budget.spend(seconds)
+            self._pacer.charge(seconds)
 
 
 def _without_new_keys(query: Callable[[Any], T], grown: list[str], machine: Machine) -> T:

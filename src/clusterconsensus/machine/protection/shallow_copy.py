@@ -24,6 +24,8 @@ from clusterconsensus.machine.fields import record_fields
 
 MAX_COST = 500_000
 """The limit of a copy, about 0.1 s including the comparison. One reference costs 1."""
+BRIEF_COST = 2_000
+"""The limit of a copy for which there is no time."""
 CONTAINER_COST = 3
 GROUP_COST = 50
 
@@ -47,9 +49,9 @@ class ShallowCopy:
         RuntimeError: another thread changed a container during the copy or the comparison.
     """
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Machine, *, is_brief: bool = False) -> None:
         self._parts: list[_Field | _Items] = []
-        self._remaining = MAX_COST
+        self._remaining = BRIEF_COST if is_brief else MAX_COST
         self._pending: list[tuple[int, int, list[Any]]] = []
         """A heap of groups of objects of one type, each with its cost and a serial number."""
         self._serial = count()

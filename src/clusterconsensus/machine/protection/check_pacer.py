@@ -1,0 +1,53 @@
+"""Spaces the checks of reads, so that several of them cannot block a member's event loop."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+NEGLIGIBLE_SECONDS = 0.01
+"""A shorter rest is not taken yet, so reads of a small state do not wait."""
+OVERDRAFT_SECONDS = 0.18
+"""A call that cannot wait is still checked in full while less rest than this is owed."""
+MAX_REST_SECONDS = 1.0
+
+
+class CheckPacer:
+    """The account of all checks of one machine. Each owes the loop a rest as long as its work.
+
+    Arguments:
+        clock: The member's clock. A virtual one stands still during a check, so no rest is owed,
+            and a simulation does not depend on the host's speed.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._rested_at = -math.inf
+        self._worked_seconds = 0.0
+
+    def rest_seconds(self) -> float:
+        """Return how long the next check should wait."""
+        owed = self._rested_at - self._clock()
+        return owed if owed > NEGLIGIBLE_SECONDS else 0.0
+
+    def is_overdrawn(self) -> bool:
+        """Return whether one more check without a rest would block the loop for too long."""
+        return self.rest_seconds() >= OVERDRAFT_SECONDS
+
+    @contextmanager
+    def checking(self) -> Iterator[None]:
+        """Enclose one check. Its duration does not count as rest."""
+        began = self._clock()
+        owed = max(0.0, self._rested_at - began)
+        self._worked_seconds = 0.0
+        try:
+            yield
+        finally:
+            now = self._clock()
+            owed += min(self._worked_seconds, now - began)
+            self._rested_at = now + min(owed, MAX_REST_SECONDS)
+
+    def charge(self, cpu_seconds: float) -> None:
+        """Add work to the current check."""
+        self._worked_seconds += cpu_seconds
