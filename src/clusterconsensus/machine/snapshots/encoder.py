@@ -4,18 +4,22 @@ A snapshot replaces the log, so everything is decoded again and compared with th
 containers are split into chunks, one per step, and the event loop runs between steps. The state
 must not change until the last step. Values are compared column by column (all keys, all values of
 one field), which runs at C speed; only a chunk that differs is walked object by object.
+
+Decoding is skipped for a chunk that has exactly its annotated types (``shapes``).
 """
 
 from __future__ import annotations
 
 import heapq
 import math
+from bisect import bisect_left
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Generator, Iterable, Iterator
-from dataclasses import is_dataclass
+from dataclasses import dataclass, is_dataclass
 from datetime import datetime
-from itertools import chain, islice
-from operator import attrgetter
+from functools import reduce
+from itertools import chain, islice, pairwise, repeat
+from operator import attrgetter, iconcat
 from types import GenericAlias, NoneType, UnionType
 from typing import Any, Union, get_args, get_origin
 
@@ -34,6 +38,7 @@ from clusterconsensus.machine.snapshots.corrections import (
     find_corrections,
     undeclared,
 )
+from clusterconsensus.machine.snapshots.shapes import Shape
 
 STEP_OBJECTS = 4_000
 """The number of objects in one step."""
@@ -42,12 +47,18 @@ BYTES_PER_OBJECT = 256
 MAX_SPLIT_DEPTH = 16
 OBJECTS_PER_FACTORY = 16
 """The cost of saving the factory of a ``defaultdict`` that is not a class."""
+ADDRESS_RANGE_BYTES = 1024 * 1024
+
+_Items = dict[Any, Any] | list[Any]
+"""Consecutive items of a container."""
 
 
 class Columns:
     """A value taken apart into lists of objects of one type. Stops after ``limit`` objects."""
 
-    def __init__(self, value: Any, limit: float = math.inf) -> None:
+    def __init__(self, value: Any, limit: float = math.inf, shape: Shape | None = None) -> None:
+        self.is_exact = shape is not None
+        """Whether the value has the shape, and so would decode unchanged."""
         self.content: list[Any] = []
         """If it is equal for two values, so are all their parts and the types of these."""
         self.mutable: list[int] = []
@@ -55,16 +66,24 @@ class Columns:
         self.needs_canonical = False
         """Whether plain encoding would lose or vary an order, or omit defaulted fields."""
         self.objects = 1
-        pending: list[Iterable[Any]] = [[value]]
+        pending: list[tuple[Iterable[Any], Shape | None]] = [([value], shape)]
         while pending and self.objects <= limit:
-            column = list(pending.pop())
+            values, expected = pending.pop()
+            column = values if isinstance(values, list) else list(values)
             types = list(map(type, column))
             self.content.append(types)
-            if len(set(types)) == 1:
-                pending += self._add(types[0], column, limit)
-                continue
-            for kind in dict.fromkeys(types):
-                pending += self._add(kind, [each for each in column if type(each) is kind], limit)
+            for kind, group in _by_type(column, types):
+                parts = self._add(kind, group, limit)
+                self.is_exact &= self.objects <= limit
+                pending += zip(parts, self._match(expected, kind, group), strict=False)
+
+    def _match(self, shape: Shape | None, kind: type, column: list[Any]) -> Iterable[Shape | None]:
+        """Compare a column with its shape, and return those of its parts; None needs no check."""
+        if shape is None or not self.is_exact:
+            return repeat(None)
+        parts = shape.match(kind, column)
+        self.is_exact = parts is not None
+        return parts or repeat(None)
 
     def _add(self, kind: Any, column: list[Any], limit: float) -> list[Iterable[Any]]:
         """Record a column, and return the columns below it."""
@@ -85,6 +104,8 @@ class Columns:
             if issubclass(kind, dict):
                 self.objects += sum(sizes)
                 return [chain.from_iterable(column), chain.from_iterable(map(kind.values, column))]
+            if kind in (list, tuple) and self.objects <= limit:
+                return [reduce(iconcat, column, [])]  # needs no iterator for each short list
             if issubclass(kind, SETS) and self.objects <= limit:
                 self.needs_canonical = True
                 members = set(map(type, chain.from_iterable(column)))
@@ -113,12 +134,38 @@ class Columns:
             self.content.append([(each.model_fields_set, undeclared(each)) for each in column])
         elif hasattr(column[0], "__dict__"):
             names = {field.name for field in fields}
-            if not names.issuperset(chain.from_iterable(map(vars, column))):
+            attributes = list(map(vars, column))
+            has_undeclared = len(names.union(*attributes)) > len(names)
+            if has_undeclared:
                 self.content.append(list(map(undeclared, column)))
+            if has_undeclared or sum(map(len, attributes)) < len(names) * len(column):
                 self.needs_canonical = True
-            elif min(map(len, map(vars, column))) < len(names):
-                self.needs_canonical = True
-        return [column_of(field.name, column) for field in fields]
+                self.is_exact = False
+        try:
+            return [list(map(attrgetter(field.name), column)) for field in fields]
+        except AttributeError:
+            self.is_exact = False
+            return [column_of(field.name, column) for field in fields]
+
+
+def _by_type(column: list[Any], types: list[type]) -> list[tuple[type, list[Any]]]:
+    """Split a column by the types of its values, in the order of their first occurrence."""
+    if types and types.count(types[0]) == len(types):
+        return [(types[0], column)]
+    return [
+        (kind, [each for each in column if type(each) is kind]) for kind in dict.fromkeys(types)
+    ]
+
+
+@dataclass
+class _Container:
+    """A large dict, list or set, which is encoded in chunks."""
+
+    kind: type[Any]
+    annotation: Any
+    path: Path
+    shape: Shape | None = None
+    """None until a chunk has been decoded, which shows that the annotation is supported."""
 
 
 class Encoder:
@@ -133,7 +180,7 @@ class Encoder:
         """Encoded lists of corrections. The caller replaces it for each attribute."""
         self.decode: Callable[[bytes, Any], Any] = decode_as
         """Decodes a chunk for its verification."""
-        self._seen: dict[int, set[int]] = {}
+        self._seen: defaultdict[int, set[int]] = defaultdict(set)
         """Ids of mutable objects, by address range: growing one large set would cause a pause."""
         self._shared: set[int] = set()
         self._numbers: dict[int, int] = {}
@@ -179,33 +226,40 @@ class Encoder:
                 runs.append(sorted(run, key=_encode_sorted))
                 yield
             items = iter(heapq.merge(*runs, key=_encode_sorted))
+        container = _Container(kind, annotation, path)
         start, count = 0, 16
-        while batch := list(islice(items, count)):
-            objects = yield from self._add_items(kind, batch, annotation, path, start)
+        while batch := _take(kind, items, count):
+            objects = yield from self._add_items(container, batch, start)
             start += len(batch)
             count = max(1, len(batch) * STEP_OBJECTS * 3 // (4 * objects))
 
     def _add_items(
-        self, kind: Any, items: list[Any], annotation: Any, path: Path, start: int
+        self, container: _Container, items: _Items, start: int
     ) -> Generator[None, None, int]:
         """Append consecutive items of a container; return about how many objects they hold."""
-        chunk = kind(items)
-        columns = Columns(chunk, math.inf if kind is set else STEP_OBJECTS)
+        kind = container.kind
+        annotation = container.annotation
+        path = container.path
+        chunk = set(items) if kind is set else items
+        columns = Columns(chunk, math.inf if kind is set else STEP_OBJECTS, container.shape)
         offset = 2 * start if kind is dict else start
         arguments = get_args(annotation) or (Any, Any)
         if columns.objects <= STEP_OBJECTS or kind is set:
             self._note(columns.mutable[1:])  # the chunk itself is temporary
             data = self._verified(chunk, _encode(chunk), columns, annotation, path, offset)
             self.chunks.append(data[len(header(len(items), is_map=False)) :])
+            container.shape = container.shape or Shape(annotation)
             yield
         elif half := len(items) // 2:
-            yield from self._add_items(kind, items[:half], annotation, path, start)
-            yield from self._add_items(kind, items[half:], annotation, path, start + half)
-        elif kind is dict:
-            key, keys = {items[0][0]: None}, GenericAlias(dict, (arguments[0], None))
+            rest = iter(items.items() if isinstance(items, dict) else items)
+            yield from self._add_items(container, _take(kind, rest, half), start)
+            yield from self._add_items(container, kind(rest), start + half)
+        elif isinstance(items, dict):
+            [part] = items.values()
+            key, keys = dict.fromkeys(items), GenericAlias(dict, (arguments[0], None))
             data = self._verified(key, _encode(key), Columns(key), keys, path, offset)
             self.chunks.append(data[1:-1])  # without the header and the None
-            yield from self.add(items[0][1], arguments[1], (*path, offset + 1))
+            yield from self.add(part, arguments[1], (*path, offset + 1))
         else:
             yield from self.add(items[0], arguments[0], (*path, offset))
         return columns.objects
@@ -222,6 +276,8 @@ class Encoder:
         """Return the final encoding of a value or a chunk, and record its corrections."""
         if columns.needs_canonical:
             data = _encode_sorted(value)  # so that equal states have equal snapshots
+        if columns.is_exact:
+            return data
         try:
             decoded = self.decode(data, annotation)
         except (msgspec.MsgspecError, TypeError, ValueError) as error:
@@ -238,14 +294,20 @@ class Encoder:
         return data
 
     def _note(self, ids: list[int]) -> None:
-        for each in ids:
-            seen = self._seen.get(each >> 20)
-            if seen is None:
-                self._seen[each >> 20] = {each}
-            elif each in seen:
-                self._shared.add(each)
-            else:
-                seen.add(each)
+        """Record the ids of mutable objects, and find those that occur more than once."""
+        ids = sorted(ids)
+        start = 0
+        while start < len(ids):
+            address_range = ids[start] // ADDRESS_RANGE_BYTES
+            end = bisect_left(ids, (address_range + 1) * ADDRESS_RANGE_BYTES, start)
+            neighbours = ids[start:end]
+            seen = self._seen[address_range]
+            distinct = set(neighbours)
+            self._shared |= seen & distinct
+            seen |= distinct
+            if len(distinct) < len(neighbours):
+                self._shared.update(one for one, other in pairwise(neighbours) if one == other)
+            start = end
 
     def add_references(self, value: Any) -> Iterator[None]:
         """Record where a value refers to shared objects. All values must have been added."""
@@ -262,6 +324,11 @@ class Encoder:
             if corrections:
                 self.corrections.append(encode(corrections))
             yield
+
+
+def _take(kind: type, items: Iterator[Any], count: int) -> _Items:
+    """Return the next items of a container."""
+    return dict(islice(items, count)) if kind is dict else list(islice(items, count))
 
 
 def _walk(value: Any, path: Path) -> Iterator[tuple[Path, Any]]:

@@ -1,0 +1,203 @@
+"""Recognises values that have exactly their annotated types, and so decode unchanged.
+
+The encoder need not decode such values to verify them. Only the types that are listed here qualify.
+Constraints, models, and records that run code of their own when they are decoded do not.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import cached_property, lru_cache, partial
+from inspect import getattr_static
+from itertools import chain
+from operator import attrgetter, itemgetter
+from types import MemberDescriptorType, NoneType, UnionType
+from typing import Any, Generic, Literal, NewType, Union, get_args, get_origin, get_type_hints
+from uuid import UUID
+
+import msgspec
+
+from clusterconsensus.codec.models import decode_as, encode
+from clusterconsensus.codec.nesting import SETS, SIMPLE
+from clusterconsensus.codec.records import has_hook, is_array_like, omits_defaults
+from clusterconsensus.machine.fields import record_fields
+
+MAX_DEPTH = 32
+"""Deeper values are decoded, because that may exceed the recursion limit."""
+ORDINARY_YEARS = frozenset(range(1970, 2200))
+"""Far from the limits of a timestamp's range and precision."""
+
+_SCALARS = SIMPLE | {bytearray, UUID, date, timedelta}
+_UNTYPED = (*SIMPLE, list, dict)
+"""The types that decoding produces without an annotation."""
+_PLAIN_ZONES = frozenset((id(None), id(UTC)))
+
+Column = list[Any]
+"""Values of one type."""
+
+
+@dataclasses.dataclass(frozen=True)
+class _Rule:
+    """The requirements for the values of one type."""
+
+    parts: Sequence[Shape] = ()
+    condition: Callable[[Column], bool] = lambda _: True
+
+
+class Shape:
+    """The values that decode unchanged under an annotation which msgspec supports.
+
+    Arguments:
+        is_in_key: Whether the values are part of a dict's key. Records do not qualify there,
+            because their own equality could merge two keys.
+    """
+
+    def __init__(self, annotation: Any, depth: int = 0, *, is_in_key: bool = False) -> None:
+        self._annotation = annotation
+        self._depth = depth
+        self._is_in_key = is_in_key
+
+    def match(self, kind: type, column: Column) -> Sequence[Shape] | None:
+        """Return the shapes that the parts of some values must have, or None for a mismatch.
+
+        The parts are a dict's keys and values, another container's items, or a record's fields.
+        Sets and tuples of a fixed length are checked here in full, and need no further shapes.
+        The caller must check that a record's attributes are exactly its fields.
+        """
+        rule = self._rules.get(kind)
+        return rule.parts if rule is not None and rule.condition(column) else None
+
+    def matches_scalars(self, values: list[Any]) -> bool:
+        """Return whether values of any types match, and have no parts."""
+        return all(
+            self.match(kind, [each for each in values if type(each) is kind]) == ()
+            for kind in set(map(type, values))
+        )
+
+    @cached_property
+    def _rules(self) -> dict[type, _Rule]:
+        """Computed on first use, because an annotation can be recursive."""
+        return self._rules_for(self._annotation) if self._depth < MAX_DEPTH else {}
+
+    def _rules_for(self, annotation: Any) -> dict[type, _Rule]:
+        kind: Any = NoneType if annotation is None else get_origin(annotation) or annotation
+        arguments = get_args(annotation)
+        if isinstance(kind, NewType):
+            return self._rules_for(kind.__supertype__)
+        if kind is Any:
+            return self._rules_for_all(_UNTYPED)
+        if kind in (Union, UnionType):
+            return self._rules_for_all(arguments) if _is_unambiguous(arguments) else {}
+        if kind is Literal:
+            return {each: _literal_rule(each, arguments) for each in (int, str, NoneType)}
+        rule = self._rule_for_class(kind, arguments) if isinstance(kind, type) else None
+        return {} if rule is None else {kind: rule}
+
+    def _rules_for_all(self, annotations: Sequence[Any]) -> dict[type, _Rule]:
+        return {kind: rule for each in annotations for kind, rule in self._rules_for(each).items()}
+
+    def _rule_for_class(self, kind: type, arguments: tuple[Any, ...]) -> _Rule | None:
+        if kind in (dict, list, tuple, *SETS):
+            return self._container_rule(kind, arguments)
+        if not self._is_in_key and _is_passive_record(kind):
+            return _Rule([self._part(field.annotation) for field in record_fields(kind) or ()])
+        return _scalar_rule(kind)
+
+    def _container_rule(self, kind: type, arguments: tuple[Any, ...]) -> _Rule:
+        if kind is tuple and ... not in arguments:
+            positions = list(map(self._part, arguments))
+            return _Rule(condition=partial(_are_scalar_tuples, positions))
+        first, *others = arguments or (Any, Any)
+        if kind is dict:
+            return _Rule([Shape(first, self._depth + 1, is_in_key=True), *map(self._part, others)])
+        if kind in SETS:
+            return _Rule(condition=partial(_are_scalar_sets, self._part(first)))
+        return _Rule([self._part(first)])
+
+    def _part(self, annotation: Any) -> Shape:
+        return Shape(annotation, self._depth + 1, is_in_key=self._is_in_key)
+
+
+def _is_unambiguous(union: tuple[Any, ...]) -> bool:
+    """Return whether each member of a union decodes as itself. msgspec requires tags of Structs."""
+    members = [each for each in union if each is not NoneType]
+    return len(members) == 1 or all(
+        isinstance(each, type) and (each in SIMPLE or issubclass(each, msgspec.Struct))
+        for each in members
+    )
+
+
+def _literal_rule(kind: type, choices: tuple[Any, ...]) -> _Rule:
+    return _Rule(condition={each for each in choices if type(each) is kind}.issuperset)
+
+
+@lru_cache(maxsize=1024)
+def _scalar_rule(kind: type) -> _Rule | None:
+    if kind is Decimal:
+        return _Rule(condition=lambda column: all(map(Decimal.is_finite, column)))
+    if kind is datetime:
+        return _Rule(condition=_are_plain_datetimes)
+    if issubclass(kind, Enum):
+        ids = set(map(id, filter(_decodes_as_itself, kind)))
+        return _Rule(condition=lambda column: ids.issuperset(map(id, column)))
+    return _Rule() if kind in _SCALARS else None
+
+
+def _decodes_as_itself(member: Enum) -> bool:
+    try:
+        return decode_as(encode(member), type(member)) is member
+    except Exception:  # an enum can run code of the application
+        return False
+
+
+def _are_plain_datetimes(column: Column) -> bool:
+    return (
+        _PLAIN_ZONES.issuperset(map(id, map(attrgetter("tzinfo"), column)))
+        and ORDINARY_YEARS.issuperset(map(attrgetter("year"), column))
+        and not any(map(attrgetter("fold"), column))
+    )
+
+
+def _are_scalar_tuples(positions: list[Shape], column: Column) -> bool:
+    return set(map(len, column)) == {len(positions)} and all(
+        shape.matches_scalars(list(map(itemgetter(index), column)))
+        for index, shape in enumerate(positions)
+    )
+
+
+def _are_scalar_sets(member: Shape, column: Column) -> bool:
+    return member.matches_scalars(list(chain.from_iterable(column)))
+
+
+@lru_cache(maxsize=1024)
+def _is_passive_record(kind: Any) -> bool:
+    """Return whether a class is a Struct or a dataclass that only stores its fields."""
+    if issubclass(kind, msgspec.Struct):
+        is_supported = not (is_array_like(kind) and omits_defaults(kind))
+    else:
+        is_supported = hasattr(kind, "__dataclass_params__") and _is_passive_dataclass(kind)
+    if not is_supported or has_hook(kind) or Generic in kind.__mro__:
+        return False
+    if hasattr(kind, "__getattr__") or kind.__getattribute__ is not object.__getattribute__:
+        return False
+    try:
+        get_type_hints(kind)
+    except Exception:  # ``record_fields`` then reports ``Any``, which a decoder may not use
+        return False
+    return all(_is_stored(kind, field.name) for field in record_fields(kind) or ())
+
+
+def _is_passive_dataclass(kind: Any) -> bool:
+    assigns_plainly = kind.__dataclass_params__.frozen or kind.__setattr__ is object.__setattr__
+    return assigns_plainly and kind.__new__ is object.__new__
+
+
+def _is_stored(kind: type, name: str) -> bool:
+    """Return whether a field is public, and no property or other descriptor handles it."""
+    handler = type(getattr_static(kind, name, None))
+    is_descriptor = hasattr(handler, "__get__") or hasattr(handler, "__set__")
+    return not name.startswith("_") and (handler is MemberDescriptorType or not is_descriptor)
