@@ -7,11 +7,15 @@ from random import Random
 
 import pytest
 
+from clusterconsensus.consensus.tokens import encode_floor
+from clusterconsensus.consensus.types import Entry, EntryKind
 from clusterconsensus.state import whole
 from clusterconsensus.store.member import lease_expiry
 from clusterconsensus.store.model.layout import expiry_lease
 from clusterconsensus.store.model.operations import GrantLease, RenewLease
+from clusterconsensus.store.replicated.leases import STEP_LEASES
 from clusterconsensus.util import memory, sharded
+from tests.runtime.helpers import BALLOT, Member
 from tests.store.lease_cluster import Cluster
 from tests.store.random_changes import legacy_digest, level_4_digest, level_5_digest, level_6_digest
 from tests.store.states import reloaded
@@ -54,6 +58,20 @@ def test_no_dict_holds_all_leases_through_a_restart_a_restore_and_expiry(crowded
     assert largest_table(crowded) <= 100
     crowded.run(0, until=70, step=0.1)
     assert not crowded.leases
+
+
+def test_restore_rebuilds_leases_in_slices_and_shows_nothing_before_the_last(crowded):
+    state = crowded.state
+    crowded.run(0, until=2, step=0.5)
+    before = whole(state.snapshot())
+    assert state.leases.dated
+    applier = Member(state, slice_seconds=0).applier
+    entry = Entry.make(1, BALLOT, EntryKind.RESTORE, 5.0, encode_floor(10**6))
+    for _ in range(COUNT // STEP_LEASES):
+        assert not applier.run(lambda _: entry, 1)
+        assert whole(state.snapshot()) == before
+    assert applier.run(lambda _: entry, 1)
+    assert (len(state.leases.undated), state.space.revision) == (COUNT, 10**6)
 
 
 def test_snapshot_sorts_leases_in_short_runs_and_misses_later_changes(crowded, monkeypatch):

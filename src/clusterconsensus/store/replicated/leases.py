@@ -9,7 +9,7 @@ number in the log ages all dated leases, however many there are.
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
 from enum import IntEnum
 
 import msgspec
@@ -21,6 +21,9 @@ from clusterconsensus.util.sharded import Table, with_entry
 
 REBUILD_RATIO = 10
 """Removing one dated lease costs about as much as rebuilding the index for this many."""
+
+STEP_LEASES = 500
+"""The leases that one step of a restore rebuilds."""
 
 _TTL_CLASSES = 64
 _pack_slot = struct.Struct(">BQq").pack
@@ -198,8 +201,12 @@ class Leases(Mapping[int, LeaseRecord]):
             return lease.age_ms
         return max(0, 1000 * lease.ttl - max(0, lease.deadline_ms - self.clock_ms))
 
-    def restarted(self) -> Leases:
-        """Return the same leases, each with its whole TTL ahead."""
-        leases = Leases(replace(lease, age_ms=0, deadline_ms=0) for lease in self.by_id.values())
+    def restarted(self) -> Generator[None, None, Leases]:
+        """Return the same leases, each with its whole TTL ahead. Yields after each short step."""
+        leases = Leases()
+        for count, lease in enumerate(self.by_id.values(), 1):
+            leases.set(lease.id, replace(lease, age_ms=0, deadline_ms=0))
+            if count % STEP_LEASES == 0:
+                yield
         leases.uses_deadlines = self.uses_deadlines
         return leases
