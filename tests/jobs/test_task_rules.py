@@ -8,7 +8,7 @@ import pytest
 from clusterconsensus.jobs import Jobs, PermanentError, RetryLater, TaskFailedError, current_task
 from clusterconsensus.store import UnsupportedOperationError, WaitTimeoutError
 from clusterconsensus.store.model.operations import SetQuota
-from tests.jobs.virtual_tasks import app, end_of, keys, now
+from tests.jobs.virtual_tasks import app, end_of, fail, keys, now
 from tests.store.virtual import at_levels, inspector, only_at_levels, started, stop
 from tests.store_client.rig import simulate
 
@@ -115,6 +115,18 @@ async def test_many_callers_of_a_unique_task_get_one(cluster):
     tasks = [app(cluster)[1].using(unique="key") for _ in range(4)]
     results = await asyncio.gather(*(tasks[number % 4].enqueue(number) for number in range(1000)))
     assert (len({each.id for each in results}), await tasks[0].queue.size()) == (1, 1)
+
+
+@at_levels(8)
+async def test_callers_that_follow_a_failed_unique_task_get_one_new_task(cluster):
+    jobs, task = app(cluster, fail)
+    unique = task.using(unique="key")
+    async with jobs:
+        failed = await unique.enqueue()
+        assert await end_of(failed) == "failed"
+        await asyncio.sleep(1)
+    ids = {each.id for each in await asyncio.gather(*(unique.enqueue() for _ in range(5)))}
+    assert (len(ids), failed.id in ids, await task.queue.size()) == (1, False, 1)
 
 
 @at_levels(7)

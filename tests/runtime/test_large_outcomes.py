@@ -24,3 +24,16 @@ def test_response_waits_for_its_entry_unless_the_member_is_removed(role, deliver
     applier.applied = 7
     large.on_applied()
     assert deliver.call_count == delivered
+
+
+def test_each_large_outcome_of_a_group_is_resolved_by_its_own_number():
+    host, deliver = Mock(settings=Settings()), Mock()
+    outcomes = b"a" * (LARGE_BYTES + 1), b"small", b"c" * (LARGE_BYTES + 1)
+    host.parts.applier.applied = 7
+    host.parts.applier.sessions = {1: Mock(outcomes=dict(enumerate(outcomes, 4)))}
+    host.parts.replica.master.progress = {"b": Mock(level=REPAIR_LEVEL, condition=min(Condition))}
+    large = LargeOutcomes(host, deliver)
+    references = tuple(large.shorten("b", 7, 1, 4, outcomes))
+    assert max(map(len, references)) < LARGE_BYTES
+    large.on_reply(SubmitReply(attempt=1, refusal=Refusal.NONE, outcomes=references))
+    deliver.assert_called_once_with(SubmitReply(attempt=1, refusal=Refusal.NONE, outcomes=outcomes))
