@@ -7,6 +7,8 @@ import uuid
 import pytest
 
 from clusterconsensus.cli import main as cli
+from clusterconsensus.cli.task_rows import select_queues
+from clusterconsensus.errors import SettingsError
 from clusterconsensus.jobs import Jobs, current_task
 from clusterconsensus.store.model.operations import Delete, Put
 from tests.jobs.virtual_tasks import app, bury, fail, work
@@ -155,6 +157,10 @@ def test_command_lists_tasks_without_arguments_and_cancels_them_by_id(tmp_path, 
         assert "OSError: [red]\\x1b[2J" in command("tasks", "failed", "--queue=default")
         assert second.id in command("tasks", "--queue=jobs-tasks:default")
         assert command("tasks", "--queue=other") == "no waiting tasks\n"
+        assert second.id in command("tasks", "--queue=default", "--queue=other")
+        store.queue("plain").put(b"")
+        assert "or Django\nnot listed: the entries of 'plain'" in command("tasks", "--queue=plain")
+        assert "Celery" in command("tasks", "--queue=celery:celery", status=2)
         assert "cannot be listed" in command("tasks", "succeeded", status=2)
         page = command("tasks", "--limit=1", "--json")
         assert page["rows"][0]["enqueued_at"] == first.enqueued_at.timestamp()
@@ -185,3 +191,23 @@ async def test_listing_follows_the_record_and_the_claim_of_a_task_without_progre
     record, revision = await execution.records.load(result.id)
     await execution.records.finish(execution.cancelled(record), revision)  # the entry remains
     assert await listed(jobs) == [[], [], []]
+
+
+@at_levels(9)
+async def test_queue_option_selects_each_named_queue_or_reports_it_as_omitted(cluster):
+    store = cluster.process()
+    a, b, comma = b"django-tasks:default:a", b"jobs-tasks:b", b"jobs-tasks:c%2Cd"
+    celery = [b"celery.shop:x:y", b"celery:a"]
+    for name in (a, b, comma, *celery, b"celery-like"):
+        await store.queue(name).put(b"")
+    for options, selected, omitted in [
+        (None, [b, comma, a], celery),
+        *((each, [a, b], celery[1:]) for each in (["a", "b"], ["a,b"], ["b; a,", "b"])),
+        *(([each], [comma], []) for each in ("c,d", "jobs-tasks:c,d", comma.decode())),
+        (["x:y"], [], celery[:1]),
+        (["celery-like", "missing"], [], [b"celery-like"]),
+    ]:
+        assert await select_queues(store, options) == (selected, omitted)
+    for option in ("celery:a", "b,celery.shop:empty", "", ","):
+        with pytest.raises(SettingsError, match=r"cannot be listed|must name a queue"):
+            await select_queues(store, [option])

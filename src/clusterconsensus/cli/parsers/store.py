@@ -112,7 +112,11 @@ def _add_listing_options(parser: argparse.ArgumentParser, action: str) -> None:
             metavar="STATUS",
             help="waiting (default), running or failed; succeeded tasks cannot be listed",
         )
-        parser.add_argument("--queue", type=os.fsencode, help="list only the tasks of this queue")
+        parser.add_argument(
+            "--queue",
+            action="append",
+            help="list only the tasks of these queues; separate names with commas, or repeat it",
+        )
     elif action not in ("overview", "leases"):
         parser.add_argument(
             "--prefix",
