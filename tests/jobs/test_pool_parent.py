@@ -242,6 +242,62 @@ def test_tick_counts_as_long_from_its_first_report_until_its_end(system):
         assert len(system.children) == count
 
 
+@pytest.mark.parametrize(
+    ("schedules", "period", "seconds", "most"),
+    [(4, 5, 2, 4), (2, 1, 0.9, 2), (15, 2, 0.2, 10), (30, 60, 2.5, 30), (20, 1, 0.001, 1)],
+)
+@scenario
+def test_ticks_that_fit_their_period_all_run_and_instant_ones_share_a_process(
+    system, schedules, period, seconds, most
+):
+    def run_all_ticks():
+        """Run one tick of each schedule, in rounds, and return the time that this took."""
+        began, left = system.now, schedules
+        while left:
+            children = system.children[2:][:left]
+            left -= len(children)
+            for child in children:
+                child.work()
+            yield
+            system.now += seconds % BEAT_SECONDS
+            yield seconds // BEAT_SECONDS * BEAT_SECONDS
+            for child in children:
+                child.report()
+            yield
+            system.now += 0.01  # the next claim
+        return system.now - began
+
+    system.children[0].report(started=PROGRAM | {"schedules": schedules}, max_lateness=period)
+    yield
+    for _ in range(6):
+        total = yield from run_all_ticks()
+        yield max(0, period - total)
+    assert total < period
+    assert len(system.children[2:]) <= most
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+@scenario
+def test_retired_child_that_does_not_exit_is_killed_and_is_no_failure(system, is_stopping):
+    first, second = yield from system.start()
+    first.report(is_retiring=True)
+    second.report(is_exiting=True)
+    yield 2 * pool_parent.EXIT_SECONDS  # it is still closing its store
+    first.report(is_exiting=True)
+    yield pool_parent.EXIT_SECONDS - BEAT_SECONDS
+    assert first.signals() == []
+    yield 1
+    assert (first.signals(), second.signals()) == ([SIGKILL], [])
+    system.send_signals(*[SIGTERM] * is_stopping)
+    first.exit(-SIGKILL)
+    yield
+    [line] = system.log
+    assert "has left a thread running" in line
+    assert len(system.children) == (2 if is_stopping else 3)
+    second.exit(0)
+    return 0 if is_stopping else None
+
+
 # -- signals
 
 

@@ -434,6 +434,30 @@ def test_max_jobs_replaces_a_process_without_a_try_an_error_or_a_pause(site, is_
 
 
 @slow
+def test_max_jobs_replaces_a_process_whose_job_has_leaked_a_thread(site):
+    results = Jobs(site.store).task(name="leak")(lambda: None).enqueue_many([()] * 2)
+    more = """
+import threading
+@jobs.task(name="leak", max_tries=1)
+def leak():
+    threading.Thread(target=time.sleep, args=[3600], daemon=False).start()
+"""
+    start(site, 1, "--max-jobs", "1", "--grace", "3600", more=more)
+    results[1].wait(timeout=PATIENCE)
+    assert site.logged("has left a thread running")
+
+
+@slow
+def test_ticks_that_together_outlast_their_period_get_a_further_process(site):
+    more = """
+for name in "ab":
+    jobs.schedule(name, every=1)(lambda: (note("ticks"), time.sleep(0.7)))
+"""
+    start(site, 1, more=more)
+    until(lambda: len(set(pids(site, "ticks"))) == 2)
+
+
+@slow
 def test_ticks_that_outlast_a_max_lateness_get_a_further_process(site):
     more = """
 for name in "ab":

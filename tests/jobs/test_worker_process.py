@@ -361,3 +361,24 @@ def test_descendants_are_the_other_processes_of_the_keeper(monkeypatch, tree, ex
     trees = {os.getppid(): Mock(scan=lambda: tree)}
     imitate(monkeypatch, pool_child, "pool_keeper", JobTree=lambda root: trees[root])
     assert pool_child._has_descendants() == expected
+
+
+@at_levels(9)
+@pytest.mark.parametrize(
+    ("rule", "seconds"),
+    [
+        ({"every": 5, "max_lateness": 9}, 5),
+        ({"every": 900}, 900),  # the sweep waits for no process
+        ({"cron": "0,30,31 3 29 2 *"}, 60),
+        ({"cron": "1,59 3,9,10 * * *"}, 120),
+        ({"cron": "@daily"}, 3600),
+    ],
+)
+async def test_child_reports_the_shortest_period_as_a_ticks_limit(cluster, worker, rule, seconds):
+    jobs = worker.connect(cluster, "schedules")
+    jobs.task(sleep)
+    jobs.schedule("s", **rule)(sleep)
+    serving = await worker.start()
+    worker.hear(b"null\n")
+    await serving
+    assert worker.reports()[1]["max_lateness"] == seconds

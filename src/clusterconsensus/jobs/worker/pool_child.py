@@ -63,7 +63,7 @@ class PoolConnection:
                 started={"queues": queues, "schedules": schedules, "stop_seconds": stop_seconds},
                 can_retire=True,
                 members=[os.fsencode(path).hex() for path in attach_paths],  # need not be UTF-8
-                max_lateness=runner.max_lateness(),  # infinity becomes null
+                max_lateness=runner.max_tick_wait(),  # infinity becomes null
             )
 
         def on_retired() -> None:

@@ -43,6 +43,13 @@ LONG_TICK_SECONDS = 3.0
 SPARE_SECONDS = 300.0
 """Such a process ends when no long tick has needed it for this long."""
 
+CROWDED_SHARE = 1 / 3
+"""Short ticks get a further process if they keep every process busy for more than this part of the
+time. It is far below 1, because claiming a tick takes time too."""
+
+EXIT_SECONDS = 5.0
+"""How long a retiring child may take to exit after closing its store. Python waits for threads."""
+
 START_ROUNDS = 3
 """A pool that was never complete gives up after this many failed starts without progress. One is
 too few, because first imports can collide, as when each creates the same tables."""
@@ -93,6 +100,11 @@ class _Child:
         self.is_stopping = False
         self.run: dict[str, Any] | None = None
         self.busy_since = math.inf
+        self.overload = 0.0
+        """The seconds by which its recent jobs have exceeded ``CROWDED_SHARE``."""
+        self.is_lingering = False
+        """Whether it was killed because it had retired, but did not exit."""
+        self._exit_seconds = 0.0
         self.kill_at = math.inf
         self.was_killed = False
         self.culprit = ""
@@ -147,6 +159,25 @@ class _Child:
             self.busy_since = min(self.busy_since, steady_seconds()) if self.run else math.inf
         return fields
 
+    def update_overload(self, elapsed: float) -> None:
+        """Account for the seconds since the last call, in which ``run`` has not changed."""
+        busy_seconds = 0.0 if self.run is None else elapsed
+        overload = self.overload + busy_seconds - CROWDED_SHARE * elapsed
+        self.overload = min(max(0.0, overload), 2 * BEAT_SECONDS)  # a long tick is soon forgotten
+
+    def check_exit(self, elapsed: float) -> None:
+        """Kill the child if it has retired but does not exit, because its successor waits."""
+        if not (self.is_retiring and self.is_exiting) or self.is_lingering:
+            return
+        self._exit_seconds += elapsed
+        if self._exit_seconds >= EXIT_SECONDS:
+            log(
+                f"a worker process had not exited {EXIT_SECONDS:g} s after its last job, perhaps "
+                "because a job has left a thread running; ending it"
+            )
+            self.is_lingering = True
+            self.send_signal(signal.SIGKILL)
+
     def check(self, elapsed: float) -> None:
         """End the child if its job is overdue, or is about to lose its claim."""
         self._silence += elapsed
@@ -194,8 +225,8 @@ class _Pool:
         self._status: int | None = None
         """The exit status so far, once the worker is stopping."""
         self._start_at, self._backoff = 0.0, BACKOFF_SECONDS
-        self._long_ticks: dict[int, float] = {}
-        """For each number of long ticks, when that many last ran at once."""
+        self._occupied_at: dict[int, float] = {}
+        """For each number of processes, when ticks last occupied that many at once."""
         self._tick_patience = math.inf
         """How long each tick may delay the others, if all are due and none may be skipped."""
         self._was_complete = False
@@ -213,12 +244,14 @@ class _Pool:
             # Time during which this process was paused is no silence of its children.
             elapsed, checked_at = min(steady_seconds() - checked_at, BEAT_SECONDS), steady_seconds()
             for child in list(self._children):
+                child.update_overload(elapsed)
                 if child.socket in readable or child.keeper in readable:
                     self._on_messages(child)
                 if child.keeper in readable:
                     self._on_exit(child)
                 else:
                     child.check(elapsed)
+                    child.check_exit(elapsed)
                     self._forward(child)
             if self._status is None:
                 self._hand_over()
@@ -295,6 +328,8 @@ class _Pool:
                 claim["crash"] = f"its process {_explain(status)}"
                 log(f"{claim['title']} has crashed: {claim['crash']}")
             self._claims.append(claim)
+        if child.is_lingering:
+            return
         if self._program is None or (child.is_serving and -status in self._forwarded):
             self._stop(status)
         elif self._status is not None:
@@ -356,7 +391,7 @@ class _Pool:
         for role in (QUEUES, SCHEDULES):
             children = [each for each in self._children if each.role == role]
             if role == SCHEDULES:
-                wanted = min(self._program[role], self._recent_long_ticks(children) + 1)
+                wanted = min(self._program[role], self._recently_occupied(children) + 1)
             else:
                 wanted = self._size if self._program[role] else 0
             for _ in range(wanted - len(children) if now >= self._start_at else 0):
@@ -374,13 +409,21 @@ class _Pool:
         if ready > self._most_ready:
             self._most_ready, self._failed_rounds = ready, 0
 
-    def _recent_long_ticks(self, children: list[_Child]) -> int:
-        """Return the most long ticks that have recently run at once."""
-        now, long, spare = steady_seconds(), LONG_TICK_SECONDS, SPARE_SECONDS
-        if self._tick_patience < long:  # a tick could pass its ``max_lateness`` during the starts
-            long, spare = max(BEAT_SECONDS, self._tick_patience), math.inf
-        self._long_ticks[sum(now - each.busy_since >= long for each in children)] = now
-        return max(count for count, time in self._long_ticks.items() if now - time < spare)
+    def _recently_occupied(self, children: list[_Child]) -> int:
+        """Return the most processes that ticks have recently occupied at once.
+
+        A process is occupied by one long tick, or by short ones that add up.
+        """
+        now = steady_seconds()
+        long_seconds = min(LONG_TICK_SECONDS, max(BEAT_SECONDS, self._tick_patience))
+        occupied = sum(now - each.busy_since >= long_seconds for each in children)
+        short_ticks_matter = self._tick_patience < BEAT_SECONDS
+        if short_ticks_matter and all(each.overload >= BEAT_SECONDS for each in children):
+            occupied = len(children)
+        self._occupied_at[occupied] = now
+        if self._tick_patience < LONG_TICK_SECONDS:  # starting them again could skip a tick
+            return max(self._occupied_at)
+        return max(count for count, time in self._occupied_at.items() if now - time < SPARE_SECONDS)
 
     def _start(self, role: str) -> None:
         try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from datetime import UTC, datetime, tzinfo
+from itertools import islice, pairwise
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from clusterconsensus.store.caller.arguments import Duration, duration
@@ -23,6 +24,10 @@ class Timetable(ABC):
     @abstractmethod
     def after(self, time: float) -> float:
         """Return the first tick that is later than ``time``."""
+
+    @abstractmethod
+    def shortest_period(self) -> float:
+        """Return the fewest seconds between two ticks, as if a cron rule matched every hour."""
 
     def latest(self, start: float, end: float) -> float | None:
         """Return the last tick in ``(start, end]``, in logarithmic time.
@@ -55,6 +60,9 @@ class Interval(Timetable):
         while (tick := count * self._milliseconds / 1000) <= time:
             count += 1
         return tick
+
+    def shortest_period(self) -> float:
+        return self._milliseconds / 1000
 
 
 class Cron(Timetable):
@@ -104,6 +112,13 @@ class Cron(Timetable):
             if match.timestamp() > time:  # within a repeated hour, a match can be in the past
                 return match.timestamp()
         raise ValueError(f"the cron expression {self._expression!r:.80} never matches")
+
+    def shortest_period(self) -> float:
+        # Each matching minute has the same seconds, and each matching hour the same minutes. So
+        # 61 ticks in any hour show the shortest gap. The last fields select the hours and days.
+        hourly = " ".join([*self._expression.split()[:-4], "* * * *"])
+        ticks = islice(self._matches(hourly, datetime.fromtimestamp(0, UTC)), 61)
+        return min((later - earlier).total_seconds() for earlier, later in pairwise(ticks))
 
 
 def _zone(timezone: object) -> tzinfo:

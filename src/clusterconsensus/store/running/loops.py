@@ -47,9 +47,6 @@ class Loops(ABC):
         lease: Returns the lease of an entry or a tick.
     """
 
-    max_lateness = math.inf
-    """Seconds after which waiting work is skipped."""
-
     def __init__(
         self,
         store: KeyStore,
@@ -120,6 +117,10 @@ class Loops(ABC):
     async def stop(self) -> None:
         """Stop all loops, and wait for their jobs."""
         await self.store.internals.drain.stop_group(self.group)
+
+    def max_wait(self) -> float:
+        """Return the seconds after which work that waits for a process can be skipped."""
+        return math.inf
 
     @abstractmethod
     def use_permit(self, permit: Permit, seats: int | None) -> None:
