@@ -44,12 +44,7 @@ class Site(contextlib.ExitStack):
         super().__init__()
         self.home, self._numbers = home, itertools.count()
         self.callback(lambda: print(self.log()[-6000:]))
-        if members:
-            self.served = self.enter_context(Served(home, members, options=options))
-            environment = self.served.environment
-        else:
-            self.callback(stop_member, home / "data")
-            environment = os.environ | {"CLUSTERCONSENSUS_DIRECTORY": str(home / "data")}
+        environment = self.start_members(members, options)
         with patch.dict(os.environ, environment):
             self.store = self.enter_context(Store.from_env())
         self.enter_context(patch.object(stores, "store_of_variables", lambda: self.store))
@@ -61,6 +56,14 @@ class Site(contextlib.ExitStack):
             "PYTHONPATH": str(ROOT),
         }
         self.environment.pop("DJANGO_SETTINGS_MODULE", None)
+
+    def start_members(self, names, options):
+        """Return the variables with which the test's process reaches the store."""
+        if names:
+            self.served = self.enter_context(Served(self.home, names, options=options))
+            return self.served.environment
+        self.callback(stop_member, self.home / "data")
+        return os.environ | {"CLUSTERCONSENSUS_DIRECTORY": str(self.home / "data")}
 
     def start(self, *arguments):
         command = [sys.executable, "-m", "celery", "-A", "tests.celery_adapter.broker_app"]
