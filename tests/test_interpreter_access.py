@@ -49,6 +49,7 @@ ALLOWED = {
         "ctypes gc",
         "bounds the pauses and the memory of a member's own process",
     ),
+    "runtime/forks/child_main": ("gc", "runs no finalizer of the application in a forked child"),
     "runtime/memory_guard": ("ctypes", "a member's threads reserve no arenas under ulimit -v"),
     "runtime/monitors/determinism_monitor": ("hooks", "observes live calls"),
     "runtime/sliced_steps": ("gc", "keeps a snapshot from causing full collections"),

@@ -111,6 +111,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """
     snapshot_on_close: bool = True
     """Whether closing takes a snapshot, so that the next start need not apply the log again."""
+    snapshot_in_fork: bool = False
+    """Whether a forked child computes the snapshots and digests of a large ``Machine``, so that
+    calls need not wait. Needs Linux and memory for a second copy, and runs the program's fork
+    hooks. If a fork is unsafe or fails, the member logs why, and does the work itself.
+    """
     keep_log_entries: int = 10_000
     """Number of log entries kept although a snapshot covers them, so that a briefly absent member
     can catch up without a snapshot transfer.

@@ -9,6 +9,7 @@ from tests.harness.processes import ROOT
 
 EXCEPTIONS = {
     ("deployments/shop", "subprocess.run"): "a user's job that runs a program",
+    ("machine/forking", "os.fork"): "a user's program that forks during a snapshot",
     ("portability/macos/sitecustomize", "subprocess.Popen"): "adapts the library's own calls",
     ("postgres_site/process_tasks", "subprocess.run"): "a user's task that detaches a program",
     ("shared_store/forking_worker", "os.fork"): "a user's program that forks with an open store",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import itertools
+import logging
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -30,6 +31,7 @@ from clusterconsensus.storage.snapshot_format import SnapshotHead
 from clusterconsensus.storage.snapshot_store import SnapshotStore
 from clusterconsensus.verification.mutants.fake_host import FakeHost
 from tests import virtual_time
+from tests.machine.helpers import Bank
 from tests.runtime.helpers import (
     CODEC,
     Member,
@@ -69,6 +71,7 @@ class Stand:
         host = FakeHost(
             Settings(**settings).validate(),
             store=self.store,
+            logger=logging.getLogger("clusterconsensus.runtime"),
             applier=self.applier,
             archiver=worker or self.hand,
             environment=SimpleNamespace(
@@ -247,6 +250,58 @@ def test_restarted_member_counts_its_replay_and_the_size_of_its_snapshot(
         assert not again.hand.jobs
         again.apply(129)
         assert again.hand.steps() == 1
+
+    run(main())
+
+
+@pytest.mark.parametrize("is_installed", [False, True])
+def test_first_snapshot_of_a_machine_is_estimated_at_its_own_rate(tmp_path, is_installed):
+    async def main():
+        first = Stand(tmp_path, snapshot_entries=2)
+        joined = Stand(tmp_path, Bank(), store=first.store, snapshot_replay_seconds=1e-9)
+        first.apply(2)
+        first.hand.step()
+        if is_installed:
+            stand = joined
+            stand.snapshots.on_installed()
+        else:
+            stand = Stand(tmp_path, Bank(), snapshot_replay_seconds=1e-9)
+        due = snapshotter.REPLAY_FACTOR * first.store.ids[0].size_bytes / 10_000_000
+        for seq, share in ((3, 0.9), (4, 1.1)):
+            stand.applier.applied_seconds = share * due
+            stand.member.feed(*map(noop, range(1, seq + 1)))
+            stand.snapshots.take()
+            assert stand.hand.steps() == (share > 1)
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    ("settings", "remedy"),
+    [({}, "Settings(snapshot_in_fork=True)"), ({"snapshot_in_fork": True}, "has not prevented")],
+)
+def test_long_pause_is_reported_at_most_daily(tmp_path, caplog, settings, remedy):
+    async def main():
+        stand = Stand(tmp_path, Bank(), **settings)
+        pauses = [(0, 0.4, 0), (0, 0.6, 1), (23, 0.6, 1), (1, 0.6, 2), (1, 0.6, 2)]
+        for seq, (hours, seconds, warnings) in enumerate(pauses, 1):
+            stand.member.feed(noop(seq))
+            stand.member.clock.now += 3600 * hours
+            assert not stand.applier.capture_steps().advance(stand.member.clock, 0)
+            stand.member.clock.now += seconds
+            stand.snapshots.request()
+            assert stand.hand.steps() == 1
+            assert caplog.text.count("calls for 600 ms") == caplog.text.count(remedy) == warnings
+
+    run(main())
+
+
+def test_long_pause_of_a_custom_state_has_another_remedy(tmp_path, caplog):
+    async def main():
+        stand = costly_stand(tmp_path, snapshot_entries=2)
+        stand.state.capture_seconds = 0.6
+        stand.apply(2)
+        assert "return a generator" in caplog.text
 
     run(main())
 

@@ -67,6 +67,8 @@ class Capture:
     version: int = 0
     seconds: float = field(default=0.0, compare=False)
     """How long the capture occupied the event loop."""
+    held_seconds: float = field(default=0.0, compare=False)
+    """How long nothing could be applied, which includes the time between slices."""
 
 
 @dataclass(frozen=True)
@@ -171,18 +173,31 @@ class ReplicatedData:
 
     # -- snapshots
 
+    @property
+    def is_encoded_in_steps(self) -> bool:
+        """Whether the state is a ``Machine`` without a ``snapshot`` method of its own."""
+        return isinstance(self.state, Machine) and type(self.state).snapshot is Machine.snapshot
+
+    def capture_steps(self) -> SlicedSteps[list[bytes]]:
+        """Begin or resume the encoding of a ``Machine``. Nothing is applied until it ends."""
+        assert isinstance(self.state, Machine)
+        if self._sliced is None:
+            self._sliced = SlicedSteps(snapshot_steps(self.state))
+        return self._sliced
+
+    def cancel_capture(self) -> None:
+        """Drop an unfinished encoding, so that applying continues."""
+        self._sliced = None
+
     def prepare_capture(self) -> bool:
         """Encode a ``Machine`` for one slice; return whether ``capture`` will now be quick.
 
         Must be called between entries. Nothing is applied until the encoding has finished.
         """
-        state = self.state
-        if not isinstance(state, Machine) or type(state).snapshot is not Machine.snapshot:
+        if not self.is_encoded_in_steps:
             return True
-        if self._sliced is None:
-            self._sliced = SlicedSteps(snapshot_steps(state))
         # Half a slice, because the apply loop and the snapshotter may both call in one iteration.
-        return self.isolated(self._sliced.advance, self.clock, self.slice_seconds / 2)
+        return self.isolated(self.capture_steps().advance, self.clock, self.slice_seconds / 2)
 
     def continue_capture(self) -> bool:
         """Advance an unfinished ``prepare_capture``; return False if the state may change."""
@@ -208,7 +223,7 @@ class ReplicatedData:
                 else "no snapshot can be taken while another one is being installed"
             )
         sliced, self._sliced = self._sliced, None
-        began = self.clock() - (sliced.seconds if sliced else 0.0)
+        began = self.clock()
         try:
             with self.writing:
                 if sliced is not None and sliced.finished:
@@ -227,16 +242,19 @@ class ReplicatedData:
                 f"State.snapshot returned a {type(state).__name__} and neither bytes nor an "
                 f"iterable of bytes{ENCODE if isinstance(state, str) else ''}"
             )
+        sessions = self.sessions.save()
+        seconds = self.clock() - began
         return Capture(
             self.applied,
             self.checksum,
             self.time,
-            self.sessions.save(),
+            sessions,
             state,
             self.level,
             self.tokens,
             self.version,
-            self.clock() - began,
+            seconds + (sliced.seconds if sliced else 0.0),
+            seconds + (sliced.elapsed_seconds if sliced else 0.0),
         )
 
     def begin_install(self) -> None:

@@ -92,6 +92,15 @@ def library() -> _Library | None:
     return _load(str(Path(__file__).with_name("libdisk_thread.so")))
 
 
+_running: set[tuple[int, int]] = set()
+"""The process id and the handle of each thread. A forked child inherits entries, but no thread."""
+
+
+def count_disk_threads() -> int:
+    """Return how many of these threads this process runs."""
+    return sum(process == os.getpid() for process, _ in _running.copy())
+
+
 class DiskThread:
     """A native thread that performs one write and sync at a time.
 
@@ -114,6 +123,7 @@ class DiskThread:
         self._loop = asyncio.get_running_loop()
         self._event = library.disk_event(disk)
         self._process = os.getpid()
+        _running.add((self._process, disk))
         self._loop.add_reader(self._event, self._on_ended)
 
     def write(self, file: RealFile, data: bytes, offset: int) -> None:
@@ -141,4 +151,5 @@ class DiskThread:
         """Stop the thread. No write may be in flight."""
         if os.getpid() == self._process:  # a forked child has neither the thread nor its lock
             self._loop.remove_reader(self._event)
+            _running.discard((self._process, self._disk))
             self._library.disk_close(self._disk)

@@ -18,9 +18,15 @@ def frame_of(ident: int) -> FrameType | None:
         return sys._current_frames().get(ident)
 
 
+def count_python_threads() -> int:
+    """Count the threads that run Python code, including those that ``threading`` does not know."""
+    with no_collection():
+        return len(sys._current_frames())
+
+
 @contextlib.contextmanager
 def no_collection() -> Iterator[None]:
-    """Enclose calls of ``sys._current_frames``.
+    """Enclose calls of ``sys._current_frames``, or a fork.
 
     Python 3.11 can collect garbage while it has locked its list of threads for that. If a finalizer
     then lets another thread run, and that thread needs the list, the whole process deadlocks.

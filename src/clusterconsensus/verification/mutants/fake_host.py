@@ -28,7 +28,7 @@ class FakeHost:
         environment = SimpleNamespace(
             wall_seconds=lambda: 1.0, pause=lambda seconds: None, cpu_seconds=lambda: 0.0
         )
-        held = {"environment": environment, "settings": self.settings, **parts}
+        held = {"environment": environment, "settings": self.settings, "forker": None, **parts}
         self.parts = cast(MemberComponents, SimpleNamespace(**held))
         self.messenger = cast(Messenger, self)
         self.leader: Incarnation | None = None

@@ -3,6 +3,8 @@
 The apply loop stops at that sequence. A ``Machine`` is digested in slices, and applying waits for
 the last one; for a sample, applying waits only until its values are collected. Any other state
 returns bytes, or an iterable over a copy, which a worker consumes while applying continues.
+
+With ``snapshot_in_fork``, a child finishes the digests of a ``Machine`` once entries wait for them.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import Callable, Iterable
+from functools import partial
 from hashlib import blake2b
 from typing import Any
 
@@ -19,6 +22,8 @@ import msgspec
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.digests.digest import digest_steps
 from clusterconsensus.machine.digests.sample import START, Path, Sample
+from clusterconsensus.runtime.forks.child import Child, Output
+from clusterconsensus.runtime.forks.forker import FORK_AFTER_SECONDS
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.replicated_data import started
 from clusterconsensus.runtime.sliced_steps import SlicedSteps
@@ -57,7 +62,7 @@ class Digester:
         self._clock = duration_clock(asyncio.get_running_loop())
         state = parts.applier.state
         # A class with its own snapshots may have attributes that a restart does not keep.
-        is_plain = isinstance(state, Machine) and type(state).snapshot is Machine.snapshot
+        is_plain = parts.applier.is_encoded_in_steps
         self._machine = state if isinstance(state, Machine) and is_plain else None
         self._method: Callable[[], Any] | None = getattr(state, WHOLE_STATE, None)
         self.has_digests = is_plain or self._method is not None
@@ -78,12 +83,13 @@ class Digester:
         self._began = 0.0
         self._pacer: Pacer | None = None
         """Throttles the worker while it consumes a digest."""
+        self._child: Child | None = None
         self._has_warned = False
 
     @property
     def is_busy(self) -> bool:
         """Whether a request is waiting for its sequence, or for its digests."""
-        return self.seq != NO_STOP or self._pacer is not None or self._sampling is not None
+        return self.seq != NO_STOP or any((self._pacer, self._sampling, self._child))
 
     @property
     def expected_seconds(self) -> float:
@@ -110,7 +116,8 @@ class Digester:
     ) -> None:
         """Summarise the copy once ``seq`` is applied, in place of any earlier request.
 
-        ``done`` is not called if the copy has passed that sequence, or is replaced meanwhile.
+        ``done`` is not called if the copy has passed that sequence, or is replaced meanwhile, or if
+        a forked child fails.
         """
         self.cancel()
         self.seq, self._done, self._with_digests = seq, done, with_digests and self.has_digests
@@ -122,6 +129,9 @@ class Digester:
             self._pacer.abandoned = True
         if self._sampling is not None:
             self._sampling.cancel()
+        if self._child is not None:
+            self._child.cancel()
+            self._child = None
         self.seq, self._steps, self._pacer, self._sampling = NO_STOP, None, None, None
 
     def advance(self) -> bool:
@@ -138,7 +148,7 @@ class Digester:
             if self._with_digests and self._machine is not None:
                 self._steps = self._steps or SlicedSteps(digest_steps(self._machine))
                 if not applier.isolated(self._steps.advance, self._clock, applier.slice_seconds):
-                    return False
+                    return self._fork(summary, self._steps)
                 self._finish(summary, self._steps.result())
             elif self._with_digests and self._method is not None:
                 content = applier.isolated(started, self._method)
@@ -158,6 +168,36 @@ class Digester:
                 self._done(summary)
         except Exception as error:
             self._fail(summary, error)
+        return True
+
+    def _fork(self, summary: Summary, steps: SlicedSteps[Digests]) -> bool:
+        """Leave long digests to a child, and return whether one has started.
+
+        During a handover no entries wait, because the master holds the calls. A child cannot help.
+        """
+        forker = self._parts.forker
+        if forker is None or steps.seconds < FORK_AFTER_SECONDS:
+            return False
+        if self._parts.replica.local.apply_asked <= self.seq:
+            return False
+
+        def encode(digests: Digests) -> list[bytes]:
+            return [msgspec.msgpack.encode(digests)]
+
+        def done(output: Output | None) -> None:
+            if self._child is None:
+                return  # the request was dropped
+            if output is None:
+                self.cancel()  # without a report, because empty digests would match any others
+            else:
+                self._finish(summary, msgspec.msgpack.decode(output.chunks[0], type=Digests))
+
+        start = partial(forker.start, steps, encode, done, is_urgent=True)
+        self._child = self._applier.isolated(start)
+        if self._child is None:
+            return False
+        self.seq = NO_STOP
+        self._steps = None
         return True
 
     def _digest_sample(self, summary: Summary, steps: SlicedSteps[int]) -> None:

@@ -1,0 +1,167 @@
+"""Forks a child, receives its result, and ends it. Needs Linux."""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from io import FileIO
+from typing import NoReturn, TypeVar
+
+from clusterconsensus.runtime.forks import child_main, reports
+from clusterconsensus.runtime.sliced_steps import SlicedSteps
+from clusterconsensus.storage.forks import close_in_forked_children
+from clusterconsensus.util.fork_purpose import only_computes
+from clusterconsensus.util.frames import no_collection
+
+ResultT = TypeVar("ResultT")
+
+SILENCE_SECONDS = 10.0
+"""A child that sends nothing for this long is killed."""
+PIPE_BYTES = 1024 * 1024
+"""Each read waits for the interpreter lock, so large reads are quicker beside a busy loop."""
+
+
+class ChildError(Exception):
+    """The child has delivered no result."""
+
+
+@dataclass(frozen=True)
+class Output:
+    """The complete result of a child."""
+
+    chunks: list[bytes]
+    cpu_seconds: float
+
+
+class Child:
+    """A process that finishes some steps. The caller must ``close`` it.
+
+    Raises:
+        Exception: the system, the interpreter or an audit hook has refused the fork.
+    """
+
+    def __init__(
+        self, steps: SlicedSteps[ResultT], encode: Callable[[ResultT], Iterable[bytes]]
+    ) -> None:
+        self.logged: list[reports.Logged] = []
+        self.is_cancelled = False
+        self._pid: int | None = None
+        self._lifeline: tuple[FileIO, ...] = ()
+        self._unread = bytearray()
+        self._pipe, output = _open_pipe()
+        try:
+            close_in_forked_children(self._pipe)
+            self._pid = _fork(partial(child_main.run, steps, encode, output.fileno()))
+            self._set_up_pipes(self._pid)
+        except BaseException:
+            self.close()
+            raise
+        finally:
+            output.close()
+
+    def _set_up_pipes(self, pid: int) -> None:
+        """Make the kernel kill the child when this process ends, and enlarge the result's pipe.
+
+        The child cannot arrange that itself: it may hang in a fork hook of the application first.
+        So only this process holds both ends of a further pipe. When either is closed, the kernel
+        notifies the owner of the other, which is the child, and the signal for that is SIGKILL.
+        """
+        import fcntl  # Windows lacks it
+
+        self._lifeline = _open_pipe()
+        for end in self._lifeline:
+            close_in_forked_children(end)
+            with suppress(ProcessLookupError):  # the application has already reaped the child
+                fcntl.fcntl(end, fcntl.F_SETOWN, pid)
+            fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
+        with suppress(OSError):  # above the user's limit
+            fcntl.fcntl(self._pipe, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+
+    def cancel(self) -> None:
+        """Kill the child without waiting for it. May be called during ``wait``."""
+        self.is_cancelled = True
+        for end in self._lifeline:
+            end.close()
+
+    def wait(self) -> Output:
+        """Block until the result is complete, and then ``close``.
+
+        Raises:
+            ChildError: the child has failed, died or stalled, or was cancelled.
+        """
+        chunks: list[bytes] = []
+        try:
+            while True:
+                [size] = reports.LENGTH.unpack(self._read(reports.LENGTH.size))
+                match reports.decoder.decode(self._read(size)):
+                    case reports.Chunk(data):
+                        chunks.append(data)
+                    case reports.Logged() as logged:
+                        self.logged.append(logged)
+                    case reports.Finished(cpu_seconds):
+                        return Output(chunks, cpu_seconds)
+                    case reports.Failed(error):
+                        raise ChildError(f"the child raised {error}")
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """Kill the child if it still runs, and wait until it is gone. Idempotent."""
+        pid, self._pid = self._pid, None
+        if pid is not None:
+            # If the application has reaped the child, its id may belong to another process.
+            with suppress(ChildProcessError, ProcessLookupError):
+                if os.waitpid(pid, os.WNOHANG)[0] != pid:
+                    os.kill(pid, signal.SIGKILL)
+                    os.waitpid(pid, 0)
+        for end in (self._pipe, *self._lifeline):
+            end.close()
+
+    def _read(self, size: int) -> bytearray:
+        while len(self._unread) < size:
+            self._wait_for_data()
+            received = self._pipe.read(PIPE_BYTES)
+            if not received:
+                raise ChildError("the child died, perhaps for lack of memory")
+            self._unread += received
+        data = self._unread[:size]
+        del self._unread[:size]
+        return data
+
+    def _wait_for_data(self) -> None:
+        """Count the waits instead of reading a clock, so that a freeze of both does no harm."""
+        poll = select.poll()
+        poll.register(self._pipe, select.POLLIN)
+        for _ in range(round(SILENCE_SECONDS / reports.HEARTBEAT_SECONDS)):
+            if self.is_cancelled:
+                raise ChildError("the child was cancelled")
+            if poll.poll(1000 * reports.HEARTBEAT_SECONDS):
+                return
+        raise ChildError(f"the child made no progress for {SILENCE_SECONDS:g} s, and was killed")
+
+
+def _open_pipe() -> tuple[FileIO, FileIO]:
+    reading, writing = os.pipe()
+    return FileIO(reading, "r"), FileIO(writing, "w")
+
+
+def _fork(main: Callable[[], NoReturn]) -> int:
+    """Run a function in a child that runs no signal handler or collection, and return its id."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    token = only_computes.set(True)
+    try:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        with no_collection():
+            pid = os.fork()
+            if pid == 0:
+                main()
+            return pid
+    finally:
+        only_computes.reset(token)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)

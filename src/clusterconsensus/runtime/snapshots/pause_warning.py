@@ -1,0 +1,39 @@
+"""Warns of snapshots that hold a member's calls for long."""
+
+from __future__ import annotations
+
+import math
+
+from clusterconsensus.runtime.host import MemberComponents
+from clusterconsensus.runtime.logger import duration
+
+LONG_PAUSE_SECONDS = 0.5
+INTERVAL_SECONDS = 24 * 3600.0
+
+
+class PauseWarning:
+    """The warning of one member, which it logs at most daily."""
+
+    def __init__(self, parts: MemberComponents) -> None:
+        self._parts = parts
+        self._due_at = -math.inf
+
+    def on_pause(self, seconds: float) -> None:
+        """Handle a snapshot that has held calls for this long."""
+        applier = self._parts.applier
+        if seconds <= LONG_PAUSE_SECONDS or applier.is_built_in or applier.clock() < self._due_at:
+            return
+        self._due_at = applier.clock() + INTERVAL_SECONDS
+        self._parts.logger.warning(
+            "a snapshot held this member's calls for %s: %s", duration(seconds), self._remedy()
+        )
+
+    def _remedy(self) -> str:
+        if not self._parts.applier.is_encoded_in_steps:
+            return (
+                "let the state's snapshot method return a generator over a cheap copy, because "
+                "snapshot_in_fork does not apply to that method"
+            )
+        if self._parts.settings.snapshot_in_fork:
+            return "snapshot_in_fork has not prevented that; see 'A large state' in the manual"
+        return "Settings(snapshot_in_fork=True) avoids that; see 'A large state' in the manual"
