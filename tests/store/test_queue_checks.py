@@ -5,7 +5,9 @@ import asyncio
 import pytest
 
 from clusterconsensus import DeniedError, ParticipantClosedError
+from clusterconsensus.store.model.layout import QueueKeys
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
+from clusterconsensus.store.recipes.queue_checks import QueueChecks
 from tests.store.virtual import at_levels, hold, stop
 from tests.store_client.rig import simulate
 
@@ -191,3 +193,16 @@ async def test_closing_the_store_does_not_wait_for_the_next_check(cluster):
     errors = await asyncio.gather(*tasks, return_exceptions=True)
     assert set(map(type, errors)) == {ParticipantClosedError}
     await stop(*first)
+
+
+@at_levels(5)
+async def test_check_reads_the_ends_of_a_queue_without_their_values(cluster):
+    store = cluster.process()
+    for _ in range(3):
+        await store.queue("q").put("a large value")
+    summary = await QueueChecks().next_summary(store, QueueKeys(b"q"))
+    [first] = summary.entries.kvs
+    [last] = summary.last_entry.kvs
+    assert summary.entries.count == 3
+    assert first.key < last.key
+    assert first.value == last.value == b""
