@@ -3,8 +3,9 @@
 Absolute numbers depend mostly on the machine. Each round therefore measures the library together
 with its references. It compares the **store** (``store/``) with etcd, the blocking store of **web**
 workers (``web/``) with Redis, and the **Django** backends (``django/``) with PostgreSQL and RQ. It
-compares **tasks** (``tasks/``) with Celery, and job **workers** (``workers.py``) with processes,
-threads and RQ, and then measures the engine:
+compares **tasks** (``tasks/``) with Celery, **Celery** on the store (``brokers/``) with Celery on
+RabbitMQ, and job **workers** (``workers.py``) with processes, threads and RQ. Then it measures the
+engine:
 
 1. **limits** (``limits.py``): the best that this disk, loopback interface and interpreter can do,
    which is an upper bound for any Python library.

@@ -18,6 +18,7 @@ from typing import NoReturn
 import msgspec
 
 from bench import etcd, expiry, growth, large, limits, many, ours, pauses, restart, theirs, workers
+from bench.brokers import scenarios as brokers
 from bench.django import scenarios as django
 from bench.figures import Figures
 from bench.processes import BenchError
@@ -28,6 +29,7 @@ from bench.store.deployments import VARIANTS
 from bench.tasks import scenarios as tasks
 from bench.web import scenarios as web
 from clusterconsensus.errors import ConsensusError
+from tests.harness.waiting import WaitError
 
 LOAD_STAGES = ("submit", "read", "idle", "catchup")
 MEMORY_STAGES = ("memory",)
@@ -42,6 +44,7 @@ STAGES = (
     "web",
     "django",
     "tasks",
+    "celery",
     "workers",
     "limits",
     "pysyncobj",
@@ -108,6 +111,8 @@ class Benchmark:
                 self._attempt("django", partial(self._django, path))
             if "tasks" in self._stages:
                 self._attempt("tasks", partial(self._tasks, path))
+            if "celery" in self._stages:
+                self._attempt("celery", partial(self._celery, path))
             if "workers" in self._stages:
                 self._attempt("workers", partial(self._workers, path))
             if "limits" in self._stages:
@@ -150,6 +155,9 @@ class Benchmark:
 
     def _tasks(self, path: Path) -> None:
         tasks.measure(self.figures, path / "tasks", quick=self._plan.rounds == 1)
+
+    def _celery(self, path: Path) -> None:
+        brokers.measure(self.figures, path / "celery", quick=self._plan.rounds == 1)
 
     def _workers(self, path: Path) -> None:
         workers.measure(self.figures, path / "workers", quick=self._plan.rounds == 1)
@@ -224,7 +232,7 @@ class Benchmark:
         begin = time.monotonic()
         try:
             measure()
-        except (BenchError, ConsensusError, OSError) as error:
+        except (BenchError, ConsensusError, OSError, WaitError) as error:
             self.figures.fail(stage, str(error))
         if stage != "cluster":
             seconds = time.monotonic() - begin

@@ -55,7 +55,14 @@ def environment() -> dict[str, str]:
 
     An installed package has cached bytecode. The user's connection settings must not apply.
     """
-    ignored = ("PYTHONDONTWRITEBYTECODE", "ETCDCTL_", "CELERY_", "CLUSTERCONSENSUS_")
+    ignored = (
+        "PYTHONDONTWRITEBYTECODE",
+        "ETCDCTL_",
+        "CELERY_",
+        "RABBITMQ_",
+        "ERL_",
+        "CLUSTERCONSENSUS_",
+    )
     return {
         name: value
         for name, value in os.environ.items()

@@ -15,6 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from bench import theirs
+from bench.brokers import table as brokers
 from bench.django import table as django
 from bench.figures import Figures, Summary, readable
 from bench.growth import GROWTH
@@ -219,6 +220,7 @@ def build_report(
     add_ratios(figures)
     web.add_ratios(figures)
     django.add_ratios(figures)
+    brokers.add_ratios(figures)
     summaries = figures.summaries()
     return Report(
         version=1,
@@ -262,6 +264,7 @@ def print_table(report: Report) -> None:
     table.add_column("unit")
     group = ""
     store, workers, sites = {}, {}, {}
+    celery = {}
     for summary in (*report.figures, *report.ratios):
         if summary.name.startswith(("store.", "ratio.store.")):
             store[summary.name] = summary
@@ -271,6 +274,9 @@ def print_table(report: Report) -> None:
             continue
         if summary.name.startswith(("django.", "ratio.django.")):
             sites[summary.name] = summary
+            continue
+        if summary.name.startswith(("celery.", "ratio.celery.")):
+            celery[summary.name] = summary
             continue
         head = summary.name.partition(".")[0]
         if group and head != group:
@@ -291,5 +297,7 @@ def print_table(report: Report) -> None:
         console.print(web.comparison_table(workers, disk))
     if sites:
         console.print(django.comparison_table(sites, disk))
+    if celery:
+        console.print(brokers.comparison_table(celery))
     for failure in report.failures:
         console.print(f"[red]failed: {failure}[/red]", highlight=False, markup=True)

@@ -106,3 +106,17 @@ def test_tables_name_the_disk_and_the_range_of_each_ratio(tmp_path, delay, label
     with report.console.capture() as printed:
         report.print_table(built)
     assert printed.get().count(label) == printed.get().count("(0.7-1.3)") == 2
+
+
+@pytest.mark.parametrize("has_rabbitmq", [True, False])
+def test_celery_table_has_ratios_to_rabbitmq_or_says_that_it_is_missing(tmp_path, has_rabbitmq):
+    figures = Figures()
+    figures.add("celery.lone.clients", 21, "ms")
+    if has_rabbitmq:
+        figures.add("celery.lone.rabbitmq", 12, "ms")
+    built = report.build_report(figures, tmp_path, quick=True, seconds=1, sync_delay_ms=0)
+    with report.console.capture() as captured:
+        report.print_table(built)
+    assert "21 ms" in captured.get()
+    assert ("1.75" in captured.get()) == has_rabbitmq
+    assert ("RabbitMQ was not measured" in captured.get()) != has_rabbitmq

@@ -12,8 +12,6 @@ if URL:
 
     app = Celery(broker=URL, backend=URL)
     app.conf.task_acks_late = True
-    if VARIANT == "celery":
-        app.conf.broker_transport = "clusterconsensus.celery:Transport"
     task = app.task
 else:
     from clusterconsensus.jobs import Jobs

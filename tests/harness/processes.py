@@ -110,13 +110,18 @@ def kill_group(leader):
         os.killpg(leader, signal.SIGKILL)
 
 
-def kill_tree(pid):
-    """Kill a child that has not been reaped, and its descendants in any session."""
+def process_tree(pid):
+    """Return a child that has not been reaped, and its descendants in any session."""
     parents, tree = _parents(), [pid]
     if parents.get(pid) == os.getpid():  # otherwise, the table is of another PID namespace
         for parent in tree:
             tree += [child for child in parents if parents[child] == parent]
-    for each in tree:
+    return tree
+
+
+def kill_tree(pid):
+    """Kill a child that has not been reaped, and its descendants in any session."""
+    for each in process_tree(pid):
         with contextlib.suppress(PermissionError):
             send(each, signal.SIGKILL)
 
