@@ -7,8 +7,12 @@ import textwrap
 import uuid
 
 import pytest
+import yaml
+from kombu import Exchange, Queue
 
 from tests.celery_adapter.backend_support import application
+from tests.celery_adapter.broker_site import Site
+from tests.deployments import shipped
 from tests.documents import FENCE, ROOT, read
 from tests.harness.commands import process_output
 from tests.harness.members import stop_member
@@ -63,6 +67,36 @@ def test_shop_runs_a_task_and_a_tick(tmp_path, framework):
 
 
 def test_small_result_has_the_stated_size(store):
-    stated = int(re.search(r"takes about (\d+) bytes", GUIDE)[1])
+    limits = read(ROOT / "docs/store-limits.md")
+    stated = int(re.search(r"\(celery.md\) \| (\d+) bytes", limits)[1])
     application().backend.mark_as_done(str(uuid.uuid4()), "reports/2030-01.pdf")
     assert store.participant.status().store["size_bytes"] == pytest.approx(stated, rel=0.03)
+
+
+def test_containers_have_the_stated_image_and_variables_and_no_disk():
+    commands, variables = shipped.blocks("celery.md", "In containers")
+    build = commands.splitlines()[0]
+    assert build in shipped.file("celery/Containerfile")
+    stated = dict(line.split("=", 1) for line in variables.splitlines())
+    services = yaml.safe_load(shipped.file("celery/compose.yaml"))["services"]
+    for name in ("web", "worker", "beat"):
+        assert f"-t {services[name]['image']} " in build
+        assert services[name]["environment"] == stated
+        assert services[name]["read_only"]
+        assert "volumes" not in services[name]
+
+
+@pytest.mark.slow
+def test_commands_remove_only_the_old_binding(tmp_path):
+    (commands,) = shipped.blocks("celery.md", "Removing an old binding")
+    orders = Exchange("orders", "topic")
+    names = ["audit", "audit2"]
+    with Site(tmp_path) as site, site.app.connection_for_write() as connection:
+        for name in names:
+            Queue(name, orders, "order.#")(connection.default_channel).declare()
+        producer = connection.Producer(exchange=orders, routing_key="order.paid")
+        producer.publish("before")
+        for command in commands.splitlines():
+            assert site.served.command(*command.split()[1:]).returncode == 0
+        producer.publish("after")
+        assert [site.store.queue(f"celery:{name}").size() for name in names] == [1, 2]

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.deployments import debian, installation, node, shipped
+from tests.deployments.celery_sites import CeleryCompose, CelerySite, CelerySystemd
 from tests.deployments.compose import Compose
 from tests.deployments.kubernetes import Kubernetes
 from tests.deployments.life import Life
@@ -19,7 +20,8 @@ from tests.deployments.machine import create_network, remove_control_groups
 from tests.deployments.systemd import Serve, Systemd
 from tests.harness.processes import ENDING_WITH_PARENT, Process
 
-PLATFORMS = {each.name: each for each in (Kubernetes, Compose, Systemd, Serve)}  # longest first
+LONGEST_FIRST = (Kubernetes, Compose, Systemd, Serve, CeleryCompose, CelerySystemd)
+PLATFORMS = {each.name: each for each in LONGEST_FIRST}
 BUILD = "build"
 PROGRAMS = ("mmdebstrap", "systemd-nspawn", "ip", "pgrep", "nsenter", "unshare", "setpriv")
 UNSHARE = ("unshare", "--mount", "--net", "--pid", "--mount-proc", "--fork", "--kill-child")
@@ -69,7 +71,10 @@ def run_inside(workspace, step, is_short):
         return
     platform = PLATFORMS[workspace.name](workspace)
     try:
-        Life(platform).run(step, is_short=is_short and platform.name != Systemd.name)
+        if isinstance(platform, CelerySite):
+            platform.run()
+        else:
+            Life(platform).run(step, is_short=is_short and platform.name != Systemd.name)
     except AssertionError as error:
         log = LOGS / f"{platform.name}.log"
         print(f"{platform.name}: FAILED: {error}\n{platform.name}: logs in {log}", flush=True)

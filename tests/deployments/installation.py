@@ -1,4 +1,4 @@
-"""Installs the checkout as its users would: in virtual environments, and in two images."""
+"""Installs the checkout as its users would: in virtual environments, and in three images."""
 
 import re
 import shutil
@@ -13,14 +13,14 @@ from tests.deployments.machine import Machine
 from tests.documents import ROOT, read
 
 INSTALLED = CACHE / "installed"
-"""Holds ``files``, to be laid over a host's root, and the images ``shop.tar`` and ``store.tar``."""
+"""Holds ``files``, to be laid over a host's root, and a ``.tar`` file of each image."""
 
 SOURCES = ("src", "pyproject.toml", "hatch_build.py", "README.md", "LICENSE", ".dockerignore")
 SHOP = Path(__file__).with_name("shop.py")
 INSTALL = """
 export PIP_NO_INDEX=1 PIP_FIND_LINKS=/build/wheels
 python -m venv /srv/shop/venv
-/srv/shop/venv/bin/pip install '/build/source[web]' flask gunicorn
+/srv/shop/venv/bin/pip install '/build/source[celery,web]' flask gunicorn
 python -m venv /opt/clusterconsensus
 /opt/clusterconsensus/bin/pip install '/build/source[cli,http,certs,prometheus]'
 cp /build/shop.py /srv/shop
@@ -38,16 +38,17 @@ printf '%s\\n' 'FROM python:3.13-slim' 'COPY . /srv/shop' 'WORKDIR /srv/shop' \\
     docker build -t shop:latest -f - /srv/shop
 docker save shop:latest > /build/shop.tar
 cd /build/source
-{build}
-docker save {tag} > /build/store.tar
 """
+CONTAINERFILES = {"store": "Containerfile", "celery-shop": "celery/Containerfile"}
+"""The shipped recipe of each image."""
 
 
 def prepared(build_inside):
     """Return a block in which ``INSTALLED`` is ready. The argument runs ``build`` in namespaces."""
     listed = run("git", "ls-files", "-co", "--exclude-standard", *SOURCES, cwd=ROOT).splitlines()
     files = {name: (ROOT / name).read_bytes() for name in listed if (ROOT / name).exists()}
-    files["examples/deploy/Containerfile"] = shipped.file("Containerfile").encode()
+    for name in (*CONTAINERFILES.values(), "celery/shop.py"):
+        files[f"examples/deploy/{name}"] = shipped.file(name).encode()
     recipes = [(DEBIAN / "inputs").read_bytes(), INSTALL.encode(), SHOP.read_bytes()]
     return built(INSTALLED, [*files.values(), *recipes], lambda: (_collect(files), build_inside()))
 
@@ -60,7 +61,7 @@ def _collect(files):
     shutil.copy(SHOP, INSTALLED)
     project = tomllib.loads(read(ROOT / "pyproject.toml"))
     needed = project["build-system"]["requires"] + project["project"]["dependencies"]
-    for extra in ("cli", "http", "certs", "cron", "prometheus", "etcd", "fast"):
+    for extra in ("cli", "http", "certs", "cron", "prometheus", "etcd", "fast", "celery"):
         needed += project["project"]["optional-dependencies"][extra]
     run(
         *(sys.executable, "-m", "pip", "download", "--dest", INSTALLED / "wheels"),
@@ -71,11 +72,14 @@ def _collect(files):
 
 
 def build(workspace):
-    """Build everything on a host without a route, with the command that the Containerfile gives."""
+    """Build everything on a host without a route, with the commands in the Containerfiles."""
     machine = Machine("builder", "10.0.0.1", workspace, DEBIAN / "root")
     run("mount", "--bind", INSTALLED, machine.add_disk("/build"))
     run("mount", "--bind", DEBIAN, machine.add_disk("/debian"))
     machine.boot()
-    command = re.search(r"docker build .*-t (\S+) .*", shipped.file("Containerfile"))
-    machine.shell(INSTALL.format(build=command[0], tag=command[1]), seconds=1800)
+    script = INSTALL
+    for image, file in CONTAINERFILES.items():
+        command = re.search(r"docker build .*-t (\S+) .*", shipped.file(file))
+        script += f"{command[0]}\ndocker save {command[1]} > /build/{image}.tar\n"
+    machine.shell(script, seconds=1800)
     machine.cut_power()
