@@ -193,7 +193,15 @@ def test_transaction_needs_what_its_operations_need_at_any_depth(kind, branch):
             assert needs(transaction) == needs(request)
             writing = op.Transaction((), (PUT, transaction))
             assert needs(writing) == {"submit", *needs(request)}
-            assert line.has_small_result(writing) == ("read" not in needs(request))
+            is_small_read = kind is op.Range and line.are_small([request])
+            assert line.has_small_result(writing) == (is_small_read or "read" not in needs(request))
+
+
+def test_transaction_has_a_small_result_only_with_few_single_keys():
+    reads = (op.Range(b"k"),) * line.MAX_RANGES
+    assert line.has_small_result(op.Transaction((), (PUT, *reads)))
+    assert not line.has_small_result(op.Transaction((), (PUT, op.Range(b"a", b"z"))))
+    assert not line.has_small_result(op.Transaction((), (PUT, reads[0], op.Transaction((), reads))))
 
 
 @pytest.mark.parametrize("target", op.CompareTarget)

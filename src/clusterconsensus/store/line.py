@@ -15,6 +15,7 @@ import msgspec
 
 from clusterconsensus.store.model.operations import Change, Delete, Put, Range, Transaction
 from clusterconsensus.store.model.permissions import returns_entries
+from clusterconsensus.store.model.validation import walk
 from clusterconsensus.store.wire import Number
 
 HEAD = struct.Struct(">IQ")
@@ -75,7 +76,12 @@ def has_small_result(change: Change) -> bool:
     """Return whether the result of a change is certain to fit into a response."""
     if isinstance(change, (Put, Delete)):
         return not change.want_previous
-    return not (isinstance(change, Transaction) and returns_entries(change))
+    if not (isinstance(change, Transaction) and returns_entries(change)):
+        return True
+    parts = list(walk(change))
+    if any(isinstance(part, (Put, Delete)) and part.want_previous for part in parts):
+        return False
+    return are_small([part for part in parts if isinstance(part, Range)])
 
 
 def are_small(ranges: Sequence[Range]) -> bool:
