@@ -37,6 +37,9 @@ TOOLS = [
 TESTS = [
     "tests/admin/test_event_streams.py",
     "tests/celery_adapter/test_backend.py",
+    "tests/celery_adapter/test_backend_methods.py",
+    "tests/celery_adapter/test_backend_urls.py",
+    "tests/celery_adapter/test_result_sizes.py",
     "tests/celery_adapter/test_beat.py",
     "tests/celery_adapter/test_chords.py",
     "tests/celery_adapter/test_transport.py",

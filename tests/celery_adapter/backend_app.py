@@ -8,7 +8,7 @@ from billiard.pool import Worker
 from celery import signals
 
 from clusterconsensus.celery import chords
-from tests.celery_adapter.broker_app import HOME, app
+from tests.celery_adapter.broker_app import HOME, app, write
 
 chords.TAKEOVER_SECONDS = 0
 
@@ -24,10 +24,29 @@ def repeat(text, count):
     return text * count
 
 
+@app.task(name="fail")
+def fail(length):
+    raise LookupError("x" * length)
+
+
+@app.task(name="spawn", bind=True)
+def spawn(self, count):
+    self.request.children.extend([app.AsyncResult("x" * 1000)] * count)
+    self.update_state(state="PROGRESS")
+    return count
+
+
+@app.task(name="undo")
+def undo(request, error, traceback):
+    write(f"undo-{app.AsyncResult('last').state}")
+
+
 @signals.before_task_publish.connect
 def die_at_the_first_callback(sender, **_):
     if sender == "count" and not (HOME / "killed").exists():
         (HOME / "killed").touch()
+        if (HOME / "kill-worker").exists():
+            os.killpg(0, signal.SIGKILL)  # each worker has a process group of its own
         os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -1,15 +1,17 @@
 """The result backend stores, expires and watches results, also through outages."""
 
 import asyncio
+import math
 import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from unittest.mock import Mock
 
 import celery
 import pytest
 from celery import exceptions, states
 
-from clusterconsensus.celery import result_watch, time_limits
+from clusterconsensus.celery import Backend, result_watch, time_limits
 from clusterconsensus.celery.result_watch import MAX_WATCHES, watch_values
 from clusterconsensus.errors import NoMasterError, OutcomeUnknownError, SettingsError
 from clusterconsensus.store import CompactedError, QuotaExceededError
@@ -50,7 +52,11 @@ def test_results_and_groups_expire(app, store):
     assert not store.range().kvs
 
 
-@pytest.mark.parametrize("expires", [None, 0])
+@pytest.mark.parametrize(
+    "expires",
+    [None, 0, "0", 9999999999, 2**1024, math.inf, timedelta.max],
+    ids=lambda each: repr(each)[:20],
+)
 def test_result_without_expiry_stays_until_it_is_forgotten(app, store, expires):
     app.conf.result_expires = expires
     app.backend.mark_as_done("a", 1)
@@ -316,3 +322,39 @@ def test_mget_fails_in_an_outage(app, store):
     wrapped(store).ask_all = Mock(side_effect=NoMasterError("no master"))
     with pytest.raises(exceptions.BackendGetMetaError, match="no master"):
         app.backend.mget(["a"])
+
+
+@pytest.mark.parametrize("expiry", [-1, math.nan, "1 day", "", (60,), timedelta(-1)])
+@pytest.mark.parametrize(
+    "name", ["result_expires", "result_failure_expires", "result_chord_expires"]
+)
+def test_invalid_expiry_is_refused_by_name(name, expiry):
+    settings = {"result_failure_expires": 1, "result_chord_expires": 1, name: expiry}
+    with pytest.raises(exceptions.ImproperlyConfigured, match=name):
+        Backend(application(**settings))
+
+
+@pytest.mark.parametrize(("expiry", "keys_left"), [("100", 0), (timedelta(0, 100), 0), (1e10, 3)])
+def test_each_expiry_accepts_a_text_a_timedelta_and_a_huge_value(app, store, expiry, keys_left):
+    app.conf.update(
+        result_expires=expiry, result_failure_expires=expiry, result_chord_expires=expiry
+    )
+    app.backend.mark_as_done("a", 1)
+    app.backend.mark_as_failure("b", KeyError())
+    app.backend.apply_chord(("g", []), None)
+    assert store.range().count == 3
+    store.advance(200)
+    assert store.range().count == keys_left
+
+
+def test_expire_changes_the_expiry_of_an_existing_key(app, store):
+    for key, seconds in {"later": 600, "never": None, "sooner": 1}.items():
+        app.backend.set(key, "value")
+        app.backend.expire(key=key, value=seconds)
+    app.backend.expire("missing", 600)
+    store.advance(2)
+    assert app.backend.mget(["sooner", "missing"]) == [None, None]
+    store.advance(100)
+    assert app.backend.get("later") == b"value"
+    store.advance(600)
+    assert app.backend.mget(["later", "never"]) == [None, b"value"]

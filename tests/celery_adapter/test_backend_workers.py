@@ -5,8 +5,10 @@ import time
 import pytest
 from celery import chord, exceptions
 
+from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from tests.celery_adapter.broker_site import Site
 from tests.patience import PATIENCE
+from tests.searches import combined, how_many
 
 pytestmark = pytest.mark.slow
 
@@ -18,7 +20,7 @@ SETTINGS = {
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
-def test_nested_chords_end_and_leave_no_keys(tmp_path, pool):
+def test_nested_chords_and_oversized_outcomes_end_and_leave_no_keys(tmp_path, pool):
     with Site(tmp_path, worker_max_tasks_per_child=4, **SETTINGS) as site:
 
         def task(name, *arguments):
@@ -36,12 +38,22 @@ def test_nested_chords_end_and_leave_no_keys(tmp_path, pool):
             collect(task("repeat", "x", 2**21)).delay().get(PATIENCE)
         with pytest.raises(exceptions.ChordError, match="limit"):
             collect(task("repeat", "x", 2**20), task("repeat", "y", 2**20)).delay().get(PATIENCE)
+        with pytest.raises(exceptions.BackendStoreError, match="limit"):
+            site.send("repeat", "x", 2**21).get(PATIENCE)
+        with pytest.raises(LookupError, match="omitted"):
+            site.send("fail", 2**21).get(PATIENCE)
+        assert site.send("spawn", 2000).get(PATIENCE) == 2000
+        parts = [task("fail", 1), task("echo", 1).set(task_id="last")]
+        chord(parts, task("echo").on_error(task("undo")), app=site.app).delay()
+        site.wait_for("undo-SUCCESS")
         site.until(lambda: not site.store.range("celery/chords/", limit=1).kvs)
+        site.wait_until_empty()
 
 
 @pytest.mark.parametrize("rejects", [False, True])
 def test_callback_is_sent_although_its_first_sender_is_killed(tmp_path, rejects):
-    with Site(tmp_path, task_reject_on_worker_lost=rejects, **SETTINGS) as site:
+    settings = SETTINGS | {"worker_deduplicate_successful_tasks": rejects}
+    with Site(tmp_path, task_reject_on_worker_lost=rejects, **settings) as site:
         site.worker(pool="prefork", concurrency=1)
         parts = [site.app.signature("echo", [number]) for number in range(2)]
         chord(parts, site.app.signature("count", ["end"]), app=site.app).delay()
@@ -67,3 +79,36 @@ def test_task_that_returns_in_an_outage_succeeds_despite_its_time_limits(tmp_pat
         assert site.send("note", "next").get(PATIENCE) == "next"
         assert ("Hard time limit" in site.log()) == (pool == "prefork")
         assert site.app.AsyncResult(result.id).successful()
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("pool", combined(["prefork", "threads", "solo", "gevent"], {"threads"}))
+def test_deduplicating_worker_sends_the_callback_of_a_killed_one(tmp_path, pool):
+    settings = SETTINGS | {"worker_deduplicate_successful_tasks": True}
+    with Site(tmp_path, lease_seconds=8, **settings) as site:
+        (tmp_path / "kill-worker").touch()
+        first = site.worker(pool="threads")
+        part = site.app.signature("echo", [1], task_id="part")
+        chord([part], site.app.signature("count", ["end"]), app=site.app).delay()
+        site.until(lambda: first.poll() is not None)
+        assert site.app.AsyncResult("part").successful()
+        site.worker(pool=pool, concurrency=1)
+        site.wait_for("end-1")
+
+
+def test_quiet_worker_refuses_an_invalid_expiry_at_its_start(tmp_path):
+    with Site(tmp_path, result_backend="clusterconsensus://", result_expires="1 day") as site:
+        worker = site.start("-q", "worker", "-P", "solo")
+        site.until(lambda: worker.poll() is not None)
+        assert worker.poll() == 1
+        assert "result_expires is '1 day'" in site.log()
+
+
+@pytest.mark.parametrize("members", ["a", ""])
+def test_mget_reads_many_of_the_largest_values(tmp_path, members):
+    keys = [str(number) for number in range(how_many(12, 130))]
+    value = bytes(MAX_VALUE_BYTES)
+    with Site(tmp_path, members, **SETTINGS) as site:
+        for key in keys:
+            site.app.backend.set(key, value)
+        assert site.app.backend.mget(keys).count(value) == len(keys)

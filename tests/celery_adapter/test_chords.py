@@ -1,19 +1,25 @@
 """A chord sends its callback once, whichever parts are repeated or interrupted."""
 
+import itertools
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
-from celery import exceptions, states
+from celery import chord, exceptions, signals, states, uuid
 from celery.app.task import Context
+from celery.app.trace import build_tracer
+from celery.concurrency.base import BasePool
 
 from clusterconsensus.celery import chord_callbacks, chords, time_limits
 from clusterconsensus.celery.stores import access_for
 from clusterconsensus.errors import NoMasterError, OutcomeUnknownError
-from clusterconsensus.store import QuotaExceededError, RequestTooLargeError
+from clusterconsensus.store import QuotaExceededError, RequestTooLargeError, line
+from clusterconsensus.sync.wrapper import wrapped
 from tests.celery_adapter.backend_support import application, fail_next
 from tests.error_table import example
 from tests.harness.waiting import until
+from tests.store.recorded import Requests
 
 DAY = 24 * 3600
 
@@ -181,23 +187,95 @@ def test_sender_that_lost_its_lock_gets_time_to_close_the_chord(workers, store, 
     assert workers.sent == [[0]]
 
 
-@pytest.mark.parametrize(("acks_late", "state"), [(True, "PENDING"), (False, "SUCCESS")])
-def test_success_with_acks_late_is_stored_only_after_the_send(workers, acks_late, state):
+@pytest.mark.parametrize("acks_late", [False, True])
+def test_part_is_readable_before_it_counts(workers, monkeypatch, acks_late):
     @workers.app.task(shared=False, acks_late=acks_late)
     def part():
-        workers.finish(0)
+        workers.finish(0, 1)
 
-    seen, result = [], workers.app.AsyncResult("part0")
-    workers.start(1)
-    workers.before_send = [lambda: seen.append(result.state)]
+    def record_part(chord, id, outcome, record=chords.Chord.record_part):
+        seen.append(workers.app.AsyncResult(id).result)
+        return record(chord, id, outcome)
+
+    seen = []
+    monkeypatch.setattr(chords.Chord, "record_part", record_part)
+    workers.start(2)
     part.apply(throw=True)
-    assert (seen, result.state, workers.sent) == ([state], states.SUCCESS, [[0]])
+    assert [seen] == workers.sent == [[0, 1]]
 
 
-def test_hard_time_limit_after_a_success_does_not_fail_the_chord(workers):
+def test_error_handler_and_its_threads_read_every_part(workers):
+    def read_states():
+        return [workers.app.AsyncResult(id).state for id in ("part0", "part1")]
+
+    @workers.app.task(shared=False)
+    def undo(request, error, traceback):
+        with ThreadPoolExecutor(1) as pool:
+            seen.extend([read_states(), pool.submit(read_states).result()])
+
+    seen = []
+    workers.app.use_fast_trace_task = True
+    workers.callback.on_error(undo.s())
+    workers.start(2)
+    workers.app.backend.mark_as_failure("part0", KeyError(), request=workers.request(0))
+    workers.finish(1)
+    assert seen == [[states.FAILURE, states.SUCCESS]] * 2
+
+
+@pytest.mark.parametrize("place", ["main thread", "pool thread"])
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize("method", ["put_if", "transaction", "lock", "range"])
+def test_callback_survives_a_kill_although_the_worker_deduplicates(
+    workers, monkeypatch, method, is_applied, place
+):
+    app = workers.app
+    app.conf.worker_deduplicate_successful_tasks = True
+    runs = itertools.count()
+
+    @app.task(shared=False, acks_late=True)
+    def part():
+        return next(runs)
+
+    def deliver(*, redelivered):
+        request = workers.request(0)
+        request.update(id=id, delivery_info={"redelivered": redelivered})
+        if place == "pool thread":
+            signals.task_received.send(sender=Mock(hub=None, pool=BasePool), request=request)
+        build_tracer(part.name, part, app=app)(id, (), {}, vars(request))
+
+    id = uuid()
+    app.use_fast_trace_task = place == "main thread"
+    workers.start(1)
+    fail_next(monkeypatch, method, Killed(), is_applied=is_applied)
+    with pytest.raises(Killed):
+        deliver(redelivered=False)
+    for _ in range(2):
+        deliver(redelivered=True)
+    assert workers.sent == [[app.AsyncResult(id).result]]
+    assert next(runs) == 2
+
+
+def test_worker_sees_the_success_of_a_part_that_its_chord_has_counted(workers):
+    workers.app.use_fast_trace_task = True
+    workers.start(2)
+    workers.finish(0)
+    assert workers.app.AsyncResult("part0").successful()
+    workers.finish(1)
+
+
+@pytest.mark.parametrize(("first_group", "sent"), [("g", [["first"]]), ("another", [])])
+def test_redelivered_part_that_fails_counts_with_its_earlier_success(workers, first_group, sent):
+    workers.start(1)
+    workers.app.backend.mark_as_done("part0", "first", Context(group=first_group))
+    request = Context(vars(workers.request(0)), delivery_info={"redelivered": True})
+    workers.app.backend.mark_as_failure("part0", KeyError(), request=request)
+    assert workers.sent == sent
+
+
+@pytest.mark.parametrize("error", [exceptions.TimeLimitExceeded(1), exceptions.WorkerLostError()])
+def test_end_of_a_process_after_a_success_does_not_fail_the_chord(workers, error):
     workers.start(1)
     workers.app.backend.store_result("part0", 0, states.SUCCESS)
-    error = exceptions.TimeLimitExceeded(1)
     workers.app.backend.mark_as_failure("part0", error, request=workers.request(0))
     assert workers.sent == [[0]]
 
@@ -237,7 +315,7 @@ def test_abandoned_chord_expires(workers, store, expires):
     workers.app.conf.result_chord_expires = expires
     workers.start(2)
     workers.finish(0)
-    store.advance((expires or DAY) + 1)
+    store.advance((expires or DAY) + chords.RENEWAL_SECONDS + 1)
     assert not store.range().kvs
 
 
@@ -305,3 +383,50 @@ def test_broker_is_retried_with_a_pause_and_each_failure_is_logged(workers, monk
     assert (workers.sent, len(pauses)) == ([], 1)
     assert str(workers.app.AsyncResult("callback").result) == "failed to send: TypeError('bad')"
     assert ("retrying: down" in caplog.text, "TypeError: bad" in caplog.text) == (True, True)
+
+
+def test_part_takes_one_small_request_beside_its_result(workers, store, monkeypatch):
+    monkeypatch.setattr(chords, "RENEWAL_SECONDS", 3600)
+    workers.start(2)
+    requests = Requests(wrapped(store))
+    workers.finish(0)
+    assert [type(each).__name__ for each, *_ in requests] == ["PutIf", "Transaction"]
+    assert line.has_small_result(requests[1][0])
+    workers.finish(1)
+
+
+@pytest.mark.parametrize("has_margin", [False, True])
+def test_chord_lasts_for_its_expiry_after_each_part(workers, store, monkeypatch, has_margin):
+    monkeypatch.setattr(chords, "RENEWAL_SECONDS", 1000)
+    workers.app.conf.result_chord_expires = 2000
+    if not has_margin:
+        store.put("celery/chords/g", "collecting", ttl=2000)
+    workers.start(4)
+    for index, seconds in enumerate([900, 1900, 900, 1900]):
+        store.advance(seconds)
+        workers.finish(index)
+    assert workers.sent == [[0, 1, 2, 3]]
+
+
+def test_process_remembers_a_bounded_number_of_chords(workers, store, monkeypatch):
+    monkeypatch.setattr(chords, "MAX_REMEMBERED_CHORDS", 2)
+    for group in "abcde":
+        workers.start(1, group=group)
+        assert 1 <= len(workers.app.backend._chord(group)._renewals()) <= 2
+    store.delete_range("celery/chords/")
+
+
+def test_part_with_a_long_error_fails_the_callback(workers):
+    workers.start(1)
+    workers.app.backend.mark_as_failure("part0", KeyError("x" * 2**21), request=workers.request(0))
+    with pytest.raises(exceptions.ChordError, match="part0 raised KeyError"):
+        workers.app.AsyncResult("callback").maybe_throw()
+
+
+@pytest.mark.parametrize("method", ["entry", "transaction"])
+def test_delay_in_an_outage_raises_the_brokers_error_at_once(workers, store, monkeypatch, method):
+    fail_next(monkeypatch, method, NoMasterError("no master"))
+    with pytest.raises(exceptions.OperationalError, match="no master") as raised:
+        chord([workers.app.signature("part")], workers.callback, app=workers.app).delay()
+    assert isinstance(raised.value, exceptions.BackendStoreError)
+    store.delete_range("celery/chords/")

@@ -5,19 +5,27 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import closing
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
-from functools import cache, partial
-from typing import Any, TypeAlias
+from functools import partial
+from typing import Any
 
-from celery import Celery, current_task, exceptions, states
+from celery import Celery, current_task, exceptions, signals, states
+from celery.app import backends
 from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import Signature
 from celery.result import AsyncResult, ResultBase, ResultSet
 
-from clusterconsensus.celery import chord_callbacks, result_watch, time_limits
-from clusterconsensus.celery.backend_calls import read_store, write_store
+from clusterconsensus.celery import (
+    chord_callbacks,
+    deduplication,
+    result_expiry,
+    result_watch,
+    time_limits,
+)
+from clusterconsensus.celery.backend_calls import read_store, write_new_chord, write_store
 from clusterconsensus.celery.chords import Chord
 from clusterconsensus.celery.outages import BlockingStore, logger
+from clusterconsensus.celery.result_sizes import TaskMeta, fit_record
 from clusterconsensus.celery.stores import access_for
 from clusterconsensus.celery.urls import is_store_url, without_password
 from clusterconsensus.errors import ConsensusError
@@ -25,15 +33,8 @@ from clusterconsensus.kombu_alias import SCHEME
 from clusterconsensus.store import QuotaExceededError
 from clusterconsensus.store.caller.waiting import is_transient
 from clusterconsensus.store.model.keys import Text, encoded
-from clusterconsensus.store.model.limits import MAX_TTL_SECONDS
 
 DEFAULT_INTERVAL_SECONDS = 0.5
-
-MIN_CHORD_SECONDS = 24 * 3600
-"""A short ``result_expires`` must not end a chord whose parts are slow."""
-
-TaskMeta: TypeAlias = dict[str, Any]
-"""Celery's record of a task, with its ``status`` and ``result``."""
 
 
 @dataclass(frozen=True)
@@ -66,6 +67,7 @@ class Backend(KeyValueStoreBackend):
         super().__init__(app, *args, **kwargs)
         # With an alias for this class, the URL can be that of another server.
         self._access = access_for(self.url if is_store_url(self.url) else None)
+        result_expiry.check_settings(self)
 
     def __reduce__(
         self, args: tuple[object, ...] = (), kwargs: dict[str, object] | None = None
@@ -86,7 +88,10 @@ class Backend(KeyValueStoreBackend):
         if _state_write.get():  # Celery looks for an earlier success, which ``set`` does atomically
             return None
         store = self._access.store
-        return read_store(store, lambda: store.get(self._store_key(key)))
+        value = read_store(store, lambda: store.get(self._store_key(key)))
+        if value is not None and self._must_hide_success(encoded(key), value):
+            return None
+        return value
 
     def mget(self, keys: Iterable[Text]) -> list[bytes | None]:
         """Return the value of each key, or None. Each page of 128 keys is one read."""
@@ -98,15 +103,30 @@ class Backend(KeyValueStoreBackend):
         store_key = self._store_key(key)
         write = _state_write.get()
         if write is None:
-            write_store(store, lambda: store.put(store_key, value, ttl=self._result_ttl(None)))
+            ttl = result_expiry.result_ttl(self)
+            write_store(store, lambda: store.put(store_key, value, ttl=ttl))
             return
-        put = partial(self._put_state, store, store_key, encoded(value), write)
+        record = fit_record(self, encoded(value))
+        put = partial(self._put_state, store, store_key, record, write)
         write_store(store, put, waits_for_store=True)
 
     def delete(self, key: Text) -> None:
         """Delete a key."""
         store = self._access.store
         write_store(store, lambda: store.delete(self._store_key(key)))
+
+    def expire(self, key: Text, value: result_expiry.Expiry) -> None:
+        """Make a key expire ``value`` seconds from now, or never if that is 0 or None."""
+        store = self._access.store
+        store_key = self._store_key(key)
+        ttl = result_expiry.parse_ttl("the expiry", value)
+
+        def put_again() -> None:
+            while found := store.entry(store_key):
+                if store.put_if(store_key, found.value, revision=found.mod_revision, ttl=ttl):
+                    return
+
+        write_store(store, put_again)
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         """Return whether an outage of the store or the broker has caused an error."""
@@ -119,10 +139,6 @@ class Backend(KeyValueStoreBackend):
 
     def _store_key(self, key: Text) -> bytes:
         return self._access.key_prefix.encode() + encoded(key)
-
-    def _result_ttl(self, state: str | None) -> float | None:
-        expires = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
-        return self.prepare_expires(self.expires if expires is None else expires, float) or None
 
     # -- states
 
@@ -138,9 +154,13 @@ class Backend(KeyValueStoreBackend):
         """Store the state of a task, however long an outage lasts."""
         context = copy_context()  # a time limit could interrupt a reset of the variable
         context.run(_state_write.set, _StateWrite(state, is_of_worker=request is not None))
-        return context.run(
-            super().store_result, task_id, result, state, traceback, request, **kwargs
-        )
+        try:
+            return context.run(
+                super().store_result, task_id, result, state, traceback, request, **kwargs
+            )
+        except exceptions.BackendStoreError as error:
+            error.state = str(state)  # its ``repr`` fails for a state of None
+            raise
 
     def mark_as_done(
         self,
@@ -151,15 +171,7 @@ class Backend(KeyValueStoreBackend):
         state: str = states.SUCCESS,
     ) -> None:
         """Record a success, even if a soft time limit, or the gevent pool's, expires meanwhile."""
-        # If a process dies after it has stored a success, Celery may acknowledge the message
-        # without running it again. So with ``acks_late``, the chord must come first.
-        is_chord_first = request and request.chord and current_task and current_task.acks_late
-        alone = Context(vars(request), chord=None) if is_chord_first else request
-        mark = cache(partial(super().mark_as_done, task_id, result, alone, store_result, state))
-        if is_chord_first:
-            time_limits.repeat_after_time_limit(
-                lambda: self.on_chord_part_return(request, states.SUCCESS, result, on_sent=mark)
-            )
+        mark = partial(super().mark_as_done, task_id, result, request, store_result, state)
         time_limits.repeat_after_time_limit(mark)
 
     def mark_as_failure(
@@ -172,10 +184,13 @@ class Backend(KeyValueStoreBackend):
         call_errbacks: bool = True,
         state: str = states.FAILURE,
     ) -> None:
-        """Record a failure, unless only storing a success has exceeded the hard time limit."""
-        if isinstance(exc, exceptions.TimeLimitExceeded) and not current_task:
-            time_limits.wait_for_late_result(lambda: self._stored_success(task_id))
-            time_limits.kill_if_overdue(task_id, exc)
+        """Record a failure, unless the task's process ended after it had stored a success."""
+        is_hard_limit = isinstance(exc, exceptions.TimeLimitExceeded)
+        is_lost_part = isinstance(exc, exceptions.WorkerLostError) and request and request.chord
+        if (is_hard_limit or is_lost_part) and not current_task:
+            if is_hard_limit:
+                time_limits.wait_for_late_result(lambda: self._stored_success(task_id))
+                time_limits.kill_if_overdue(task_id, exc)
             success = self._stored_success(task_id)
             if success is not None:
                 self.mark_as_done(task_id, success["result"], request)
@@ -188,7 +203,7 @@ class Backend(KeyValueStoreBackend):
         self, store: BlockingStore, key: bytes, record: bytes, write: _StateWrite
     ) -> None:
         """Replace the record of a task, unless that is a success."""
-        ttl = self._result_ttl(write.state)
+        ttl = result_expiry.result_ttl(self, write.state)
         # A success is usually a task's only state, so a read would find nothing.
         found = None if write.state == states.SUCCESS else store.entry(key)
         try:
@@ -295,16 +310,16 @@ class Backend(KeyValueStoreBackend):
         """Open a chord before its first part is sent."""
         group_id, results = header_result_args
         chord = self._chord(group_id)
-        write_store(chord.store, lambda: chord.open(self._chord_ttl()))
+        write_new_chord(chord.store, lambda: chord.open(result_expiry.chord_ttl(self)))
         # A subclass of list stands for a generator, which must not be consumed yet.
         if type(results) is list and any(isinstance(each, ResultSet) for each in results):
             shape = chord_callbacks.shape_of(results)
-            write_store(chord.store, lambda: chord.record_shape(shape))
+            write_new_chord(chord.store, lambda: chord.record_shape(shape))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Record the number of parts, before the last one is sent."""
         chord = self._chord(group_id)
-        write_store(chord.store, lambda: chord.record_size(chord_size))
+        write_new_chord(chord.store, lambda: chord.record_size(chord_size))
 
     def add_to_chord(self, chord_id: str, result: AsyncResult) -> None:
         """Make a running chord wait for one more part."""
@@ -312,11 +327,20 @@ class Backend(KeyValueStoreBackend):
         write_store(chord.store, lambda: chord.expect_part(result.id))
 
     def on_chord_part_return(
-        self, request: Context, state: str, result: object, **kwargs: Any
+        self, request: Context, state: str, result: object, **kwargs: object
     ) -> None:
-        """Record the outcome of a part, and end the chord if it now has all."""
+        """Record the outcome of a part, and end the chord if it now has all.
+
+        Celery has stored the part's state, so the callback and its error handlers can read it.
+        """
         if not (request.id and request.group):
             return
+        if request.delivery_info and request.delivery_info.get("redelivered"):
+            # An earlier run may have died just before this point, and its success is final.
+            success = self._stored_success(request.id)
+            if success is not None and success.get("group_id") == request.group:
+                state = states.SUCCESS
+                result = success["result"]
         chord = self._chord(request.group)
         outcome = chord_callbacks.encode_outcome(self, request.group_index, state, result)
         record_part = partial(chord.record_part, request.id, outcome)
@@ -324,13 +348,33 @@ class Backend(KeyValueStoreBackend):
         if complete_head is not None:
             callback = self.app.signature(request.chord)
             send = partial(chord_callbacks.send_or_fail_callback, self, callback)
-            chord.finish(complete_head, send, kwargs.get("on_sent", lambda: None))
+            chord.finish(complete_head, send)
 
     def _chord(self, group_id: str) -> Chord:
         return Chord(self._access.store, self._store_key(self.get_key_for_chord(group_id)))
 
-    def _chord_ttl(self) -> float:
-        expires = self.app.conf.get("result_chord_expires")
-        if expires is None:
-            expires = self.expires and max(float(self.expires), MIN_CHORD_SECONDS)
-        return self.prepare_expires(expires, float) or MAX_TTL_SECONDS
+    def _must_hide_success(self, key: bytes, value: bytes) -> bool:
+        """Return whether this value would make a worker skip a part that its chord still needs."""
+        results_prefix = encoded(self.task_keyprefix)
+        if not key.startswith(results_prefix):
+            return False
+        task_id = key.removeprefix(results_prefix).decode()
+        if not deduplication.may_skip_task(self.app, task_id):
+            return False
+        meta = self.decode(value)
+        if meta["status"] != states.SUCCESS or not meta.get("group_id"):
+            return False
+        chord = self._chord(meta["group_id"])
+        return read_store(chord.store, lambda: chord.needs_part(task_id))
+
+
+@signals.worker_init.connect  # type: ignore[untyped-decorator]  # Celery has no annotations
+def _check_settings_at_start(sender: Any, **_: object) -> None:
+    """Stop a worker whose backend is invalid. With ``--quiet``, it would run tasks first."""
+    app = sender.app
+    backend_class, url = backends.by_url(app.backend_cls or app.conf.result_backend, app.loader)
+    if isinstance(backend_class, type) and issubclass(backend_class, Backend):
+        try:
+            backend_class(app=app, url=url)
+        except exceptions.ImproperlyConfigured as error:  # which a signal would only log
+            raise SystemExit(f"failed to create the result backend: {error}") from error

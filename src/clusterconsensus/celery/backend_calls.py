@@ -10,6 +10,10 @@ from clusterconsensus.celery.outages import BlockingStore, call_store
 ResultT = TypeVar("ResultT")
 
 
+class ChordStartError(BackendStoreError, OperationalError):
+    """A failure of a chord's ``delay``, whose callers expect the error of a broker."""
+
+
 def read_store(
     store: BlockingStore, read: Callable[[], ResultT], *, waits_for_store: bool = False
 ) -> ResultT:
@@ -28,3 +32,11 @@ def write_store(
         return call_store(store, write, waits_for_store=waits_for_store)
     except OperationalError as error:
         raise BackendStoreError(str(error)) from error
+
+
+def write_new_chord(store: BlockingStore, write: Callable[[], None]) -> None:
+    """Like ``call_store``, but raise ``ChordStartError``."""
+    try:
+        call_store(store, write)
+    except OperationalError as error:
+        raise ChordStartError(str(error)) from error

@@ -12,8 +12,10 @@ from celery.result import ResultBase, ResultSet
 
 from clusterconsensus.celery.chords import Header, Shape
 from clusterconsensus.celery.outages import logger
+from clusterconsensus.celery.result_sizes import shorten_exception
 from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS
 from clusterconsensus.store.model.keys import encoded
+from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 
 
 def shape_of(results: Iterable[ResultBase]) -> Shape:
@@ -23,7 +25,11 @@ def shape_of(results: Iterable[ResultBase]) -> Shape:
 
 def encode_outcome(backend: Backend, index: int | None, state: str, result: object) -> bytes:
     """Return the value that a chord keeps for the part at ``index`` of its header."""
-    return encoded(backend.encode([index, state, backend.encode_result(result, state)]))
+    prepared = backend.encode_result(result, state)
+    outcome = encoded(backend.encode([index, state, prepared]))
+    if len(outcome) > MAX_VALUE_BYTES and state in states.EXCEPTION_STATES:
+        return encoded(backend.encode([index, state, shorten_exception(backend, prepared)]))
+    return outcome
 
 
 def send_or_fail_callback(backend: Backend, callback: Signature, header: Header) -> None:

@@ -6,6 +6,7 @@ the end writes nothing, and a chord that is applied again under the same id star
 """
 
 import json
+import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -14,13 +15,24 @@ from typing import TypeAlias, cast
 
 from clusterconsensus.celery.outages import BlockingStore, call_store
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.store import KeyValue, LeaseNotFoundError
+from clusterconsensus.store import BaseStore, KeyValue, LeaseNotFoundError
 from clusterconsensus.store.model.layout import end_of_directory, written_in
-from clusterconsensus.store.model.operations import Put, Range, RangeResult, RenewLease, RevokeLease
+from clusterconsensus.store.model.limits import MAX_TTL_SECONDS
+from clusterconsensus.store.model.operations import (
+    Compare,
+    CompareResult,
+    CompareTarget,
+    Put,
+    Range,
+    RangeResult,
+    RenewLease,
+    RevokeLease,
+    Transaction,
+)
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 
-# The values of a head.
-COLLECTING = b"collecting"
+# The values of a head. Release 0.10.0 writes "collecting", and adds no margin to the lease.
+COLLECTING = b"collecting with margin"
 SENDING = b"sending"
 
 # The names of the other keys. A task's id follows a slash.
@@ -31,6 +43,11 @@ PARTS = "parts/"
 
 TAKEOVER_SECONDS = 5.0
 """The time in which a sender that has lost its lock in an outage can still close the chord."""
+
+RENEWAL_SECONDS = 10
+"""A process renews a chord at most this often. The chord's lease is longer by this margin."""
+
+MAX_REMEMBERED_CHORDS = 1000
 
 Shape: TypeAlias = Sequence["str | Shape"]
 """The ids of a chord's parts, with a list for each nested group."""
@@ -46,6 +63,20 @@ class Header:
     """None unless the header has nested groups."""
 
 
+@dataclass(frozen=True)
+class _Renewal:
+    head: KeyValue
+    next_due: float
+
+
+class _Renewals(dict[bytes, _Renewal]):
+    """The last renewal of each chord by one store object, which saves reading the head."""
+
+
+class _ChordClosedError(Exception):
+    """A head that is no longer the chord's current one."""
+
+
 class Chord:
     """The keys of one chord. Every method is idempotent, and only ``open`` affects a closed one."""
 
@@ -57,12 +88,13 @@ class Chord:
 
     def open(self, ttl: float) -> None:
         """Start to collect parts. The chord expires if none is recorded for ``ttl`` seconds."""
+        lease_seconds = min(ttl + RENEWAL_SECONDS, MAX_TTL_SECONDS)
         while True:
             head = self.store.entry(self._head_key)
             if head is not None and head.value != SENDING:
                 return
             revision = head.mod_revision if head else 0
-            self.store.put_if(self._head_key, COLLECTING, revision=revision, ttl=ttl)
+            self.store.put_if(self._head_key, COLLECTING, revision=revision, ttl=lease_seconds)
 
     def record_size(self, size: int) -> None:
         """Record the number of parts in the header."""
@@ -80,27 +112,62 @@ class Chord:
         """Keep the first outcome of a part. Return the head if the chord is now complete."""
         return self._record(f"{PARTS}{task_id}", outcome)
 
-    def _record(self, name: str, value: bytes) -> KeyValue | None:
-        """Keep the first value for a name. Return the head if the chord is now complete."""
+    def needs_part(self, task_id: str) -> bool:
+        """Return whether a part has yet to be recorded, or may have to send the callback."""
         head = self.store.entry(self._head_key)
         if head is None:
-            return None
+            return False
+        reads = [Range(_key_below(head, f"{PARTS}{task_id}"), count_only=True)]
+        reads += _progress_reads(head)
+        part, *progress = bridge_of(self.store).call(lambda: wrapped(self.store).ask_all(reads))
+        return not part.count or _is_complete(progress)
+
+    def _record(self, name: str, value: bytes) -> KeyValue | None:
+        """Keep the first value for a name. Return the head if the chord is now complete."""
+        renewal = self._renewals().get(self._head_key)
+        if renewal is not None:
+            with suppress(_ChordClosedError):  # it may have been applied again
+                return self._record_below(renewal.head, name, value, renewal_due=renewal.next_due)
+        head = self.store.entry(self._head_key)
+        if head is not None:
+            with suppress(_ChordClosedError):
+                return self._record_below(head, name, value, renewal_due=-math.inf)
+        return None
+
+    def _record_below(
+        self, head: KeyValue, name: str, value: bytes, *, renewal_due: float
+    ) -> KeyValue | None:
         key = _key_below(head, name)
-        put = Put(key, value, head.lease)
-        reads = _progress_reads(head)
-        try:
-            done = self.store.transaction([written_in(key, 0)], [put, *reads], reads)
-        except LeaseNotFoundError:
-            return None
-        self._change_lease(RenewLease(head.lease))
-        progress = cast(Sequence[RangeResult], done.responses[-len(reads) :])
+        is_open = Compare(head.key, CompareTarget.LEASE, CompareResult.EQUAL, head.lease)
+        put_if_new = Transaction((written_in(key, 0),), (Put(key, value, head.lease),))
+        done = self.store.transaction([is_open], [put_if_new, *_progress_reads(head)])
+        if not done.succeeded:
+            raise _ChordClosedError
+        if self._now() >= renewal_due:
+            self._renew(head)
+        progress = cast(Sequence[RangeResult], done.responses[1:])
         return head if _is_complete(progress) else None
+
+    def _renew(self, head: KeyValue) -> None:
+        margin_seconds = RENEWAL_SECONDS if head.value == COLLECTING else 0
+        next_due = self._now() + margin_seconds
+        self._change_lease(RenewLease(head.lease))
+        renewals = self._renewals()
+        if len(renewals) >= MAX_REMEMBERED_CHORDS:
+            renewals.clear()
+        renewals[head.key] = _Renewal(head, next_due)
+
+    def _renewals(self) -> _Renewals:
+        store: BaseStore = wrapped(self.store)
+        return store.internals.singleton(_Renewals)
+
+    def _now(self) -> float:
+        store: BaseStore = wrapped(self.store)
+        return store.now() + store.internals.clock_waits.skipped
 
     # -- sending
 
-    def finish(
-        self, head: KeyValue, send: Callable[[Header], None], on_sent: Callable[[], object]
-    ) -> None:
+    def finish(self, head: KeyValue, send: Callable[[Header], None]) -> None:
         """Pass the header to ``send`` and close the chord, unless another worker does.
 
         A worker that finds another one sending must wait: if it acknowledged its message and the
@@ -114,10 +181,7 @@ class Chord:
             if header is not None:
                 send(header)
                 close = RevokeLease(head.lease)
-                try:
-                    on_sent()
-                finally:
-                    call_store(store, lambda: self._change_lease(close), waits_for_store=True)
+                call_store(store, lambda: self._change_lease(close), waits_for_store=True)
         finally:
             with suppress(ConsensusError):  # the lock then expires
                 lock.release()
