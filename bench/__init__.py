@@ -15,7 +15,8 @@ engine:
    report notes.
 
 A later stage measures the idle cost of **many** clusters in three processes (``many.py``), and
-another the pauses of a **large** ``Machine`` (``large.py``). The last one measures the **pauses**
+another the pauses of a **large** ``Machine`` (``large.py``). The next compares the longest call
+during a **snapshot** with PySyncObj's (``snapshot_pause/``). The last one measures the **pauses**
 and the memory of a large store, beside those of an earlier release (``pauses.py``).
 
 The report has the minimum, median and maximum of each figure. Ratios are computed within a round,

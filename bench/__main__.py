@@ -24,6 +24,7 @@ from bench.figures import Figures
 from bench.processes import BenchError
 from bench.report import build_report, console, print_table
 from bench.slow_disk import SlowDisk, slow_disk
+from bench.snapshot_pause import scenarios as snapshot_pause
 from bench.store import scenarios
 from bench.store.deployments import VARIANTS
 from bench.tasks import scenarios as tasks
@@ -58,6 +59,7 @@ STAGES = (
     "restart",
     "expiry",
     "large",
+    "snapshot",
     "pauses",
 )
 
@@ -137,6 +139,8 @@ class Benchmark:
             self._attempt("expiry", self._expiry)
         if "large" in self._stages:
             self._attempt("large", self._large)
+        if "snapshot" in self._stages:
+            self._attempt("snapshot", self._snapshot)
         if "pauses" in self._stages:
             self._attempt("pauses", self._pauses)
 
@@ -195,6 +199,10 @@ class Benchmark:
 
     def _large(self) -> None:
         large.measure(self.figures, self._directory / "large", quick=self._plan.rounds == 1)
+
+    def _snapshot(self) -> None:
+        path = self._directory / "snapshot"
+        snapshot_pause.measure(self.figures, path, quick=self._plan.rounds == 1)
 
     def _pauses(self) -> None:
         pauses.measure(self.figures, self._directory / "pauses", quick=self._plan.rounds == 1)

@@ -1,0 +1,1 @@
+"""The longest call while the master snapshots a large replicated class, beside PySyncObj."""

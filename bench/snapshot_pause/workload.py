@@ -1,0 +1,22 @@
+"""The records and the pace of calls, which are the same for both libraries."""
+
+from dataclasses import dataclass
+
+FILL_STEP = 2_000
+CALL_PAUSE_SECONDS = 0.01
+"""The pause between two calls. A call is timed from when it was due."""
+PATIENCE_SECONDS = 300.0
+
+
+@dataclass
+class Order:
+    customer: str
+    cents: int
+    items: list[str]
+    paid: int = 0
+
+
+def add_orders(orders: dict[int, Order]) -> None:
+    """Add the next ``FILL_STEP`` orders."""
+    for number in range(len(orders), len(orders) + FILL_STEP):
+        orders[number] = Order(f"customer {number}", number % 9973, [f"item {number % 500}"])
