@@ -10,7 +10,7 @@ from pathlib import Path
 from rehearsal.commands import StepError, run
 from tests.harness.processes import ROOT
 
-FIRST_RELEASE = "7be35e00"  # 0.9.0
+FIRST_RELEASE = "0417d319"  # 0.10.0
 FIRST_LEVEL = 9
 
 

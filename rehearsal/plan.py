@@ -7,6 +7,10 @@ from dataclasses import dataclass
 PLANNED_SECONDS = 1.0
 """The longest request during a planned step on three hosts."""
 
+NEW_PACKAGES_SECONDS = 3.0
+"""The same while hosts have different packages. A master then holds writes until it has compared
+its whole state with its successor's, which could otherwise take over with a wrong value."""
+
 FAILURE_SECONDS = 3.0
 """The longest request when a host fails, or a master is killed."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 
-from rehearsal.plan import FAILURE_SECONDS, PLANNED_SECONDS
+from rehearsal.plan import FAILURE_SECONDS, NEW_PACKAGES_SECONDS, PLANNED_SECONDS
 
 HEADER = (
     "| step | requests | failed | longest | lost writes | repeated writes | repeated jobs "
@@ -72,5 +72,6 @@ class Limits:
 
 INTERRUPTED = Limits(may_interrupt=True)
 PLANNED = Limits(PLANNED_SECONDS)
+NEW_PACKAGES = Limits(NEW_PACKAGES_SECONDS)
 KILLED = Limits(FAILURE_SECONDS)
 FAILURE = Limits(FAILURE_SECONDS, may_interrupt=True)

@@ -18,7 +18,7 @@ from rehearsal.host import ADMIN_PORTS, PORTS, WEB_PORT, Host
 from rehearsal.installation import FIRST_LEVEL, Installation
 from rehearsal.ledger import Prices
 from rehearsal.plan import AFTERMATH_SECONDS
-from rehearsal.results import FAILURE, INTERRUPTED, KILLED, PLANNED, Limits
+from rehearsal.results import FAILURE, INTERRUPTED, KILLED, NEW_PACKAGES, PLANNED, Limits
 
 OBSERVED_SALES = 5
 
@@ -91,7 +91,7 @@ class Operator:
             return True
 
         wait_until("the feature level has risen", has_risen)
-        return PLANNED
+        return NEW_PACKAGES
 
     def deploy_to_two_hosts(self) -> Limits:
         """operations.md, "Restart and maintenance", with the fix. Host c holds it back."""
@@ -165,7 +165,7 @@ class Operator:
             run("rm", "-r", old)  # in another process, so that it does not delay the load generator
             if left := host.users_of(old):
                 raise StepError(f"the processes {left} on {host.name} still use {old}")
-        return PLANNED
+        return NEW_PACKAGES
 
     def back_up(self) -> Limits:
         """backups.md, "Make a backup". It is the first backup that these members serve."""

@@ -7,7 +7,7 @@ import pytest
 from rehearsal import findings, resources
 from rehearsal.commands import StepError
 from rehearsal.ledger import Count, Keys, Prices, Work
-from rehearsal.results import FAILURE, KILLED, PLANNED, Limits, Result
+from rehearsal.results import FAILURE, KILLED, NEW_PACKAGES, PLANNED, Limits, Result
 
 
 @pytest.mark.parametrize(
@@ -94,8 +94,9 @@ def test_limits_depend_on_the_step(result, planned, failure, restore):
     ("result", "count"),
     [(Result(longest_seconds=2.9), 0), (Result(longest_seconds=3.1), 1), (Result(failed=1), 1)],
 )
-def test_a_killed_master_may_delay_requests_but_not_fail_them(result, count):
-    assert len(KILLED.violations(result, has_time_limits=True)) == count
+@pytest.mark.parametrize("limits", [KILLED, NEW_PACKAGES])
+def test_a_kill_or_new_packages_may_delay_requests_but_not_fail_them(limits, result, count):
+    assert len(limits.violations(result, has_time_limits=True)) == count
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,13 @@ from clusterconsensus.admin import Admin
 from . import config
 
 
+def settings() -> Settings:
+    options = {"log_cache_bytes": 4 * 2**20}  # the default would take an hour to fill
+    if hasattr(Settings, "snapshot_in_fork"):  # the first release lacks it
+        options["snapshot_in_fork"] = True
+    return Settings(**options)
+
+
 async def main() -> None:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
     release = importlib.import_module(f"shop.till_{os.environ['SHOP_RELEASE']}")
@@ -23,7 +30,7 @@ async def main() -> None:
         state=release.Till(),
         directory=os.environ["TILL_DIRECTORY"],
         transport=TcpTransport(members[config.NAME], tls=tls),
-        settings=Settings(log_cache_bytes=4 * 2**20),  # the default would take an hour to fill
+        settings=settings(),
     )
     async with Admin(participant, address=os.environ["TILL_ADMIN"], tls=tls), participant:
         await participant.wait_closed()
