@@ -24,6 +24,7 @@ REGIONS = (
     *("from dataclasses", "import clusterconsensus, dataclasses\nfrom dataclasses"),
     *(NOTE, f"{NOTE}\n    regions: list[str] = dataclasses.field(default_factory=list[str])"),
 )
+ATTACHED = ("=list[str])", "=list[str])\n    fee: float = 0")
 REFUSES = (
     *(
         "class Shop",
@@ -65,7 +66,7 @@ def test_released_log_keeps_its_defaults_in_a_changed_class(tmp_path, tmp_path_f
 @pytest.mark.parametrize("release", releases_from(REFUSAL_LEVEL))
 def test_unchanged_class_runs_beside_a_release_and_rolls_back(tmp_path, tmp_path_factory, release):
     async def story(group):
-        await start_released(group, (*REGIONS, *REFUSES))
+        await start_released(group, (*REGIONS, *ATTACHED, *REFUSES))
         await ask(group, "c", "omit")
         count = 1
         for source in (SOURCE, group.old):

@@ -23,10 +23,11 @@ def taking(annotation):
 def sent(machine, change, *, is_recorded=True, is_attached=True):
     """Return an encoded call and its signatures, as the receiving member sends them.
 
-    0.10.0 attaches no defaults, and 0.9.0 does not record any either.
+    0.10.0 logs neither attachments nor owners, and 0.9.0 only the signature.
     """
     data, attachment = detach(screen(machine, CODEC, CODEC.encode_change(change)))
     items = signatures_of(change[0], method_of(type(machine), change[0]))
+    items = [(key, item) for key, item in items if is_attached or not key.endswith(":")]
     signatures = msgspec.msgpack.encode(dict(items if is_recorded else items[:1]))
     if attachment and is_recorded and is_attached:
         signatures = with_attachments(signatures, {call_key(CODEC.decode_change(data)): attachment})

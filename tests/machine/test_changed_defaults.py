@@ -379,10 +379,11 @@ def test_new_field_does_not_inherit_the_default_of_another_record(define, consta
         assert applied(old, new, given, is_recorded=is_recorded) == applied(new, new, given)
 
 
-def test_constant_that_both_moves_and_changes_is_refused(define):
+def test_constant_that_both_moves_and_changes_is_a_new_field_if_its_owner_was_logged(define):
     for old, new in permutations(with_moved_field(define, *CHANGED)):
         with pytest.raises(ReplayError, match=STEPS):
-            applied(old, new, {"order": ORDER})
+            unattached(old, new, {"order": ORDER})
+        assert applied(old, new, {"order": ORDER}) == applied(new, new, {"order": ORDER})
 
 
 def test_field_can_move_out_of_a_removed_record(define):

@@ -34,6 +34,7 @@ from clusterconsensus.machine.calls.sameness import (
     is_same,
     parts,
 )
+from clusterconsensus.machine.default_history import DefaultHistory
 from clusterconsensus.machine.fields import Field
 from clusterconsensus.machine.snapshots.evolution import Adapter, as_array, changed_default
 from clusterconsensus.machine.snapshots.slots import Record, Slot
@@ -61,8 +62,9 @@ class CallAdapter(Adapter):
         own: Defaults,
         *annotations: Any,
         attached: Collection[tuple[str, str]],
+        history: DefaultHistory | None,
     ) -> None:
-        super().__init__(writer, *annotations)
+        super().__init__(writer, *annotations, history=history)
         self._written = written
         self._own = own
         self._attached = attached
@@ -166,6 +168,8 @@ class CallAdapter(Adapter):
         """Return the other version's default of a field, or None if it has not changed."""
         if (record.name, key) in self._attached:
             return None
+        if key not in self._writer.records.get(record.name, [key]):
+            return None  # the field is new
         if (record.kind, key) not in self._changes:
             find = self._recorded_change if key in self._written else self._change_in_signature
             self._changes[record.kind, key] = find(record, record.fields[key])

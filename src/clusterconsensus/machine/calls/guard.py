@@ -176,9 +176,9 @@ class Guard:
         if not is_call(change):
             return
         name, args, named = change
-        signature, defaults, attachment = logged_with(change, signatures)
+        logged = logged_with(change, signatures)
         try:
-            method, _ = base.resolve(self._machine, change, signature, defaults, attachment)
+            method, _ = base.resolve(self._machine, change, *logged)
         except Exception as error:
             if level < CHECKED_LEVEL and has_checksum:
                 return
@@ -190,10 +190,10 @@ class Guard:
         self._has_replayed_calls = True
         self.unvalidated.fitting.add(name)
         try:
-            if not signature:
+            if not logged.signature:
                 self._check_unsigned(method, change, level, session)
-            elif not defaults and level >= OMITTED_CONSTANTS_LEVEL:
-                method.check_unrecorded(signature, args, named)
+            elif not (logged.defaults or logged.owners) and level >= OMITTED_CONSTANTS_LEVEL:
+                method.check_unrecorded(logged.signature, args, named)
         except base.BIND_ERRORS as error:
             raise self._mismatch(name, error) from error
 
@@ -209,18 +209,18 @@ class Guard:
             method.check_as(None, {}, args, named)
 
     def check_initial_values(self) -> None:
-        """Check that the replayed calls started from the same values as they did originally."""
-        if self.previous is None or not self._has_replayed_calls:
-            return
+        """Check that the attributes which no snapshot holds start from their original values."""
         in_snapshot = base.loaded_by(self._machine).names
+        if self.previous is None or not (self._has_replayed_calls or in_snapshot):
+            return
         for name, now in self.description.initial.items():
             if name in in_snapshot:
                 continue
             before = self.previous.initial.get(name, now)
             if self._reencode(name, before) != self._reencode(name, now):
                 raise ReplayError(
-                    f"the initial value of {self._attributes.owner}.{name} has changed, and logged "
-                    "calls started from the old one. It must be a constant, not the time or an id"
+                    f"the initial value of {self._attributes.owner}.{name} has changed, and the "
+                    "data started from the old one. It must be a constant, not the time or an id"
                 )
 
     def _reencode(self, name: str, data: bytes) -> bytes:

@@ -35,7 +35,13 @@ from clusterconsensus.machine.calls.attachments import (
 from clusterconsensus.machine.calls.methods import Arguments, Method
 from clusterconsensus.machine.calls.recorded_defaults import constant_of, default_of, rebuild
 from clusterconsensus.machine.calls.sameness import is_same, parts
-from clusterconsensus.machine.fields import Field, record_fields, record_types_in, types_in
+from clusterconsensus.machine.fields import (
+    Field,
+    is_sentinel,
+    record_fields,
+    record_types_in,
+    types_in,
+)
 from clusterconsensus.machine.saved_values import SavedValue, Saver, save
 
 logger = logging.getLogger("clusterconsensus.machine")
@@ -147,7 +153,7 @@ def _is_plain(field: Field) -> bool:
 def _is_described(method: Method, parameter: Field) -> bool:
     """Return whether the signature gives a parameter's default, or that is only a sentinel."""
     value = parameter.plain_default
-    if type(value) in (*SIMPLE, object) or value is ... or value is msgspec.UNSET:
+    if type(value) in SIMPLE or is_sentinel(value):
         return True
     return parameter.name in method.signature.defaults and _is_plain(parameter)
 

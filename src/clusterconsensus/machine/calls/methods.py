@@ -12,7 +12,7 @@ import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy, deepcopy
 from types import GenericAlias
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -31,9 +31,11 @@ from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.errors import ApplyError
 from clusterconsensus.levels import COLLECTIONS_LEVEL, EXACT_RESULTS_LEVEL
 from clusterconsensus.machine.calls.changed_defaults import CallAdapter
+from clusterconsensus.machine.calls.field_owners import encode_owners, records_of
 from clusterconsensus.machine.calls.legacy.unrecorded_defaults import lost_defaults
 from clusterconsensus.machine.calls.recorded_defaults import Defaults, default_of, defaults_in
 from clusterconsensus.machine.calls.results import loose_defaults, with_fields, with_level_4_fields
+from clusterconsensus.machine.default_history import DefaultHistory
 from clusterconsensus.machine.fields import (
     Field,
     Fields,
@@ -88,11 +90,15 @@ class DetailedSignature(Signature, frozen=True, array_like=True):
 decode_signature = msgspec.msgpack.Decoder(DetailedSignature).decode
 
 
-class Caller(NamedTuple):
+class Caller(msgspec.Struct, frozen=True):
     """Another version of a method, which has received a call."""
 
     signature: Signature
     defaults: Defaults
+    owners: bytes = b""
+    """The result of its ``encode_owners``, which 0.10.0 did not log."""
+    history: DefaultHistory | None = None
+    """The defaults that this member has given to the fields which that version lacks."""
     attached: frozenset[tuple[str, str]] = frozenset()
     """The records and keys whose recorded defaults do not matter, as the call has their values."""
 
@@ -233,6 +239,7 @@ class Method:
             records_in(self._returns),
         )
         self.encoded_signature = msgspec.msgpack.encode(self._detailed_signature())
+        self.encoded_owners = encode_owners(*self.annotations.values())
         self.own_signatures = (self.encoded_signature, msgspec.msgpack.encode(self.signature))
         """The encodings that this version of the method has in the log."""
         self._defaults, self.recorded_defaults = defaults_in(*self.annotations.values())
@@ -352,7 +359,34 @@ class Method:
         self._convert(bound)
         if self._takes_models:
             adapter.check_models(bound.arguments)
+        if added := self._added_parameters(caller, bound.arguments):
+            bound.apply_defaults()
+            bound.arguments.update(added)
         return bound.args, bound.kwargs
+
+    def _added_parameters(self, caller: Caller, given: Collection[str]) -> dict[str, object]:
+        """Return the earlier defaults of the parameters that a caller's version did not have."""
+        if caller.history is None:
+            return {}
+        written = caller.signature
+        known = {*given, *written.positional, *written.defaults}
+        known.update(self._renamed_parameters(written).values())
+        known.update(name for name, _ in caller.defaults.get(_PARAMETERS, ()))
+        added = {}
+        for name, field in self.optional_parameters.items():
+            if name not in known and (
+                saved := caller.history.earlier_default(self.function, field)
+            ):
+                added[name] = saved.load(field.annotation)
+        return added
+
+    def _renamed_parameters(self, written: Signature) -> dict[str, str]:
+        """Return the new name of each positional parameter that has got one."""
+        return {
+            old: new
+            for old, new in zip(written.positional, self.signature.positional, strict=False)
+            if old not in self._python.parameters and new not in written.positional
+        }
 
     def check_as(
         self,
@@ -395,7 +429,7 @@ class Method:
 
     def value_adapter(self, caller: Caller) -> Adapter:
         """Return an adapter for the complete values that another version has saved."""
-        return Adapter(self._writer_for(caller), *self.annotations.values())
+        return Adapter(self._writer_for(caller), *self.annotations.values(), history=caller.history)
 
     def _adapter_for(self, caller: Caller) -> CallAdapter:
         return CallAdapter(
@@ -404,11 +438,14 @@ class Method:
             self._defaults,
             *self.annotations.values(),
             attached=caller.attached,
+            history=caller.history,
         )
 
     def _writer_for(self, caller: Caller) -> Writer:
         written = caller.signature
         records = written.arguments if isinstance(written, DetailedSignature) else None
+        if caller.owners and not records:
+            records = records_of(written.fields, caller.owners)
         return Writer(written.fields, self.signature.fields, self._retired, records)
 
     def _bind_plain(
@@ -432,11 +469,7 @@ class Method:
         """Return the earlier defaults that a call relies on and that this version has changed."""
         parameters = self._python.parameters
         given = {*self.signature.positional[: len(args)], *named}
-        renamed = {
-            old: new
-            for old, new in zip(written.positional, self.signature.positional, strict=False)
-            if old not in parameters and new not in written.positional
-        }
+        renamed = self._renamed_parameters(written)
         changed = {}
         for old_name, default in written.defaults.items():
             name = renamed.get(old_name, old_name)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -26,7 +26,7 @@ from clusterconsensus.machine.saved_values import SavedValue, Saver, save
 from clusterconsensus.machine.snapshots.evolution import changed_default
 
 
-class _Logged(NamedTuple):
+class _Logged(msgspec.Struct, frozen=True):
     """The logged value of one field of one record."""
 
     record: str
@@ -155,7 +155,7 @@ class AttachedCall:
         """Bind a call that the recorded defaults do not suffice for, or raise their refusal."""
         if self._caller is not None:
             attached = frozenset((logged.record, logged.key) for logged in self._logged)
-            self._caller = self._caller._replace(attached=attached)
+            self._caller = msgspec.structs.replace(self._caller, attached=attached)
         with suppress(Exception):  # validators may raise anything
             converted = self._convert()
             return self._restore(converted, self._changes(converted))
@@ -186,7 +186,7 @@ class AttachedCall:
             saved = save(omitted.value(logged, field), field.annotation)
             if saved is None:
                 return False
-            own.append((logged._replace(saved=saved), field))
+            own.append((msgspec.structs.replace(logged, saved=saved), field))
         return is_same(self._convert_with(own).values, omitted.values)
 
     def _convert_with(self, changes: Changes) -> _Converted:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import lru_cache
+from typing import NamedTuple
 
 import msgspec
 
@@ -14,6 +15,9 @@ _DEFAULTS = "="
 """Follows a method's name in the key of its ``Defaults``. They are not part of its signature, which
 a member of 0.9.0 would then take for that of another class."""
 
+_OWNERS = ":"
+"""Follows a method's name in the key of its ``encoded_owners``."""
+
 _ATTACHMENTS = "#"
 """The key of the group's attachments, each with the ``call_key`` of the calls that have it."""
 
@@ -21,9 +25,25 @@ _decode_items = msgspec.msgpack.Decoder(dict[str, bytes]).decode
 _decode_attachments = msgspec.msgpack.Decoder(dict[bytes, list[bytes]]).decode
 
 
+class LoggedItems(NamedTuple):
+    """The encoded items that were logged with a call. Each may be missing."""
+
+    signature: bytes = b""
+    defaults: bytes = b""
+    owners: bytes = b""
+    attachment: bytes = b""
+
+
+_NOTHING = LoggedItems()
+
+
 def signatures_of(name: str, method: Method) -> list[tuple[str, bytes]]:
     """Return the items that a method adds to the signatures of a group."""
-    items = [(name, method.encoded_signature), (name + _DEFAULTS, method.encoded_defaults)]
+    items = [
+        (name, method.encoded_signature),
+        (name + _DEFAULTS, method.encoded_defaults),
+        (name + _OWNERS, method.encoded_owners),
+    ]
     return [(key, data) for key, data in items if data]
 
 
@@ -36,24 +56,29 @@ def with_attachments(signatures: bytes, attachments: Mapping[bytes, bytes]) -> b
     return msgspec.msgpack.encode(items | {_ATTACHMENTS: msgspec.msgpack.encode(keys)})
 
 
-def logged_with(change: object, signatures: bytes) -> tuple[bytes, bytes, bytes]:
-    """Return a call's encoded signature, recorded defaults and attachment. Each may be b""."""
+def logged_with(change: object, signatures: bytes) -> LoggedItems:
+    """Return the items of a group's signatures that belong to one call."""
     match change:
         case [str(name), _, _] if signatures:
             methods, attachments = _decode(signatures)
-            signature, defaults = methods.get(name, (b"", b""))
-            attachment = attachments.get(call_key(change), b"") if attachments else b""
-            return signature, defaults, attachment
-    return b"", b"", b""
+            items = methods.get(name, _NOTHING)
+            if attachments:
+                attachment = attachments.get(call_key(change), b"")
+                return LoggedItems(items.signature, items.defaults, items.owners, attachment)
+            return items
+    return _NOTHING
 
 
 @lru_cache(maxsize=32)
-def _decode(signatures: bytes) -> tuple[dict[str, tuple[bytes, bytes]], dict[bytes, bytes]]:
-    """Return the signatures and defaults by method name, and the attachments by ``call_key``."""
+def _decode(signatures: bytes) -> tuple[dict[str, LoggedItems], dict[bytes, bytes]]:
+    """Return the items by method name, and the attachments by ``call_key``."""
     items = _decode_items(signatures)
     attachments = {}
     if _ATTACHMENTS in items:
         for attachment, keys in _decode_attachments(items.pop(_ATTACHMENTS)).items():
             attachments.update(dict.fromkeys(keys, attachment))
-    methods = {name: (data, items.get(name + _DEFAULTS, b"")) for name, data in items.items()}
+    methods = {
+        name: LoggedItems(data, items.get(name + _DEFAULTS, b""), items.get(name + _OWNERS, b""))
+        for name, data in items.items()
+    }
     return methods, attachments

@@ -17,8 +17,9 @@ import msgspec
 
 from clusterconsensus.codec.containers import any_collection
 from clusterconsensus.codec.deep_decode import KeyMap, decode_nested
-from clusterconsensus.codec.models import decode_as, decoder, encode
+from clusterconsensus.codec.models import convert, decode_as, decoder, encode
 from clusterconsensus.codec.outline import Outline, Run, header, outline
+from clusterconsensus.machine.default_history import DefaultHistory
 from clusterconsensus.machine.fields import (
     Fields,
     Records,
@@ -193,7 +194,9 @@ class Attributes:
             self._encoded_initial[name] = encoder
         return self._encoded_initial[name]
 
-    def decode(self, data: memoryview) -> tuple[dict[str, Any], Loaded]:
+    def decode(
+        self, data: memoryview, history: DefaultHistory | None = None
+    ) -> tuple[dict[str, Any], Loaded]:
         """Decode a snapshot. Attributes that it lacks get their initial value.
 
         Raises:
@@ -211,7 +214,7 @@ class Attributes:
             try:
                 # The references of a removed attribute were numbered for an earlier snapshot.
                 values[name] = self._decode(
-                    name, saved[name], about, {} if about.removed else shared
+                    name, saved[name], about, {} if about.removed else shared, history
                 )
             except DECODE_ERRORS as error:
                 why = f"{error}{hint_for(error)}"
@@ -224,13 +227,20 @@ class Attributes:
             removed[name] = (value, msgspec.structs.replace(about, removed=True))
         return values, Loaded(frozenset(saved), removed)
 
-    def _decode(self, name: str, saved: Outline, about: Metadata, shared: dict[int, Any]) -> Any:
+    def _decode(
+        self,
+        name: str,
+        saved: Outline,
+        about: Metadata,
+        shared: dict[int, Any],
+        history: DefaultHistory | None,
+    ) -> Any:
         annotation, decode = self.annotations[name], decode_as
         # The order of fields matters to array_like Structs, and dicts compare without it.
         has_other_records = about.records and encode(about.records) != encode(self._records[name])
         if self.fields[name] and (about.fields != self.fields[name] or has_other_records):
             writer = Writer(about.fields, self.fields[name], self._retired, about.records)
-            decode = partial(_decode_adapted, Adapter(writer, annotation))
+            decode = partial(_decode_adapted, Adapter(writer, annotation, history=history))
         value = decode_in_pieces(saved, annotation, decode)
         corrections: list[Any] = [
             each for chunk in about.repairs for each in _decode_corrections(chunk)
@@ -273,4 +283,6 @@ def _decode_adapted(adapter: Adapter, data: bytes | memoryview, annotation: Any)
         plain = decode_nested(bytes(data), KeyMap)
     adapted = adapter.adapt(plain, annotation)
     adapter.check()
+    if adapter.has_built_records:
+        return convert(adapted, annotation)
     return decode_as(data if adapted is plain else encode(adapted), annotation)

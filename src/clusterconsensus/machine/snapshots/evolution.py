@@ -8,13 +8,18 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from typing import Any, is_typeddict
 
 import msgspec
 
+from clusterconsensus.codec.models import convert
 from clusterconsensus.codec.nesting import is_flat
 from clusterconsensus.codec.records import omits_defaults
+from clusterconsensus.machine.default_history import DefaultHistory, lost_default
 from clusterconsensus.machine.fields import record_fields, types_in
+from clusterconsensus.machine.saved_values import SavedValue
+from clusterconsensus.machine.snapshots.added_fields import AddedFields, arrive_exactly, correct
 from clusterconsensus.machine.snapshots.array_layout import name_items
 from clusterconsensus.machine.snapshots.slots import Record, Slot
 from clusterconsensus.machine.snapshots.writer import Writer
@@ -29,9 +34,18 @@ class Adapter:
 
     Arguments:
         annotations: The annotations that the ``Fields`` of this version were made of.
+        history: The defaults that this member has given to the fields that the writer lacks.
     """
 
-    def __init__(self, writer: Writer, *annotations: Any) -> None:
+    def __init__(
+        self, writer: Writer, *annotations: Any, history: DefaultHistory | None = None
+    ) -> None:
+        self.has_built_records = False
+        """Whether the adapted data holds records with values that encoding would change."""
+        self._added = AddedFields(writer, history or DefaultHistory(), *annotations)
+        self._history = history
+        self._adapted_ids: set[int] = set()
+        """The earlier defaults in the records that are being adapted. They are not the writer's."""
         self._writer = writer
         self._annotations = annotations
         self._earlier: dict[Any, set[str]] = {}
@@ -59,6 +73,10 @@ class Adapter:
 
     def adapt_part(self, data: Any, slot: Slot) -> Any:
         """Adapt the data at one position of a value."""
+        for record in slot.named_tuples if isinstance(data, list | tuple) else ():
+            for key in list(record.fields)[len(data) :]:
+                if self._added.earlier_default(record, key):
+                    raise lost_default(record.name, key)
         if (
             slot.is_leaf
             or not isinstance(data, _CONTAINERS)
@@ -67,7 +85,7 @@ class Adapter:
             return data
         if isinstance(data, dict):
             if records := self._closest(data, slot):
-                return self.adapt_record(data, records, slot)
+                return self._adapt_with_added(data, records, slot)
             keys = [self.adapt_part(key, slot.key()) for key in data]
             values = [self.adapt_part(part, slot.value()) for part in data.values()]
             if all(map(operator.is_, [*keys, *values], [*data, *data.values()])):
@@ -104,14 +122,53 @@ class Adapter:
         foreign = [key for key in unknown if not self._writer.declares(record, key)]
         return len(foreign) + sum(each.is_required for each in omitted), len(unknown), len(omitted)
 
+    def _adapt_with_added(self, data: dict[Any, Any], records: list[Record], slot: Slot) -> Any:
+        """Adapt a record, and give it the earlier defaults of the fields that its writer lacks."""
+        record = records[0]
+        defaults: dict[str, SavedValue] = {}
+        for key in record.fields:
+            if key not in data and (saved := self._added.earlier_default(record, key)):
+                defaults[key] = saved
+        if not defaults:
+            return self.adapt_record(data, records, slot)
+        completed = type(data)(data)
+        inner = self._default_adapter
+        for key, saved in defaults.items():
+            completed[key] = inner.adapt_part(_decode(saved.data), slot.field(records, key))
+        ids = {id(completed[key]) for key in defaults}
+        self._adapted_ids |= ids
+        try:
+            adapted = self.adapt_record(completed, records, slot)
+        finally:
+            self._adapted_ids -= ids
+        self.has_built_records |= inner.has_built_records
+        if arrive_exactly(record, defaults):
+            return adapted
+        if record.is_array and isinstance(adapted, dict):
+            adapted = as_array(record, adapted)
+        try:
+            made = convert(adapted, record.full_type)
+        except msgspec.ValidationError as error:
+            raise lost_default(record.name, min(defaults)) from error
+        correct(made, record, defaults, inner.adapt)
+        self.has_built_records = True
+        return made
+
+    @cached_property
+    def _default_adapter(self) -> Adapter:
+        """The adapter for earlier defaults, whose records may also have gained or lost fields."""
+        writer = Writer(None, self._writer.current)
+        return Adapter(writer, *self._annotations, history=self._history)
+
     def adapt_record(self, data: dict[Any, Any], records: list[Record], slot: Slot) -> Any:
         """Adapt the fields of a record, whose type is the first of ``records``."""
-        record, adapted = records[0], type(data)()
+        record = records[0]
+        adapted = type(data)()
         for key, part in data.items():
             if key in record.fields:
-                is_container = isinstance(part, _CONTAINERS)
+                is_pending = isinstance(part, _CONTAINERS) and id(part) not in self._adapted_ids
                 adapted[key] = (
-                    self.adapt_part(part, slot.field(records, key)) if is_container else part
+                    self.adapt_part(part, slot.field(records, key)) if is_pending else part
                 )
             elif key in record.tag or not self.drops(record, key, part):
                 adapted[key] = part
@@ -156,7 +213,7 @@ class Adapter:
     def _adapt_array(self, data: Sequence[Any], record: Record, slot: Slot) -> Any:
         items = data[len(record.tag) :]
         named = name_items(record, items, self._writer, self._earlier_than(record.kind))
-        adapted = self.adapt_record(named, [record], slot)
+        adapted = self._adapt_with_added(named, [record], slot)
         return _same_or(as_array(record, adapted), data) if isinstance(adapted, dict) else adapted
 
     def _earlier_than(self, kind: Any) -> set[str]:

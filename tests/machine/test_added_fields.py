@@ -1,0 +1,286 @@
+"""Data that is older than a field keeps its value when the field's default changes."""
+
+import asyncio
+from copy import deepcopy
+from random import Random
+
+import pytest
+
+from clusterconsensus import Participant, ReplayError
+from clusterconsensus.runtime.versions.replay import recorder, records
+from tests.machine.declared import treat_as_large
+from tests.machine.shops import Shops, order, record, shop
+from tests.searches import how_many
+
+CURRENCY = "<pass¦currency: str = 'EUR'¦currency: str = 'USD'¦currency: str = 'GBP'>"
+ORDER = order("dataclass", CURRENCY)
+HISTORY = f"/data/{records.DEFAULTS}"
+
+
+@pytest.fixture(autouse=True)
+def large_state(monkeypatch):
+    """Keep the replay check and the comparison of small states from helping."""
+    monkeypatch.setattr(recorder, "DIGEST_OBJECTS", 0)
+    treat_as_large(monkeypatch, objects=1)
+
+
+async def reach_second_version(shops, source, names="a", count=1, **fields):
+    """Leave orders of version 1 in the snapshot and in the log, and read them in version 2."""
+    await shops.place("a", count, **fields)
+    await shops.on("a", Participant.snapshot)
+    await shops.place("a", **fields)
+    for name in names:
+        await shops.restart(name, shop(source, 2))
+        await shops.check(name)
+
+
+def test_old_orders_keep_their_currency_without_another_snapshot():
+    async def scenario(shops):
+        await reach_second_version(
+            shops, ORDER, count=100, name="x" * 1000
+        )  # large enough to be decoded in pieces
+        files = shops.disks["a"].list_directory("/data")
+        for number in (2, 3, 3, 4):
+            await shops.restart("a", shop(ORDER, number))
+            await shops.place("a")
+        state = await shops.on("a", lambda member: member.read(lambda state: state))
+        assert [each.currency for each in state.orders] == ["EUR"] * 102 + ["USD", "USD", "GBP"]
+        assert shops.disks["a"].list_directory("/data") == files
+
+    Shops("a", shop(ORDER, 1)).run(scenario)
+
+
+def added(declaration, second, third):
+    return f"<pass¦{declaration.format(second)}¦{declaration.format(third)}>"
+
+
+RETRY = record("model", "Retry", "tries: int = 1", "pause: int = 2")
+DERIVES = "def __post_init__(self): self.label = str(getattr(self, 'size', 1))"
+SHOUTS = "shout = field_validator('code', check_fields=False)(lambda code: code.upper())"
+EDITS = {
+    "converted": order("struct", added("fee: float = {}", 0, 1)),
+    "bounded": order("dataclass", added("last: deque = made(lambda: deque(maxlen={}))", 1, 2)),
+    "factory": RETRY + order("model", added("retry: Retry = made(lambda: Retry(tries={}))", 3, 5)),
+    "hook": order("dataclass", "label: str = ''", added("size: int = {}", 1, 2), DERIVES),
+    "validator": order("model", added("code: str = '{}'", "a", "b"), SHOUTS),
+    "required": order("dataclass", added("size: int{}", " = 1", "")),
+    "renamed": record("struct", "<Old¦Old¦New>", "name: str", CURRENCY) + "Order = <Old¦Old¦New>",
+    "shared name": record("struct", "Payer", "currency: str = 'CHF'")
+    + order("struct", "payer: Payer", CURRENCY),
+    "nested": record("struct", "Payer", CURRENCY)
+    + order("struct", "payer: Payer", "currency: str = 'CHF'"),
+}
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_added_field_keeps_its_exact_value(edit):
+    async def scenario(shops):
+        await reach_second_version(shops, EDITS[edit], payer={})
+        for _ in range(2):
+            await shops.restart("a", shop(EDITS[edit], 3))
+            await shops.check("a")
+
+    Shops("a", shop(EDITS[edit], 1)).run(scenario)
+
+
+UNKEEPABLE = {
+    "retyped": order("dataclass", added("size: {}", "str = 'large'", "int = 2")),
+    "not savable": order("dataclass", added("size: Any = made(lambda: [Decimal({})])", 1, 2)),
+}
+
+
+@pytest.mark.parametrize("edit", UNKEEPABLE)
+def test_value_that_cannot_be_kept_refuses_only_the_new_class(edit):
+    async def scenario(shops):
+        await reach_second_version(shops, source)
+        with pytest.raises(ReplayError, match=r"Order\.size has changed"):
+            await shops.restart("a", shop(source, 3))
+        await shops.restart("a", shop(source, 2))
+        await shops.check("a")
+
+    source = UNKEEPABLE[edit]
+    Shops("a", shop(source, 1)).run(scenario)
+
+
+GENERIC = """
+@dataclass
+class Paid(Generic[T]):
+    payer: T
+@dataclass
+class Order(Paid[Payer]):
+    name: str
+"""
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        order("struct", added("id: UUID = made({})", "uuid4", "uuid4")),
+        record("struct", "Payer", "id: int = 0", CURRENCY) + GENERIC,
+    ],
+    ids=["random", "generic base"],
+)
+def test_added_value_that_no_history_can_give_is_saved_by_a_snapshot(source):
+    async def scenario(shops):
+        await reach_second_version(shops, source, payer={})
+        await asyncio.sleep(1)
+        await shops.restart("a", shop(source, 3))
+        await shops.check("a")
+
+    Shops("a", shop(source, 1)).run(scenario)
+
+
+def test_added_parameter_keeps_its_first_default():
+    more = """
+    def sell(self<¦, name: str = 'EUR'¦, name: str = 'USD'>) -> None:
+        self.orders.append(Order(<'EUR'¦name¦name>))
+"""
+
+    async def scenario(shops):
+        for number in (1, 2, 3):
+            await shops.restart("a", shop(order("struct"), number, more=more))
+            await shops.on("a", lambda member: member.submit(["sell", [], {}]))
+        state = await shops.on("a", lambda member: member.read(deepcopy))
+        assert [each.name for each in state.orders] == ["EUR", "EUR", "USD"]
+
+    Shops("a", shop(order("struct"), 1, more=more)).run(scenario)
+
+
+def test_changed_initial_value_of_an_added_attribute_is_refused_without_logged_calls():
+    async def scenario(shops):
+        await shops.place("a")
+        await shops.on("a", Participant.snapshot)
+        await shops.restart("a", shop(order("struct"), 2, more=f"    {CURRENCY}"))
+        with pytest.raises(ReplayError, match=r"initial value of Shop\.currency has changed"):
+            await shops.restart("a", shop(order("struct"), 3, more=f"    {CURRENCY}"))
+
+    Shops("a", shop(order("struct"), 1)).run(scenario)
+
+
+def test_rollback_forgets_the_default_of_the_added_field():
+    async def scenario(shops):
+        await shops.place("a")
+        for number in (2, 1, 3):
+            await shops.restart("a", shop(ORDER, number, is_declared=False))
+        await shops.check("a")
+        assert shops.shown[".0.currency"] == "'USD'"
+
+    Shops("a", shop(ORDER, 1)).run(scenario)
+
+
+def test_corrupt_history_refuses_each_start_and_a_missing_one_uses_the_signatures():
+    async def scenario(shops):
+        await reach_second_version(shops, ORDER)
+        records.write(shops.disks["a"], "/data", records.DEFAULTS, "corrupt", sync=True)
+        for number in (2, 3):
+            with pytest.raises(ReplayError, match=f"{HISTORY} is corrupt"):
+                await shops.restart("a", shop(ORDER, number))
+        shops.disks["a"].remove(HISTORY)
+        shops.disks["a"].sync_directory("/data")
+        await shops.restart("a", shop(ORDER, 3))
+        await shops.check("a")
+
+    Shops("a", shop(ORDER, 1)).run(scenario)
+
+
+@pytest.mark.parametrize("has_data", [True, False], ids=["own data", "catches up"])
+@pytest.mark.parametrize("third", ["USD", "EUR"])
+def test_member_that_skips_a_version_gets_the_values_of_the_others(has_data, third):
+    async def scenario(shops):
+        if has_data:
+            await shops.place("c")
+            await shops.check("c")
+        shops.processes["c"].crash()
+        await shops.place("a")
+        for name in "ab":
+            await shops.restart(name, shop(source, 2))
+            await shops.check(name)
+        await shops.restart("c", shop(source, 3))
+        await shops.check("c")
+        assert shops.processes["c"].member.status().divergences == (third == "USD")
+
+    source = ORDER.replace("USD", third)
+    Shops("abc", shop(source, 1)).run(scenario)
+
+
+def test_rolling_deploys_that_add_change_and_remove_a_field_compare_no_whole_state(digests):
+    async def scenario(shops):
+        for number in (2, 3, 4):
+            for name in "abc":
+                await shops.place("a")
+                await shops.restart(name, shop(source, number))
+                await shops.check(name)
+        assert not digests
+
+    source = ORDER.replace("currency: str = 'GBP'", "pass")
+    Shops("abc", shop(source, 1)).run(scenario)
+
+
+DECLARATIONS = [
+    "int = {}",
+    "str = 'text {}'",
+    "float = {}",
+    "float = {}.5",
+    "Decimal = Decimal({})",
+    "Size = list(Size)[{}]",
+    "int | None = {} or None",
+    "tuple[int, ...] = (1, {})",
+    "list[int] = made(lambda: [{}])",
+    "int = made(lambda: setting({}))",
+    "dict[str, float] = made(lambda: setting(dict(a={})))",
+    "deque[int] = made(lambda: deque(maxlen={}))",
+]
+NESTED = [
+    "Retry = made(Retry)",
+    "Retry = made(lambda: Retry(tries={}))",
+    "list[Retry] = made(lambda: [Retry(tries={})])",
+]
+
+
+def random_fields(rng, declarations, count):
+    """Yield fields that some version adds, and whose defaults later versions may change."""
+    for name in rng.sample("abcdef", count):
+        declaration = f"{name}: {rng.choice(declarations)}"
+        since = rng.choice([1, 2, 2, 3])
+        lines = [declaration.format(rng.randrange(3)) if since <= n else "pass" for n in (1, 2, 3)]
+        yield f"<{'¦'.join(lines)}>"
+
+
+SEEDS = [
+    0,
+    1,
+    *(
+        pytest.param(seed, marks=pytest.mark.slow)
+        for seed in range(2, how_many(20, 200, "EDIT_SEEDS"))
+    ),
+]
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("kind", ["dataclass", "struct", "model"])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_random_edits_over_three_versions_change_no_value_and_are_not_refused(kind, seed):
+    async def scenario(shops):
+        for number in (1, 2, 3):
+            version = shop(source, number, is_declared=is_declared)
+            *others, last = rng.sample(names, len(names))
+            for name in [*others, last]:
+                if rng.random() < 0.5:
+                    await shops.restart(name, version, crashes=True)
+                await shops.restart(name, version)
+                await shops.check(name)
+                await shops.place(last)  # an updated member might send a field that others lack
+                if rng.random() < 0.25:
+                    await shops.on(name, Participant.snapshot)
+                await shops.check(name)
+        for name in names:
+            await shops.restart(name, version)
+            await shops.check(name)
+
+    rng = Random(f"{kind} {seed}")
+    names = "abc" if seed % 4 == 3 else "a"
+    is_declared = rng.random() < 0.7
+    source = record(kind, "Retry", "tries: int = 9", *random_fields(rng, DECLARATIONS, 2))
+    source += order(kind, *random_fields(rng, DECLARATIONS + NESTED * 2, 4))
+    print(source)
+    Shops(names, shop(source, 1), seed).run(scenario)
