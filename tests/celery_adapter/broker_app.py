@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import time
 from pathlib import Path
 
@@ -80,3 +81,9 @@ def stubborn(self):
     if not self.request.delivery_info["redelivered"]:
         raise Reject(requeue=True)
     write("stubborn")
+
+
+@app.task(name="crash")
+def crash():
+    write("crash")
+    os.kill(os.getpid(), signal.SIGKILL)

@@ -11,7 +11,8 @@ ACCESS = access_for(None)
 REVOCATIONS = Revocations(ACCESS)
 
 
-def new_prefetch():
-    """Return the prefetch of a channel whose reader always waits for a message."""
-    reader = Mock()
+def new_prefetch(**state_of_reader):
+    """Return the prefetch of a channel whose reader, by default, waits for a message."""
+    reader = Mock(is_waiting=True, is_present=True, is_slow=False, wants_message=True)
+    reader.configure_mock(**state_of_reader)
     return Prefetch(Deliveries(ACCESS, reader.fail), reader)

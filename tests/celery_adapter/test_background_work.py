@@ -15,6 +15,7 @@ from clusterconsensus.celery import (
     messages,
     outages,
     prefetch,
+    purging,
     result_watch,
     revocations,
 )
@@ -199,4 +200,39 @@ async def test_revocations_have_the_limits_of_a_worker_and_spare_longer_ids(clus
     for seconds, count in [(4, 2), (3, 0)]:
         await asyncio.sleep(seconds)
         assert len(await REVOCATIONS.read_recent_ids(store)) == count
+    assert await store.get(delay_key)
+
+
+@at_levels(9)
+async def test_events_are_written_twice_a_second_and_at_once_when_the_store_closes(cluster):
+    store = cluster.process()
+    revision = await store.put(LISTENER.key(ACCESS), msgspec.json.encode(LISTENER))
+    cluster.reset_counts()
+    for number in range(22):
+        await asyncio.sleep(0.1)
+        await events.send_event(store, ACCESS, "events", "key", message(str(number)))
+    began = store.now()
+    await store.aclose()
+    assert (len(cluster.changes), round(store.now() - began, 1)) == (6, 0)
+    async with aclosing(broadcasts.listen(cluster.process(), ACCESS, LISTENER, revision)) as stream:
+        assert [int((await anext(stream))["body"]) for _ in range(22)] == [*range(22)]
+
+
+@at_levels(9)
+async def test_purge_keeps_the_delay_key_of_a_task_that_is_requeued_during_its_scan(cluster):
+    async def read_and_requeue(*arguments, **options):
+        page = await store.range(*arguments, **options)
+        for delivery in list(channel.held.values()):
+            await channel.requeue(delivery)
+        return page
+
+    store = cluster.process()
+    delay_key = REVOCATIONS.new_delay_key("id", "celery:a")
+    task = message(ticket=delay_key, headers={"task": "a"})
+    await store.queue("celery:a").put(task, id_key=delay_key)
+    channel = new_prefetch().deliveries
+    await channel.fetch(store, "a")
+    operator = cluster.process()
+    operator.range = read_and_requeue
+    await purging.remove_stray_delay_keys(operator, ACCESS)
     assert await store.get(delay_key)

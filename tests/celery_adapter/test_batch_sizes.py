@@ -12,6 +12,7 @@ from clusterconsensus.celery import (
     events,
     messages,
     prefetch,
+    purging,
     result_watch,
 )
 from clusterconsensus.celery.bindings import Binding
@@ -76,7 +77,7 @@ async def test_revocation_and_purge_remove_more_delay_keys_than_one_change_has(c
     await store.queue("q").put("", id_key=(kept := REVOCATIONS.new_delay_key("0", "q")))
     for remove in (
         lambda: REVOCATIONS.record_command(store, command),
-        lambda: REVOCATIONS.remove_stray_delay_keys(store),
+        lambda: purging.remove_stray_delay_keys(store, ACCESS),
     ):
         for id in ids:
             await cluster.apply(Put(REVOCATIONS.new_delay_key(id, "q").encode(), b"gone"))

@@ -192,14 +192,17 @@ def test_forked_child_closes_a_channel_without_returning_its_messages(connection
     assert connection.channel().basic_get("q") is None
 
 
+@pytest.mark.usefixtures("present_readers")
 def test_hub_gets_commands_before_tasks_one_at_a_time_and_then_sleeps(connection, monkeypatch):
     monkeypatch.setattr(broadcasts, "MAX_BUFFERED", 1)
     for _ in range(2):
         connection.register_with_event_loop(hub := Mock())
     (reader, on_readable), received = hub.add_reader.call_args.args, []
-    connection.transport.reader.wake = arrivals = Mock()
     consume(channel := connection.channel(), Queue("tasks"), received)
     consume(connection.channel(), Queue("commands", Exchange("x.pidbox", "fanout")), received)
+    on_readable()
+    channel.basic_qos(prefetch_count=1)
+    connection.transport.reader.wake = arrivals = Mock()
     for body, exchange in [("task", ""), ("dropped", "x.pidbox"), ("command", "x.pidbox")]:
         channel.basic_publish(message(json.dumps(body)), exchange, "tasks")
     until(lambda: arrivals.call_count == 3)
@@ -216,7 +219,8 @@ def test_wakeups_without_a_message_do_not_extend_a_timeout(connection, monkeypat
     latch = Mock(**{"wait.side_effect": [True, True, False]})
     monkeypatch.setattr("clusterconsensus.celery.reader.Latch", create := Mock(return_value=latch))
     monkeypatch.setattr(
-        "clusterconsensus.celery.reader.time", Mock(monotonic=iter([100, 101, 104, 106]).__next__)
+        "clusterconsensus.celery.reader.time",
+        Mock(monotonic=iter([100, 101, 104, 106, 106]).__next__),
     )
     with pytest.raises(TimeoutError):
         connection.drain_events(timeout=5)

@@ -23,59 +23,12 @@ from clusterconsensus.celery import (
     transport,
 )
 from clusterconsensus.errors import NoMasterError, OutcomeUnknownError, SessionExpiredError
-from clusterconsensus.store.model.operations import RevokeLease
 from tests.celery_adapter.broker_parts import ACCESS
+from tests.celery_adapter.broker_readers import WEEK, held, keys, lose_claims
 from tests.celery_adapter.broker_site import application
 from tests.harness.waiting import until
-from tests.patience import PATIENCE
 
-WEEK = 7 * 86_400
-
-
-@pytest.fixture
-def app(store):
-    with application() as app:
-        yield app
-
-
-class Reader:
-    """A consumer on a connection of its own."""
-
-    def __init__(self, connection, queues, prefetch):
-        self.connection, self._messages = connection, []
-        queues = [Queue(each) if isinstance(each, str) else each for each in queues]
-        self.consumer = connection.Consumer(
-            queues,
-            on_message=self._messages.append,
-            prefetch_count=prefetch,
-            accept=["json", "pickle"],
-        )
-        self.consumer.consume()
-
-    def next(self):
-        self.connection.drain_events(timeout=PATIENCE)
-        return self._messages.pop()
-
-    def finish(self, count):
-        """Acknowledge messages, and return the names of their tasks."""
-        return [each.ack() or each.headers["task"] for each in (self.next() for _ in range(count))]
-
-
-@pytest.fixture
-def read(app):
-    with contextlib.ExitStack() as stack:
-        yield lambda *queues, prefetch=1: Reader(
-            stack.enter_context(app.connection_for_read()), queues or ["celery"], prefetch
-        )
-
-
-def keys(store, prefix=""):
-    return [kv.key.decode() for kv in store.range(prefix).kvs]
-
-
-def held(store):
-    return [kv for kv in store.range("queue/").kvs if b"/claims/" in kv.key and kv.lease]
-
+pytestmark = pytest.mark.usefixtures("present_readers")
 
 # -- queues
 
@@ -91,7 +44,10 @@ def test_messages_arrive_by_priority_and_are_gone_when_their_acknowledgement_ret
 
 
 @pytest.mark.parametrize("ending", ["requeue", "close", "recover"])
-def test_returned_message_is_redelivered_and_never_a_dead_letter(app, store, read, ending):
+def test_returned_message_is_redelivered_and_never_a_dead_letter(
+    app, store, read, ending, monkeypatch
+):
+    monkeypatch.setattr("clusterconsensus.celery.deliveries.REQUEUE_PAUSES_SECONDS", [0])
     app.send_task("a")
     reader = read()
     for tries in range(7):
@@ -118,7 +74,7 @@ def test_queues_share_the_prefetch_count_and_take_turns(app, store, read):
         reader.connection.drain_events(timeout=0.1)
     until(lambda: len(held(store)) == 1)
     reader.consumer.qos(prefetch_count=3)
-    until(lambda: len(held(store)) == 3)
+    reader.read_until(lambda: len(held(store)) == 3)
 
 
 def test_backlog_costs_one_change_per_message(app, store, read):
@@ -126,6 +82,7 @@ def test_backlog_costs_one_change_per_message(app, store, read):
         app.send_task("a")
     before = store.range("none").revision
     reader = read(prefetch=2)
+    reader.poll()
     for _ in range(8):
         until(lambda: len(held(store)) == 2)
         reader.finish(1)
@@ -134,7 +91,7 @@ def test_backlog_costs_one_change_per_message(app, store, read):
 
 def test_message_for_a_full_consumer_is_left_to_another(app, store, read):
     full = read("a", "b")
-    until(lambda: len(keys(store, ".consumers/")) == 2)
+    full.read_until(lambda: len(keys(store, ".consumers/")) == 2)
     app.send_task("a", queue="a")
     full.next()
     app.send_task("b", queue="b")
@@ -196,11 +153,6 @@ def test_task_and_control_command_can_be_sent_from_an_event_loop(app, read):
 
 
 # -- lost claims
-
-
-def lose_claims(store):
-    for claim in held(store):
-        outages.call_in_loop(store, lambda store, id=claim.lease: store.change(RevokeLease(id)))
 
 
 def test_messages_of_consumers_that_died_repeatedly_are_still_prefetched_together(app, store, read):
@@ -302,6 +254,14 @@ def test_exchange_routes_by_the_bindings_of_other_connections(app, read, kind, b
                 producer.publish("", key, exchange="x", headers={"task": key})
     for reader in readers:
         assert reader.finish(len(expected)) == expected
+
+
+def test_routing_key_does_not_reach_the_queue_of_its_prefix(app, store):
+    with app.producer_or_acquire() as producer:
+        for name in ("mail", "mail_bulk"):
+            producer.maybe_declare(Queue(name, Exchange("x"), name))
+        producer.publish("", "mail_bulk", exchange="x")
+    assert [store.queue(f"celery:{name}").size() for name in ("mail", "mail_bulk")] == [0, 1]
 
 
 def test_deleted_queue_leaves_no_key_and_a_task_without_a_route_is_refused(app, store):
@@ -425,7 +385,7 @@ def test_kombu_sends_a_message_again_only_if_the_store_cannot_have_it(app, store
     assert put.call_count == 2
     with (
         patch.object(queue, "put", side_effect=[OutcomeUnknownError("timed out", 1)]),
-        pytest.raises(OperationalError, match="may have been sent: timed out"),
+        pytest.raises(OperationalError, match=r"may have been sent: .* no longer be retried"),
     ):
         app.send_task("a")
 
@@ -447,7 +407,7 @@ def test_task_waits_for_the_store_and_resends_in_the_same_session(app, store, mo
 
 def test_consumer_of_a_closed_store_gets_an_error(app, store, read):
     reader = read()
-    until(lambda: keys(store, ".consumers/"))
+    reader.read_until(lambda: keys(store, ".consumers/"))
     store.close()
     with pytest.raises(OperationalError, match="closed"):
         reader.next()

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import signal
 
 import pytest
 from kombu import Queue
@@ -30,6 +31,40 @@ def test_pool_runs_each_task_once_and_stops_cleanly(tmp_path, pool):
         worker.terminate()
         assert worker.wait(60) == 0
         assert not re.search("ERROR|CRITICAL|No hostname", site.log())
+
+
+def test_task_that_kills_its_process_does_not_stop_its_queue(tmp_path):
+    with Site(tmp_path, task_acks_late=True, task_reject_on_worker_lost=True) as site:
+        site.send("crash")
+        for text in "abc":
+            site.send("note", text)
+        site.worker("--prefetch-multiplier=1", pool="prefork", concurrency=1)
+        site.until(lambda: len(site.notes()) >= 5)
+        assert site.notes()[:5] == ["crash", "a", "b", "c", "crash"]
+
+
+def test_busy_solo_worker_leaves_earlier_and_later_tasks_to_an_idle_one(tmp_path):
+    with Site(tmp_path, task_acks_late=True) as site:
+        site.send("hold", "long")
+        site.send("note", "earlier")
+        site.worker(pool="solo")
+        site.wait_for("long")
+        site.send("note", "later")
+        site.worker(pool="solo")
+        site.wait_for("earlier", "later")
+
+
+def test_tasks_that_finish_during_a_restart_by_sighup_are_acknowledged(tmp_path):
+    with Site(tmp_path, task_acks_late=True) as site:
+        worker = site.worker(concurrency=8)
+        for number in range(8):
+            site.send("hold", number)
+        site.until(lambda: len(site.notes()) == 8)
+        worker.send_signal(signal.SIGHUP)
+        site.until(lambda: "Restarting celery worker" in site.log())
+        (tmp_path / "go").touch()
+        site.wait_until_empty()
+        assert len(site.notes()) == 16
 
 
 def test_tasks_that_were_revoked_without_a_worker_or_a_backend_do_not_run(tmp_path):
@@ -78,12 +113,12 @@ def test_worker_outlasts_an_outage_and_exits_if_its_store_is_created_again(tmp_p
         assert "created again" in site.log()
 
 
-def test_worker_that_starts_in_an_outage_begins_after_it(tmp_path):
+def test_worker_that_starts_in_an_outage_begins_after_its_retries_are_used_up(tmp_path):
     with Site(tmp_path, broker_connection_max_retries=1) as site:
         site.send("note", "a")
         site.served.kill("a")
         site.start("worker", "--concurrency=1")
-        site.until(lambda: "Connection to broker lost" in site.log())
+        site.until(lambda: "Trying to reconnect" in site.log())
         site.served.start("a")
         site.wait_for("a")
         site.until(lambda: site.app.control.ping(limit=1))
@@ -147,6 +182,7 @@ def test_worker_starts_its_own_member_and_exits_if_the_directory_is_removed(tmp_
         worker = site.worker("--max-tasks-per-child=2", pool=pool)
         results = [site.send("note", number) for number in range(6)]
         assert [result.get(timeout=60) for result in results] == [*range(6)]
+        assert site.log().count("the broker is a private store for development") == 1
         site.store.close()
         (tmp_path / "data").rename(tmp_path / "lost")
         assert worker.wait(120) == 1

@@ -14,6 +14,9 @@ CONTROL_SUFFIX = ".pidbox"
 ANY_ROUTING_KEY = ".*"
 """The pattern of a binding to a fanout exchange."""
 
+_WILDCARDS = {r".*?[^\.]": "*", r"[^\.]+": "*", ".*?": "#"}
+"""The expressions into which the versions of Kombu translate the wildcards of a topic."""
+
 
 class Binding(msgspec.Struct, frozen=True):
     """A queue that gets an exchange's messages whose routing keys match a regular expression."""
@@ -29,6 +32,18 @@ class Binding(msgspec.Struct, frozen=True):
         """Whether this is the binding through which a worker gets control commands."""
         return self.exchange.endswith(CONTROL_SUFFIX) and self.pattern == ANY_ROUTING_KEY
 
+    @property
+    def routing_key(self) -> str:
+        """The routing key from which the pattern was made. It is empty for a fanout exchange."""
+        if self.pattern == ANY_ROUTING_KEY:
+            return ""
+        escaped = self.pattern
+        if escaped.startswith("^"):  # only the pattern of a topic has anchors
+            escaped = escaped[1:-1]
+            for expression, wildcard in _WILDCARDS.items():
+                escaped = escaped.replace(expression, wildcard)
+        return re.sub(r"\\(.)", r"\1", escaped, flags=re.DOTALL)
+
     def key(self, access: StoreAccess) -> str:
         """Return the key under which the binding is stored."""
         prefix = _prefix_of_exchange(access, self.exchange)
@@ -41,7 +56,16 @@ class Binding(msgspec.Struct, frozen=True):
 
 async def read_bindings(store: BaseStore, access: StoreAccess, exchange: str) -> list[Binding]:
     """Return the bindings of an exchange."""
-    found = await store.range(_prefix_of_exchange(access, exchange))
+    return await _read_range(store, _prefix_of_exchange(access, exchange))
+
+
+async def read_all_bindings(store: BaseStore, access: StoreAccess) -> list[Binding]:
+    """Return the bindings of all exchanges."""
+    return await _read_range(store, f"{access.key_prefix}bindings/")
+
+
+async def _read_range(store: BaseStore, prefix: str) -> list[Binding]:
+    found = await store.range(prefix)
     return [msgspec.json.decode(kv.value, type=Binding) for kv in found.kvs]
 
 

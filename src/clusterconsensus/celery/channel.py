@@ -2,26 +2,32 @@
 
 import contextlib
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from amqp.protocol import queue_declare_ok_t
 from kombu.exceptions import OperationalError
 from kombu.transport import virtual
+from kombu.utils.uuid import uuid
 
-from clusterconsensus.celery.bindings import Binding
+from clusterconsensus.celery.bindings import Binding, read_all_bindings, read_bindings
 from clusterconsensus.celery.declarations import Declarations
 from clusterconsensus.celery.deliveries import Deliveries, QueueFeed
+from clusterconsensus.celery.events import flush_events
 from clusterconsensus.celery.link import StoreLink
 from clusterconsensus.celery.messages import Payload
 from clusterconsensus.celery.outages import UnavailableError, call_in_loop, call_store
 from clusterconsensus.celery.prefetch import Prefetch
 from clusterconsensus.celery.publishing import Publisher
+from clusterconsensus.celery.purging import Purger
 from clusterconsensus.celery.reader import Feed, Reader
-from clusterconsensus.celery.revocations import Revocations, worker_state
+from clusterconsensus.celery.revocations import worker_state
 from clusterconsensus.store.api import BaseStore
+from clusterconsensus.sync.call_queue import Call
 
 Callback = Callable[[virtual.Message], object]
+_SettleTag = Callable[[BaseStore, str], Awaitable[None]]
 
 
 class _Subscription(NamedTuple):
@@ -40,43 +46,89 @@ class Channel(virtual.Channel):
         self._reader: Reader = connection.reader
         self._declarations = Declarations(self._link, self._reader)
         self._publisher = Publisher(self._link)
+        self._purger = Purger(self._link)
         self._deliveries = Deliveries(self._link.access, self._reader.fail)
         self._prefetch = Prefetch(self._deliveries, self._reader)
         self._subscriptions: dict[str, _Subscription] = {}
-        """The consumers, by their tags."""
+        """The consumers, by their tags. The one whose turn is next comes first."""
+        self._unsettled_tags: dict[str, None] = {}
+        """The messages that Kombu has seen and not settled, in the order of their delivery."""
+        self._may_hold_messages = False
 
     # -- queues
 
-    def _new_queue(self, queue: str, **options: Any) -> None:
-        if options.get("auto_delete") or options.get("exclusive"):
+    def queue_declare(
+        self, queue: str | None = None, passive: bool = False, **options: Any
+    ) -> queue_declare_ok_t:
+        queue = queue or f"amq.gen-{uuid()}"
+        is_temporary = options.get("auto_delete") or options.get("exclusive")
+        if is_temporary:
             self._declarations.add_temporary_queue(queue, is_durable=bool(options.get("durable")))
+        try:
+            size = self._size(queue)
+        except UnavailableError:
+            if passive or not is_temporary:
+                raise
+            # The ``rpc`` backend declares its queue in ``delay``, with unlimited retries.
+            # The next request reports the outage, under the application's retry policy.
+            size = 0
+        return queue_declare_ok_t(queue, size, 0)
 
     def _size(self, queue: str) -> int:
         name = self._link.access.queue_name(queue)
         return self._link.call(self._link.store.queue(name).size)
 
     def _purge(self, queue: str) -> int:
-        name = self._link.access.queue_name(queue)
-        count = self._link.call(self._link.store.queue(name).clear)
-        self._link.call_async(Revocations(self._link.access).remove_stray_delay_keys)
-        return count
+        return self._purger.purge(queue)
 
-    def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> None:
+    def queue_delete(
+        self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any
+    ) -> None:
         if if_empty and self._size(queue):
             return
         is_stored = queue not in self._declarations.listeners
         self._declarations.remove_queue(queue)
         if is_stored:
-            self._purge(queue)
+            self._purger.empty(queue)
 
-    # -- bindings
+    # -- exchanges and bindings
 
-    def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+    def exchange_delete(self, exchange: str, if_unused: bool = False, nowait: bool = False) -> None:
+        if if_unused and self.get_table(exchange):
+            return
+        self._declarations.remove_exchange(exchange)
+        self.state.exchanges.pop(exchange, None)
+
+    def queue_bind(
+        self,
+        queue: str,
+        exchange: str | None = None,
+        routing_key: str = "",
+        arguments: object = None,
+        **_: Any,
+    ) -> None:
         if exchange:
             self._declarations.bind(self._binding(queue, exchange, routing_key))
 
-    def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
-        self._declarations.unbind(self._binding(queue, exchange, routing_key))
+    def queue_unbind(
+        self,
+        queue: str,
+        exchange: str | None = None,
+        routing_key: str = "",
+        arguments: object = None,
+        **_: Any,
+    ) -> None:
+        if exchange:
+            self._declarations.unbind(self._binding(queue, exchange, routing_key))
+
+    def get_table(self, exchange: str) -> list[tuple[str, str, str]]:
+        read = partial(read_bindings, access=self._link.access, exchange=exchange)
+        bindings = self._link.call_async(read)
+        return [(each.routing_key, each.pattern, each.queue) for each in bindings]
+
+    def list_bindings(self) -> list[tuple[str, str, str]]:
+        bindings = self._link.call_async(partial(read_all_bindings, access=self._link.access))
+        return [(each.queue, each.exchange, each.routing_key) for each in bindings]
 
     def _binding(self, queue: str, exchange: str, routing_key: str | None) -> Binding:
         kind = self.typeof(exchange)
@@ -94,7 +146,9 @@ class Channel(virtual.Channel):
 
     # -- consuming
 
-    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, *_: Any) -> None:
+    def basic_qos(
+        self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
+    ) -> None:
         call_in_loop(self._link.store, partial(self._prefetch.set_limit, count=prefetch_count))
 
     def basic_consume(
@@ -103,6 +157,7 @@ class Channel(virtual.Channel):
         feed = self._declarations.listeners.get(queue)
         if feed is None:
             feed = QueueFeed(queue)
+            self._may_hold_messages = True
             call_in_loop(self._link.store, partial(self._prefetch.add_feed, feed=feed))
         self._subscriptions[consumer_tag] = _Subscription(feed, no_ack, callback)
 
@@ -112,19 +167,44 @@ class Channel(virtual.Channel):
             self._clean_up(partial(self._prefetch.remove_feed, feed=subscription.feed))
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> virtual.Message | None:
-        payload = self._link.call_async(partial(self._deliveries.fetch, queue=queue))
+        if queue in self._declarations.listeners:
+            payload = self._declarations.listeners[queue].pop()
+        else:
+            self._may_hold_messages = True
+            payload = self._link.call_async(partial(self._deliveries.fetch, queue=queue))
         return None if payload is None else self._receive(payload, no_ack=no_ack)
+
+    def drain_events(self, timeout: float | None = None, callback: object = None) -> None:
+        raise NotImplementedError("a single channel cannot be read: use Connection.drain_events")
+
+    # -- delivering, for the connection's reader
 
     @property
     def has_listeners(self) -> bool:
         """Whether the channel receives broadcasts, such as control commands."""
         return bool(self._declarations.listeners)
 
+    @property
+    def has_consumers(self) -> bool:
+        """Whether the channel consumes a queue."""
+        return bool(self._subscriptions)
+
+    def demand_messages(self) -> None:
+        """Resume the claims that have waited for the reader."""
+        if self._prefetch.awaits_demand:
+            self._prefetch.awaits_demand = False
+            if self._prefetch.has_left_backlog:
+                self._reader.expect_message()
+            self._link.begin(self._prefetch.resume)
+
     def deliver_one(self) -> bool:
         """Pass a message to its consumer, and return whether one had arrived."""
-        for subscription in list(self._subscriptions.values()):
+        for consumer_tag, subscription in list(self._subscriptions.items()):
             payload = subscription.feed.pop()
             if payload is not None:
+                if self._subscriptions.pop(consumer_tag, None) is not None:
+                    self._subscriptions[consumer_tag] = subscription  # its next turn is the last
+                self._reader.leave()
                 self._call_consumer(subscription, payload)
                 return True
         return False
@@ -145,45 +225,62 @@ class Channel(virtual.Channel):
             worker_state().revoked.add(str(message.headers.get("id")))
         if no_ack:
             self.basic_ack(message.delivery_tag)
+        elif message.delivery_tag is not None:
+            self._unsettled_tags[message.delivery_tag] = None
         return message
 
     # -- settling
 
     def basic_ack(self, delivery_tag: str | None, multiple: bool = False) -> None:
-        self._settle(delivery_tag, self._prefetch.acknowledge)
+        if multiple and delivery_tag is not None and delivery_tag in self._unsettled_tags:
+            tags = list(self._unsettled_tags)
+            self._settle(tags[: tags.index(delivery_tag) + 1], self._prefetch.acknowledge)
+        else:
+            self._settle([delivery_tag], self._prefetch.acknowledge)
 
     def basic_reject(self, delivery_tag: str | None, requeue: bool = False) -> None:
         if requeue:
-            action = self._deliveries.release
-            self._settle(delivery_tag, partial(self._prefetch.settle, action=action))
+            action = self._deliveries.requeue
+            self._settle([delivery_tag], partial(self._prefetch.settle, action=action))
         else:
             self.basic_ack(delivery_tag)
 
     def basic_recover(self, requeue: bool = False) -> None:
+        self._unsettled_tags.clear()
         call_in_loop(self._link.store, self._prefetch.release_all)
 
     def _make_dead_letter(self, tag: str | None, error: Exception) -> None:
         action = partial(self._deliveries.make_dead_letter, error=error)
-        self._settle(tag, partial(self._prefetch.settle, action=action))
+        self._settle([tag], partial(self._prefetch.settle, action=action))
 
-    def _settle(self, tag: str | None, settle: Callable[[BaseStore, str], Awaitable[None]]) -> None:
-        if tag is None or self.closed:  # a listener's message has no tag
+    def _settle(self, tags: Sequence[str | None], settle: _SettleTag) -> None:
+        if self.closed:
             return
-        call = self._link.begin(lambda store: settle(store, tag))
+        # A listener's message has no tag.
+        calls = [self._begin_settlement(tag, settle) for tag in tags if tag is not None]
         if self._reader.hub is None:  # a hub must not block, and it starts tasks without waiting
-            call_store(self._link.store, call.wait)
+            for call in calls:
+                call_store(self._link.store, call.wait)
+
+    def _begin_settlement(self, tag: str, settle: _SettleTag) -> Call[None]:
+        self._unsettled_tags.pop(tag, None)
+        return self._link.begin(lambda store: settle(store, tag))
 
     # -- closing
 
     def close(self) -> None:
-        for tag in list(self._subscriptions):
-            self.basic_cancel(tag)
+        """Complete the acknowledgements and events, because Celery may replace the process next."""
+        if self.closed:
+            return
+        self._subscriptions.clear()
         self._declarations.close()
-        if self._deliveries.held:
-            self._clean_up(self._prefetch.release_all)
+        if self._may_hold_messages:
+            self._clean_up(self._prefetch.close)
+        if self._publisher.has_sent_events:
+            self._clean_up(flush_events)
         super().close()
 
     def _clean_up(self, function: Callable[[BaseStore], Awaitable[None]]) -> None:
         if self._pid == os.getpid():  # a forked child must leave its parent's claims alone
             with contextlib.suppress(OperationalError):  # a closed store has returned them
-                call_in_loop(self._link.store, function)
+                call_store(self._link.store, self._link.begin(function).wait)

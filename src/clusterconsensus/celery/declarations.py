@@ -13,7 +13,13 @@ import msgspec
 from kombu.transport.virtual.exchange import ExchangeType
 
 from clusterconsensus.celery import broadcasts, deliveries
-from clusterconsensus.celery.bindings import ANY_ROUTING_KEY, CONTROL_SUFFIX, Binding
+from clusterconsensus.celery.bindings import (
+    ANY_ROUTING_KEY,
+    CONTROL_SUFFIX,
+    Binding,
+    read_all_bindings,
+    read_bindings,
+)
 from clusterconsensus.celery.link import StoreLink
 from clusterconsensus.celery.outages import retry_during_outage
 from clusterconsensus.celery.reader import Feed, Reader
@@ -48,9 +54,20 @@ class Declarations:
         if not is_durable:
             self._transient_queues.add(queue)
 
+    def remove_exchange(self, exchange: str) -> None:
+        """Remove an exchange's bindings, except for the leased ones of other channels."""
+        read = partial(read_bindings, access=self._link.access, exchange=exchange)
+        for binding in {*self._link.call_async(read), *self._own_bindings()}:
+            if binding.exchange == exchange:
+                self.unbind(binding)
+
     def remove_queue(self, queue: str) -> None:
-        """Remove a queue's bindings and its listener."""
-        for binding in (*self._lasting_bindings, *self._leased_bindings):
+        """Remove a queue's listener and bindings, except for the leased ones of other channels."""
+        bindings = self._own_bindings()
+        if queue not in self._temporary_queues and queue not in self.listeners:
+            read = partial(read_all_bindings, access=self._link.access)
+            bindings.update(self._link.call_async(read))
+        for binding in bindings:
             if binding.queue == queue:
                 self.unbind(binding)
         self._temporary_queues.discard(queue)
@@ -98,7 +115,11 @@ class Declarations:
         for call in self._leased_bindings.values():
             call.cancel()
 
+    def _own_bindings(self) -> set[Binding]:
+        return {*self._lasting_bindings, *self._leased_bindings}
+
     def _bind_on_lease(self, binding: Binding) -> None:
+        self._link.probe_after_failure()
         feed = None
         if binding.is_listener:
             new_feed = Feed(binding.queue, deque(maxlen=broadcasts.MAX_BUFFERED))

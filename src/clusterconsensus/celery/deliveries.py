@@ -26,6 +26,11 @@ CONFIRM_SECONDS = 10.0
 
 REMEMBERED_ACKNOWLEDGEMENTS = 1000
 
+REQUEUE_PAUSES_SECONDS = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 1.0, 2.0, 2.0, 5.0, 10.0)
+"""The pause of a requeued message after each delivery. The last one repeats."""
+
+WARN_FROM_DELIVERY = 10
+
 Settlement = asyncio.Task[None]
 """The task that ends the claim of a message."""
 
@@ -46,6 +51,8 @@ class Delivery:
     feed: QueueFeed
     entry: HeldEntry
     store: BaseStore
+    keeps_position: bool = False
+    """Whether a requeue must return the message to its position, without a pause."""
 
 
 class Deliveries:
@@ -58,6 +65,8 @@ class Deliveries:
         self._fail = fail
         self._acknowledged: deque[str] = deque(maxlen=REMEMBERED_ACKNOWLEDGEMENTS)
         """The latest acknowledged tags. A new claim can overtake the removal of a lost one."""
+        self.settlements: set[Settlement] = set()
+        """The settlements that the store has not confirmed yet."""
 
     # -- claiming
 
@@ -70,6 +79,9 @@ class Deliveries:
                 payload = await self.claim(store, feed, timeout=0, is_wanted=lambda: True)
             except TimeoutError:
                 return None
+        # The ``rpc`` backend requeues a state that it has read, and relies on the order of states.
+        delivery = self.held[payload["properties"]["delivery_tag"]]
+        delivery.keeps_position = "task" not in payload["headers"]
         return payload
 
     async def claim(
@@ -104,6 +116,8 @@ class Deliveries:
         if payload is None or not is_wanted():
             self.release_unseen(delivery)
             return None
+        if entry.deliveries >= WARN_FROM_DELIVERY:
+            _warn_about_redelivery(delivery, payload)
         entry.count_delivery()
         self.held[tag] = delivery
         return payload
@@ -132,12 +146,24 @@ class Deliveries:
         self._acknowledged.append(delivery.tag)
         return self._settle(delivery, delivery.entry.remove)
 
+    def requeue(self, delivery: Delivery) -> Settlement:
+        """Begin to return a rejected message, so that the later ones run first.
+
+        The move lets those of its priority pass, and the pause those of a lower one.
+        """
+        if delivery.keeps_position:
+            return self.release(delivery)
+        index = min(delivery.entry.deliveries, len(REQUEUE_PAUSES_SECONDS)) - 1
+        pause_seconds = REQUEUE_PAUSES_SECONDS[index]
+        return self._settle(delivery, partial(delivery.entry.requeue, pause_seconds))
+
     def release(self, delivery: Delivery) -> Settlement:
         """Begin to return a message to its position in the queue."""
         return self._settle(delivery, delivery.entry.release)
 
     def release_unseen(self, delivery: Delivery) -> Settlement:
         """Begin to return a message that Kombu has not seen, so that it is not ``redelivered``."""
+        delivery.feed.has_backlog = True
         return self._settle(delivery, delivery.entry.release_unseen)
 
     def make_dead_letter(self, delivery: Delivery, error: Exception) -> Settlement:
@@ -149,7 +175,23 @@ class Deliveries:
     def _settle(self, delivery: Delivery, attempt: Callable[[], Awaitable[None]]) -> Settlement:
         if self.held.get(delivery.tag) is delivery:
             del self.held[delivery.tag]
-        return delivery.store.spawn(retry_during_outage(attempt, self._fail))
+        settlement = delivery.store.spawn(retry_during_outage(attempt, self._fail))
+        self.settlements.add(settlement)
+        settlement.add_done_callback(self.settlements.discard)
+        return settlement
+
+
+def _warn_about_redelivery(delivery: Delivery, payload: Payload) -> None:
+    label = messages.task_label(payload)
+    if label is not None:
+        logger.warning(
+            "task %.200r with the id %.200r was delivered %d times from queue %r: "
+            "if it keeps failing or killing its process, revoke it",
+            label.task,
+            label.id,
+            delivery.entry.deliveries,
+            delivery.feed.queue,
+        )
 
 
 async def confirm(*settlements: Settlement) -> None:

@@ -12,11 +12,15 @@ from clusterconsensus.celery.bindings import read_bindings
 from clusterconsensus.celery.stores import StoreAccess
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.recipes.lease_guard import close_notice
 
 BATCH_BYTES = 256 * 1024
 
-BATCH_SECONDS = 0.02
+BATCH_SECONDS = 0.5
 """The pause in which a busy process collects the events for its next write."""
+
+FLUSH_SECONDS = 2.0
+"""How long a closing channel waits for the unsent events."""
 
 
 class _Sender:
@@ -27,19 +31,58 @@ class _Sender:
         self._access = access
         self._exchange = exchange
         self._unsent: deque[tuple[str, bytes]] = deque(maxlen=broadcasts.MAX_BUFFERED)
-        store.spawn(self._send_all())
+        self._flush_requested = asyncio.Event()
+        self._flushes: list[asyncio.Future[None]] = []
+        """Each is done when the events that are unsent now have been written."""
+        store.spawn(self._run())
 
     def add(self, routing_key: str, value: bytes) -> None:
         self._unsent.append((routing_key, value))
 
-    async def _send_all(self) -> None:
-        with contextlib.suppress(ConsensusError):  # the events would be stale after an outage
-            while self._unsent:
-                await self._send_batch()
-                await asyncio.sleep(BATCH_SECONDS)
-        del self._store.internals.singleton(_Senders)[self._access, self._exchange]
+    def flush(self) -> asyncio.Future[None]:
+        """End the pause, and return a future for the end of the next write."""
+        self._flush_requested.set()
+        self._flushes.append(asyncio.get_running_loop().create_future())
+        return self._flushes[-1]
 
-    async def _send_batch(self) -> None:
+    async def _run(self) -> None:
+        try:
+            with contextlib.suppress(ConsensusError):  # the events would be stale after an outage
+                while self._unsent:
+                    await self._send_unsent()
+                    await self._pause()
+        finally:
+            self._store.internals.singleton(_Senders).pop((self._access, self._exchange), None)
+            self._confirm_flushes(len(self._flushes))
+
+    async def _send_unsent(self) -> None:
+        self._flush_requested.clear()
+        earlier_flushes = len(self._flushes)
+        is_full = True
+        while is_full and self._unsent:
+            is_full = await self._send_batch()
+        self._confirm_flushes(earlier_flushes)
+
+    def _confirm_flushes(self, count: int) -> None:
+        for flush in self._flushes[:count]:
+            flush.set_result(None)
+        del self._flushes[:count]
+
+    async def _pause(self) -> None:
+        """Collect events, unless a channel or the store is closing."""
+        if self._store.internals.keeper.is_closing:
+            return
+        closing = close_notice(self._store)
+        closing.on_lost(self._flush_requested.set)
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(BATCH_SECONDS):
+                    await self._flush_requested.wait()
+        finally:
+            closing.stop()
+
+    async def _send_batch(self) -> bool:
+        """Write the oldest events, and return whether they have filled a batch."""
         batch: broadcasts.Batch = []
         size = 0
         while self._unsent and size < BATCH_BYTES:
@@ -48,6 +91,7 @@ class _Sender:
             size += len(value)
         if await read_bindings(self._store, self._access, self._exchange):
             await broadcasts.broadcast(self._store, self._access, self._exchange, batch)
+        return size >= BATCH_BYTES
 
 
 class _Senders(dict[tuple[StoreAccess, str], _Sender]):
@@ -62,3 +106,10 @@ async def send_event(
     if (access, exchange) not in senders:
         senders[access, exchange] = _Sender(store, access, exchange)
     senders[access, exchange].add(routing_key, value)
+
+
+async def flush_events(store: BaseStore) -> None:
+    """Write the unsent events now, and wait for that for at most ``FLUSH_SECONDS``."""
+    flushes = [sender.flush() for sender in store.internals.singleton(_Senders).values()]
+    if flushes:
+        await asyncio.wait(flushes, timeout=FLUSH_SECONDS)

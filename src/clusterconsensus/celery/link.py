@@ -1,31 +1,118 @@
-"""The calls of one Kombu connection on its store."""
+"""The calls of one Kombu connection on its store, and their share in Kombu's retries.
 
+After an error, Kombu reconnects and repeats the call as often as the caller's policy says, in two
+nested loops. If each attempt waited for the store's timeout, ``delay`` would block for over a
+minute. So for some seconds after a failure, a connection only probes the store briefly.
+"""
+
+import math
+import time
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 
-from clusterconsensus.celery.outages import ResultT, call_in_loop, call_store
+from celery import current_app
+from kombu.exceptions import OperationalError
+
+from clusterconsensus.celery.outages import ResultT, UnavailableError, call_in_loop, call_store
 from clusterconsensus.celery.stores import StoreAccess
+from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.store.api import BaseStore
 from clusterconsensus.sync.call_queue import Call
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
+
+PROBE_SECONDS = 0.25
+
+PROBING_SECONDS = 6.0
+"""How long a connection probes after a failure. The retries of Celery's default policy fit in."""
+
+
+@dataclass
+class Failures:
+    """The latest failures of a Kombu connection, which outlast its reconnects."""
+
+    probe_until: float = -math.inf
+    reason: str = ""
+    unconfirmed_task: object = None
+    """A task that the store may have received."""
+    unknown_outcome: OutcomeUnknownError | None = None
+    """The error with which ``store.retry`` sends that task at most once."""
+
+    def note(self, error: OperationalError) -> None:
+        """Begin to probe, because a request has failed in an outage."""
+        self.probe_until = time.monotonic() + PROBING_SECONDS
+        self.reason = str(error)
 
 
 class StoreLink:
     """The store that a URL selected when a connection was made, and its namespace in ``access``."""
 
-    def __init__(self, access: StoreAccess) -> None:
+    def __init__(self, access: StoreAccess, failures: Failures) -> None:
         self.access = access
         self.store = access.store
+        self._failures = failures
+
+    def check_available(self) -> None:
+        """Raise ``UnavailableError`` unless a majority responds. The store may be full."""
+        self.call_async(self._read_any_key)
+
+    def probe_after_failure(self) -> None:
+        """Raise ``UnavailableError`` quickly if a request has just failed, and the outage lasts."""
+        if time.monotonic() >= self._failures.probe_until or current_app.current_worker_task:
+            return
+        probe = self.begin(self._read_any_key)
+        try:
+            has_responded = probe.done.wait(PROBE_SECONDS) and probe.error is None
+        finally:
+            probe.cancel()
+        if not has_responded:
+            raise UnavailableError(self._failures.reason)
+        self._failures.probe_until = -math.inf
+
+    async def _read_any_key(self, store: BaseStore) -> None:
+        await store.get(self.access.key_prefix)
 
     def call(self, call: Callable[[], ResultT], *, is_idempotent: bool = True) -> ResultT:
         """Make a request through the blocking store."""
-        return call_store(self.store, call, is_idempotent=is_idempotent)
+        return self._attempt(lambda: call_store(self.store, call, is_idempotent=is_idempotent))
 
     def call_async(
         self, function: Callable[[BaseStore], Awaitable[ResultT]], *, is_idempotent: bool = True
     ) -> ResultT:
         """Make requests through the async store, and wait for their result."""
-        return call_in_loop(self.store, function, is_idempotent=is_idempotent)
+        return self._attempt(
+            lambda: call_in_loop(self.store, function, is_idempotent=is_idempotent)
+        )
+
+    def _attempt(self, request: Callable[[], ResultT]) -> ResultT:
+        self.probe_after_failure()
+        try:
+            return request()
+        except UnavailableError as error:
+            self._failures.note(error)
+            raise
+
+    def send_once(self, task: object, put: Callable[[], object]) -> None:
+        """Enqueue a task with ``put``, so that Kombu can retry even after an unknown outcome.
+
+        ``task`` must be equal in those retries, and differ for any other task or queue.
+        """
+        self.probe_after_failure()
+        failures = self._failures
+        if failures.unknown_outcome is not None and failures.unconfirmed_task == task:
+            put = partial(self.store.retry, failures.unknown_outcome)
+            failures.unconfirmed_task = None
+            failures.unknown_outcome = None
+        try:
+            self.call(put, is_idempotent=False)
+        except OperationalError as error:
+            cause = error.__cause__
+            if not (isinstance(cause, OutcomeUnknownError) and cause.retryable):
+                raise
+            failures.note(error)
+            failures.unconfirmed_task = task
+            failures.unknown_outcome = cause
+            raise UnavailableError(str(error)) from cause
 
     def begin(
         self,

@@ -4,6 +4,7 @@ import time
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
+import msgspec
 from kombu.utils.json import dumps, loads
 
 Payload = dict[str, Any]
@@ -16,6 +17,13 @@ EARLIEST_ZONE = timezone(timedelta(hours=14))
 
 TRANSIENT = 1
 """The ``delivery_mode`` of a message that need not be kept."""
+
+
+class TaskLabel(msgspec.Struct):
+    """The name and the id of a task, as its sender gave them."""
+
+    task: object
+    id: object = None
 
 
 def encode(payload: Payload) -> bytes:
@@ -43,6 +51,17 @@ def decode(value: bytes) -> Payload:
 def delay_key_of(payload: Payload) -> bytes:
     """Return the delay key of a stored message, which is empty unless the message has an ETA."""
     return str(payload.get(DELAY_KEY_FIELD) or "").encode()
+
+
+def task_label(payload: Payload) -> TaskLabel | None:
+    """Return the task of a stored message, if it is known without running a deserializer."""
+    headers = payload["headers"]
+    if "task" in headers:
+        return TaskLabel(headers["task"], headers.get("id"))
+    try:
+        return msgspec.json.decode(payload["body"], type=TaskLabel)  # Celery's protocol 1
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None
 
 
 def is_transient_reply(payload: Payload) -> bool:

@@ -23,7 +23,7 @@ logger = logging.getLogger("clusterconsensus.celery")
 
 
 class UnavailableError(OperationalError):
-    """An outage in which nothing was sent, so that Kombu may reconnect and try again."""
+    """An outage after which Kombu may reconnect and try again, without sending anything twice."""
 
 
 def call_store(

@@ -2,6 +2,10 @@
 
 A *taker* is a task that waits for one message of a queue. The queues share the prefetch count, and
 take turns. An idle queue has one taker, and a queue with a backlog as many as its share allows.
+
+Takers start on demand: while the connection's reader waits, or when it settles a message. A slow
+reader gets no messages in advance. Nothing shows beforehand that a reader will stay away, so the
+messages that were claimed for it until then return to their queues.
 """
 
 import asyncio
@@ -9,7 +13,7 @@ from collections.abc import Callable
 
 from clusterconsensus.celery.deliveries import Deliveries, Delivery, QueueFeed, Settlement, confirm
 from clusterconsensus.celery.outages import retry_during_outage
-from clusterconsensus.celery.reader import Reader
+from clusterconsensus.celery.reader import ABSENCE_SECONDS, Reader
 from clusterconsensus.store.api import BaseStore
 from clusterconsensus.store.recipes.held_entries import HeldEntry
 
@@ -25,11 +29,17 @@ class Prefetch:
 
     def __init__(self, deliveries: Deliveries, reader: Reader) -> None:
         self.deliveries = deliveries
+        self.awaits_demand = False
+        """Whether a feed needs a taker, so that the reader must call ``resume`` when it returns."""
+        self.has_left_backlog = False
+        """Whether such a feed's queue had a message that was left to other consumers."""
         self._reader = reader
         self._limit = DEFAULT_PREFETCH
         self._takers: dict[QueueFeed, set[asyncio.Task[None]]] = {}
         """The feed whose turn is next comes first."""
+        self._cancelled_takers: set[asyncio.Task[None]] = set()
         self._refill_timer: asyncio.TimerHandle | None = None
+        self._absence_timer: asyncio.TimerHandle | None = None
 
     async def set_limit(self, store: BaseStore, count: int) -> None:
         """Set the prefetch count, which all feeds share."""
@@ -43,11 +53,27 @@ class Prefetch:
 
     async def remove_feed(self, store: BaseStore, feed: QueueFeed) -> None:
         """Stop a feed, and return the messages that Kombu has not seen."""
-        for taker in self._takers.pop(feed, ()):
-            taker.cancel()
+        self._cancel_takers(feed)
         settlements = self._release_unseen(feed)
         self._use_room(store)
         await confirm(*settlements)
+
+    async def resume(self, store: BaseStore) -> None:
+        """Claim messages, because the reader has looked for one."""
+        self._start_starved_feeds(store)
+
+    async def close(self, store: BaseStore) -> None:
+        """Return all messages, and wait for all settlements, including earlier ones."""
+        for feed in list(self._takers):
+            self._cancel_takers(feed)
+            self._release_unseen(feed)
+        await self.release_all(store)
+
+    def _cancel_takers(self, feed: QueueFeed) -> None:
+        for taker in self._takers.pop(feed, ()):
+            taker.cancel()
+            self._cancelled_takers.add(taker)
+            taker.add_done_callback(self._cancelled_takers.discard)
 
     # -- settling, which makes room
 
@@ -77,10 +103,12 @@ class Prefetch:
 
     async def release_all(self, store: BaseStore) -> None:
         """Return all messages to their positions."""
-        held = list(self.deliveries.held.values())
-        settlements = [self.deliveries.release(delivery) for delivery in held]
+        for feed in self._takers:
+            self._release_unseen(feed)
+        for delivery in list(self.deliveries.held.values()):
+            self.deliveries.release(delivery)
         self._use_room(store)
-        await confirm(*settlements)
+        await confirm(*self.deliveries.settlements, *self._cancelled_takers)
 
     def _release_unseen(self, feed: QueueFeed) -> list[Settlement]:
         settlements = []
@@ -104,26 +132,45 @@ class Prefetch:
 
     def _is_below_share(self, feed: QueueFeed) -> bool:
         """Return whether a feed with a backlog has fewer takers than its share of the room."""
+        if self._reader.is_slow or not self._reader.is_present:
+            return False
         rivals = [each for each in self._takers if each.has_backlog]
         return feed in rivals and len(self._takers[feed]) < self._room // len(rivals)
 
     def _has_turn(self, feed: QueueFeed) -> bool:
         starved = self._starved_feeds()
-        return starved[0] is feed if starved else self._is_below_share(feed)
+        if starved:
+            return starved[0] is feed and self._reader.wants_message
+        return self._is_below_share(feed)
 
     # -- claiming
 
     def _use_room(self, store: BaseStore) -> None:
         starved = self._starved_feeds()
-        if starved:
+        if starved and self._reader.wants_message:
             self._start_taker(store, starved[0])
+        elif starved:
+            self._await_demand()
         self._refill_soon(store)
 
     def _refill(self, store: BaseStore) -> None:
         self._refill_timer = None
+        if self._reader.is_waiting:
+            self._start_starved_feeds(store)
+        elif self._starved_feeds():
+            self._await_demand()
+
+    def _start_starved_feeds(self, store: BaseStore) -> None:
         for feed in self._starved_feeds()[: self._room]:
             self._start_taker(store, feed)
+            if self._reader.is_slow and feed.has_backlog:
+                break
         self._refill_soon(store)
+
+    def _await_demand(self) -> None:
+        self.has_left_backlog = any(feed.has_backlog for feed in self._starved_feeds())
+        self.awaits_demand = True
+        self._reader.wake()  # it may have returned just now
 
     def _refill_soon(self, store: BaseStore) -> None:
         if self._refill_timer is None and self._starved_feeds():
@@ -149,10 +196,36 @@ class Prefetch:
 
     async def _claim_message(self, store: BaseStore, feed: QueueFeed) -> None:
         def is_wanted() -> bool:
-            return self._room > 0  # another queue may have taken the room
+            # Meanwhile, the reader may have left, or another queue may have taken the room.
+            return self._reader.is_present and self._room > 0
 
         payload = await self.deliveries.claim(store, feed, timeout=None, is_wanted=is_wanted)
         if payload is not None:
             self._takers[feed] = self._takers.pop(feed)  # its next turn is the last
+            self._check_absence_soon(store)
             feed.unseen.append(payload)
             self._reader.wake()
+
+    # -- a reader that stays away
+
+    def _check_absence_soon(self, store: BaseStore) -> None:
+        if self._absence_timer is None:
+            self._absence_timer = asyncio.get_running_loop().call_later(
+                ABSENCE_SECONDS, self._check_absence, store, self._reader.looks
+            )
+
+    def _check_absence(self, store: BaseStore, earlier_looks: int) -> None:
+        self._absence_timer = None
+        unread_feeds = [feed for feed in self._takers if feed.unseen]
+        if not unread_feeds:
+            return
+        if self._reader.looks == earlier_looks:
+            self._reader.note_ignored_message()
+        if self._reader.is_present:
+            self._check_absence_soon(store)
+            return
+        for feed in unread_feeds:
+            self._release_unseen(feed)
+        # These feeds have not had their turns.
+        self._takers = {feed: self._takers[feed] for feed in (*unread_feeds, *self._takers)}
+        self._await_demand()

@@ -10,7 +10,7 @@ from clusterconsensus.celery import broadcasts, events, messages
 from clusterconsensus.celery.bindings import CONTROL_SUFFIX, read_bindings
 from clusterconsensus.celery.link import StoreLink
 from clusterconsensus.celery.messages import Payload
-from clusterconsensus.celery.outages import call_in_loop, logger
+from clusterconsensus.celery.outages import UnavailableError, call_in_loop, logger
 from clusterconsensus.celery.revocations import Revocations
 from clusterconsensus.store.recipes.held_entries import new_entry_key
 
@@ -22,6 +22,7 @@ class Publisher:
     """The sending half of a channel."""
 
     def __init__(self, link: StoreLink) -> None:
+        self.has_sent_events = False
         self._link = link
         self._access = link.access
         self._revocations = Revocations(link.access)
@@ -36,26 +37,37 @@ class Publisher:
             self._enqueue(payload, routing_key, priority)
         elif is_event:
             self._send_event(payload, exchange, routing_key)
-        elif kind == "fanout" and exchange.endswith(CONTROL_SUFFIX):
-            self._send_command(payload, exchange, routing_key)
+        elif exchange.endswith(CONTROL_SUFFIX):
+            self._send_control_message(payload, exchange, routing_key, is_command=kind == "fanout")
         else:
             is_routed = self._route(payload, exchange, routing_key, priority)
             if not is_routed and "task" in payload["headers"]:
                 _report_dropped_task(exchange, routing_key, kind)
 
     def _send_event(self, payload: Payload, exchange: str, routing_key: str) -> None:
+        self.has_sent_events = True
         value = messages.encode(payload)
         call_in_loop(
             self._link.store,
             lambda store: events.send_event(store, self._access, exchange, routing_key, value),
         )
 
-    def _send_command(self, payload: Payload, exchange: str, routing_key: str) -> None:
+    def _send_control_message(
+        self, payload: Payload, exchange: str, routing_key: str, *, is_command: bool
+    ) -> None:
+        """Send a control command, or a worker's reply."""
+        try:
+            if is_command:
+                self._record_command(payload)
+            self._route(payload, exchange, routing_key, priority=0)
+        except UnavailableError as error:  # Kombu would retry these without a limit
+            raise OperationalError(str(error)) from error
+
+    def _record_command(self, payload: Payload) -> None:
         content_type = payload["content-type"]
         encoding = payload["content-encoding"]
         command = loads(payload["body"], content_type, encoding, accept=[content_type])
         self._link.call_async(lambda store: self._revocations.record_command(store, command))
-        self._route(payload, exchange, routing_key, priority=0)
 
     def _route(self, payload: Payload, exchange: str, routing_key: str, priority: int) -> bool:
         """Send a message to the queues and listeners that match. Return whether there were any."""
@@ -84,10 +96,13 @@ class Publisher:
             link.call(partial(link.store.put, key, value, ttl=REPLY_SECONDS))
             return
         stored_queue = link.store.queue(name)
-        link.call(
-            lambda: stored_queue.put(value, priority=priority, delay=delay or 0, id_key=delay_key),
-            is_idempotent=False,
+        put = partial(
+            stored_queue.put, value, priority=priority, delay=delay or 0, id_key=delay_key
         )
+        if task_id is None:  # an equal message need not be a retry
+            link.call(put, is_idempotent=False)
+        else:
+            link.send_once((name, payload), put)
         if delay_key and current_app.current_worker_task:
             link.call_async(partial(self._revocations.apply_earlier_revocation, task_id=task_id))
 

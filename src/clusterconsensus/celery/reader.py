@@ -2,9 +2,13 @@
 
 The event loop appends messages to feeds, and wakes the reader, which passes them to Kombu. So no
 consumer or message needs a thread of its own.
+
+The reader can leave for any length of time, as when the ``solo`` pool runs a task. It records its
+presence here, so that ``prefetch`` claims messages only for a connection that is being read.
 """
 
 import contextlib
+import math
 import socket
 import time
 from collections import deque
@@ -17,6 +21,12 @@ from kombu.exceptions import OperationalError
 from clusterconsensus.celery.messages import Payload
 from clusterconsensus.celery.revocations import worker_state
 from clusterconsensus.sync.threads import Latch
+
+ABSENCE_SECONDS = 0.2
+"""A reader that stays away for longer is absent, and other consumers get its unseen messages."""
+
+CLAIM_SECONDS = 1.0
+"""How long a read may outlast its timeout to claim a message that was left in its queue."""
 
 
 @dataclass(eq=False)
@@ -46,6 +56,14 @@ class Reader:
         """The worker's event loop, if that reads this connection."""
         self.revoked_ids: deque[str] = deque()
         """Ids for Celery's set of revoked tasks, which only the reader may change."""
+        self.looks = 0
+        """How often the reader has looked for a message."""
+        self.is_waiting = False
+        """Whether the reader has found no message, and waits for one."""
+        self.is_slow = False
+        """Whether the reader became absent the last time that it left."""
+        self._left_at = -math.inf
+        self._claim_deadline = -math.inf
         self._deliver_one = deliver_one
         self._sockets: tuple[socket.socket, socket.socket] | None = None
         """The socket that the hub polls, and the one that wakes it."""
@@ -53,6 +71,22 @@ class Reader:
         self._error: Exception | None = None
 
     # -- for the store's event loop
+
+    @property
+    def is_present(self) -> bool:
+        """Whether the reader waits, or has left only a moment ago."""
+        return self.is_waiting or time.monotonic() - self._left_at < ABSENCE_SECONDS
+
+    @property
+    def wants_message(self) -> bool:
+        """Whether the reader waits, or will probably return in a moment."""
+        return self.is_waiting or (self.is_present and not self.is_slow)
+
+    def note_ignored_message(self) -> None:
+        """Note that the reader has not reacted to a message for ``ABSENCE_SECONDS``."""
+        if self.hub is not None:  # a hub leaves without notice, as when a timer runs a task
+            self.is_waiting = False
+            self.wake()
 
     def wake(self) -> None:
         """Make the reader look for a message."""
@@ -72,12 +106,30 @@ class Reader:
 
     def read(self, timeout: float | None) -> None:
         """Pass one message to its consumer, or raise ``TimeoutError``."""
-        began = time.monotonic()
-        while not self._look():
-            seconds_left = timeout and max(0.0, began + timeout - time.monotonic())
-            if not self._arrival.wait(seconds_left):
-                raise TimeoutError("no message has arrived")
-            self._arrival = Latch()
+        deadline = None if timeout is None else time.monotonic() + timeout
+        try:
+            while not self._look():
+                if not self._arrival.wait(self._seconds_until(deadline)):
+                    raise TimeoutError("no message has arrived")
+                self._arrival = Latch()
+        finally:
+            self._claim_deadline = -math.inf
+            if self.is_waiting:
+                self.leave()
+
+    def _seconds_until(self, deadline: float | None) -> float | None:
+        if deadline is None:
+            return None
+        return max(0.0, max(deadline, self._claim_deadline) - time.monotonic())
+
+    def expect_message(self) -> None:
+        """Let this read wait for a claim. Rare reads with short timeouts would miss every one."""
+        self._claim_deadline = time.monotonic() + CLAIM_SECONDS
+
+    def leave(self) -> None:
+        """Note that the reader stops waiting, to run a callback or to return to its caller."""
+        self._left_at = time.monotonic()
+        self.is_waiting = False
 
     def attach_hub(self, hub: Any) -> None:
         """Let a worker's event loop read the connection."""
@@ -87,6 +139,7 @@ class Reader:
         polled, waker = self._sockets
         waker.setblocking(False)
         hub.add_reader(polled, self._on_readable)
+        self.wake()
 
     def close(self) -> None:
         """Remove the connection from its hub, if it has one."""
@@ -106,4 +159,8 @@ class Reader:
             raise OperationalError(f"the broker has stopped: {self._error}") from self._error
         while self.revoked_ids:
             worker_state().revoked.add(self.revoked_ids.popleft())
+        if not self.is_waiting:
+            self.is_slow = self.looks > 0 and not self.is_present
+        self.looks += 1
+        self.is_waiting = True
         return self._deliver_one()

@@ -5,7 +5,6 @@ task deletes that key, which holds for any delay. For other tasks, a record of t
 as long as a worker would remember it, and workers read these records when they connect.
 """
 
-from collections.abc import Sequence
 from typing import Any
 from urllib.parse import quote, unquote
 
@@ -15,8 +14,7 @@ from clusterconsensus.celery.stores import StoreAccess
 from clusterconsensus.store.api import BaseStore
 from clusterconsensus.store.model.layout import end_of_directory
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
-from clusterconsensus.store.model.operations import Delete, GrantLease, KeyValue, Put
-from clusterconsensus.store.recipes.held_entries import entries_exist
+from clusterconsensus.store.model.operations import Delete, GrantLease, Put
 
 
 def worker_state() -> Any:
@@ -26,11 +24,21 @@ def worker_state() -> Any:
     return state
 
 
+def delay_key_prefix(access: StoreAccess) -> str:
+    """Return the start of all delay keys of a namespace."""
+    return f"{access.key_prefix}delayed/"
+
+
+def queue_of_delay_key(key: bytes) -> str:
+    """Return the store's name of the queue that has the key's task."""
+    return unquote(key.rpartition(b"/")[2])
+
+
 class Revocations:
     """The delay keys and the records of revocations in one namespace."""
 
     def __init__(self, access: StoreAccess) -> None:
-        self._delay_keys = f"{access.key_prefix}delayed/"
+        self._delay_keys = delay_key_prefix(access)
         self._records = f"{access.key_prefix}revoked/"
 
     def new_delay_key(self, task_id: object, queue: str) -> str:
@@ -68,18 +76,3 @@ class Revocations:
         """Return the ids of the tasks that a running worker would remember as revoked."""
         found = await store.range(self._records, limit=worker_state().REVOKES_MAX)
         return [kv.key.decode().removeprefix(self._records) for kv in found.kvs]
-
-    async def remove_stray_delay_keys(self, store: BaseStore) -> None:
-        """Scan the delay keys of all queues, and delete those whose entries are gone."""
-        after = None
-        while page := (await store.range(self._delay_keys, after=after, limit=MAX_OPERATIONS)).kvs:
-            await _remove_if_stray(store, page)
-            after = page[-1].key
-
-
-async def _remove_if_stray(store: BaseStore, delay_keys: Sequence[KeyValue]) -> None:
-    entries = [(unquote(kv.key.rpartition(b"/")[2]), kv.value) for kv in delay_keys]
-    pairs = zip(delay_keys, await entries_exist(store, entries), strict=True)
-    removals = [Delete(kv.key) for kv, has_entry in pairs if not has_entry]
-    if removals:
-        await store.transaction([], removals)

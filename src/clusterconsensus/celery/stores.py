@@ -5,16 +5,11 @@ object. It starts at its first request in each process, and closes when it is co
 """
 
 import os
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import Any
 
 from clusterconsensus import sync
-from clusterconsensus.celery import outages
-from clusterconsensus.celery.outages import BlockingStore
-from clusterconsensus.celery.outages import UnavailableError as UnavailableError
-from clusterconsensus.celery.outages import logger as logger
+from clusterconsensus.celery.outages import BlockingStore, logger
 from clusterconsensus.celery.urls import StoreUrl, parse_url
 from clusterconsensus.store.api import BaseStore
 from clusterconsensus.store.client import StoreClient
@@ -163,22 +158,3 @@ def _client_of(addresses: tuple[str, ...]) -> BlockingStore:
         return LazyStore(partial(from_env.create_client, StoreClient, addresses))
 
     return sync.BaseStore(LazyBridge(create_lazy_client, "the store", None))
-
-
-def get_store() -> BlockingStore:
-    return store_of_variables()
-
-
-def request(call: Callable[[], Any], is_idempotent: bool = True, is_patient: bool = False) -> Any:
-    return outages.call_store(
-        get_store(), call, is_idempotent=is_idempotent, waits_for_store=is_patient
-    )
-
-
-def in_loop(function: Callable[..., Any], *arguments: object, is_idempotent: bool = True) -> Any:
-    return outages.call_in_loop(
-        get_store(), lambda store: function(store, *arguments), is_idempotent=is_idempotent
-    )
-
-
-outlast = outages.retry_during_outage

@@ -1,6 +1,5 @@
 """Kombu's transport: one connection to the broker, with its channels."""
 
-import asyncio
 import logging
 from typing import Any, ClassVar, Self
 
@@ -11,7 +10,7 @@ from kombu.transport import virtual
 from kombu.utils.compat import detect_environment
 
 from clusterconsensus.celery.channel import Channel
-from clusterconsensus.celery.link import StoreLink
+from clusterconsensus.celery.link import Failures, StoreLink
 from clusterconsensus.celery.outages import UnavailableError, logger
 from clusterconsensus.celery.reader import Reader
 from clusterconsensus.celery.stores import StoreAccess, access_for, warn_once
@@ -28,6 +27,8 @@ class Transport(virtual.Transport):
     driver_type = SCHEME
     driver_name = SCHEME
     connection_errors = (*virtual.Transport.connection_errors, UnavailableError)
+    # Without this attribute, Kombu reconnects only once, whatever the retry policy.
+    recoverable_connection_errors = (*connection_errors, *virtual.Transport.channel_errors)
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
     )
@@ -45,13 +46,15 @@ class Transport(virtual.Transport):
         if self.channels:  # they belong to the store that ``verify_connection`` has rejected
             self.close_connection(self)
             self.reader = Reader(self._deliver_one)
-        self.link = StoreLink(_access_of(self.client))
-        self.link.call_async(lambda store: asyncio.sleep(0))  # checks the store's variables
+        self.link = StoreLink(_access_of(self.client), _failures_of(self.client))
+        self.link.check_available()
         super().establish_connection()
         return self
 
     def verify_connection(self, connection: Self) -> bool:
         """Return whether the URL still selects the same store. Kombu pools connections by URL."""
+        if any(channel.has_consumers for channel in self.channels):
+            return True  # a reconnect would end them without an error
         return self.link.store is self.link.access.store
 
     def as_uri(self, uri: str | None, include_password: bool = False, mask: str = "**") -> str:
@@ -70,8 +73,17 @@ class Transport(virtual.Transport):
         self.reader.attach_hub(loop)
 
     def _deliver_one(self) -> bool:
+        for channel in self.channels:
+            channel.demand_messages()
         commands_first = sorted(self.channels, key=lambda channel: not channel.has_listeners)
         return any(channel.deliver_one() for channel in commands_first)
+
+
+def _failures_of(client: Connection) -> Failures:
+    """Return a connection's failures. Kombu replaces its transport when it reconnects."""
+    # They refer to the connection through a traceback, so a weak dictionary would keep it alive.
+    failures: Failures = vars(client).setdefault("clusterconsensus_failures", Failures())
+    return failures
 
 
 def _access_of(client: Connection) -> StoreAccess:

@@ -5,17 +5,37 @@ with its own workers has only prefetched most of them, so these entries are neve
 their deliveries are not limited.
 """
 
+import asyncio
+import contextlib
+import re
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 
+from msgspec.structs import replace
+
+from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.waiting import Deadline, read_at_least
 from clusterconsensus.store.model.atomic_operations import Reject, Settle, TakeResult, Verdict
 from clusterconsensus.store.model.atomic_validation import MAX_COUNT
-from clusterconsensus.store.model.layout import QueueKeys, entry_name
-from clusterconsensus.store.model.operations import Delete, Range
+from clusterconsensus.store.model.layout import QueueKeys, end_of_directory, entry_name, written_in
+from clusterconsensus.store.model.operations import (
+    Compare,
+    CompareResult,
+    CompareTarget,
+    Delete,
+    Put,
+    Range,
+    Transaction,
+)
 from clusterconsensus.store.recipes.consumer import Consumer, Terms
+
+VALUES_PER_PAGE = 32
+"""The entries that one request reads. Each can have 1.5 MiB."""
+
+_ENTRY_ID = re.compile(rb"(?P<priority>[0-9]{3})/[0-9a-f]{16}-(?P<suffix>.+)")
+"""The form of ``layout.entry_name``. The revision in the middle orders a priority's entries."""
 
 
 class HeldEntry:
@@ -69,7 +89,13 @@ class HeldEntry:
 
     async def until_released(self) -> None:
         """Wait for the change that ``claim_next_on_removal`` has prepared."""
-        await self._lease.end()
+        ending = self._lease.end_soon()
+        try:
+            await asyncio.wait([ending])
+        except asyncio.CancelledError:
+            await asyncio.wait([ending])
+            await self._consumer.stop()  # returns the entry that was claimed ahead
+            raise
 
     # -- settling
 
@@ -81,7 +107,9 @@ class HeldEntry:
         keys = self._keys_of(self.id)
         if self.id_key:
             keys.append(self.id_key)
-        await self._store.transaction([], [Delete(key) for key in keys])
+        # If a later holder has requeued the entry, the ``id_key`` belongs to its new id.
+        is_in_place = _exists(self._keys.entries + self.id)
+        await self._store.transaction([is_in_place], [Delete(key) for key in keys])
         self._lease.end_soon()
 
     async def release(self) -> None:
@@ -91,6 +119,44 @@ class HeldEntry:
     async def release_unseen(self) -> None:
         """Return the entry to its position, and do not count this delivery."""
         await self._end_lease(self._settlement(Verdict.UNSEEN))
+
+    async def requeue(self, pause_seconds: float) -> None:
+        """Move the entry after the others of its priority, and return it after a pause.
+
+        If the store refuses the move, the entry keeps its position, and only pauses.
+        """
+        with contextlib.suppress(ConsensusError):
+            while await self._move_to_end() is False:
+                continue
+        # Without an id, this settles the lease's entry whether or not the move was applied.
+        await self._end_lease(
+            Settle(self._queue, b"", self._lease.id, Verdict.FAILED, pause_seconds)
+        )
+
+    async def _move_to_end(self) -> bool | None:
+        """Rename the entry with its claim. Return False after a conflict, None if it must stay."""
+        old_keys = self._keys_of(self.id)
+        found = await self._store.ask_all([Range(key) for key in old_keys])
+        parts = _ENTRY_ID.fullmatch(self.id)
+        if parts is None or not all(each.kvs for each in found):
+            return None
+        entry, claim, tries = (each.kvs[0] for each in found)
+        # An entry with a lease is from ``new_entry_key``, whose order is by time.
+        if claim.lease != self._lease.id or entry.lease:
+            return None
+
+        new_id = b"%b/%016x-%b" % (parts["priority"], found[0].revision, parts["suffix"])
+        conditions = [
+            written_in(entry.key, entry.mod_revision),
+            written_in(claim.key, claim.mod_revision),
+            written_in(self._keys.entries + new_id, 0),
+        ]
+        writes: list[Delete | Put | Transaction] = [Delete(key) for key in old_keys]
+        for key, old in zip(self._keys_of(new_id), (entry, claim, tries), strict=True):
+            writes.append(Put(key, old.value, old.lease))
+        if self.id_key:
+            writes.append(Transaction((_exists(self.id_key),), (Put(self.id_key, new_id),)))
+        return (await self._store.transaction(conditions, writes)).succeeded
 
     async def make_dead_letter(self, reason: str) -> None:
         """Move the entry to the queue's dead letters."""
@@ -129,3 +195,21 @@ async def entries_exist(store: KeyStore, entries: Sequence[tuple[str, bytes]]) -
     keys = [QueueKeys(queue.encode()).entries + id for queue, id in entries]
     found = await store.ask_all([Range(key, keys_only=True) for key in keys])
     return [bool(each.kvs) for each in found]
+
+
+async def read_values(store: KeyStore, queue: str) -> AsyncIterator[bytes]:
+    """Yield the values of the entries that a queue had at the start, also delayed and held ones."""
+    prefix = QueueKeys(queue.encode()).entries
+    query = Range(prefix, end_of_directory(prefix), limit=VALUES_PER_PAGE)
+    while True:
+        page = await store.ask(query)
+        for entry in page.kvs:
+            yield entry.value
+        if not page.more:
+            return
+        newest = query.max_create_revision or page.revision
+        query = replace(query, key=page.kvs[-1].key + b"\0", max_create_revision=newest)
+
+
+def _exists(key: bytes) -> Compare:
+    return Compare(key, CompareTarget.VERSION, CompareResult.GREATER, 0)

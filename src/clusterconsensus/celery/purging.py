@@ -1,0 +1,98 @@
+"""Empties queues, and removes the delay keys of their tasks.
+
+Delay keys are ordered by task, so only a scan of all of them finds those of entries that were
+removed by other means. A purge command makes that scan once. For its further queues, and for a
+deleted queue, the keys are read from the queue's own messages.
+"""
+
+import contextlib
+import math
+import time
+from collections.abc import Sequence
+from functools import partial
+
+from clusterconsensus.celery import messages
+from clusterconsensus.celery.link import StoreLink
+from clusterconsensus.celery.revocations import delay_key_prefix, queue_of_delay_key
+from clusterconsensus.celery.stores import StoreAccess
+from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.model.layout import written_in
+from clusterconsensus.store.model.limits import MAX_OPERATIONS
+from clusterconsensus.store.model.operations import Delete, KeyValue, Range, Transaction
+from clusterconsensus.store.recipes.held_entries import entries_exist, read_values
+
+COMMAND_GAP_SECONDS = 5.0
+"""Purges of different queues that follow each other within this time count as one command."""
+
+
+class Purger:
+    """The purges of one channel."""
+
+    def __init__(self, link: StoreLink) -> None:
+        self._link = link
+        self._queues_of_command: set[str] = set()
+        self._purged_at = -math.inf
+
+    def purge(self, queue: str) -> int:
+        """Like ``empty``, but also remove the stray keys of all queues, once for a command."""
+        follows_purge = time.monotonic() - self._purged_at < COMMAND_GAP_SECONDS
+        if follows_purge and queue not in self._queues_of_command:
+            count = self.empty(queue)
+        else:
+            self._queues_of_command.clear()
+            access = self._link.access
+            count = self._link.call(self._link.store.queue(access.queue_name(queue)).clear)
+            self._link.call_async(partial(remove_stray_delay_keys, access=access))
+        self._queues_of_command.add(queue)
+        self._purged_at = time.monotonic()
+        return count
+
+    def empty(self, queue: str) -> int:
+        """Remove a queue's waiting messages with their delay keys, and return their number."""
+        return self._link.call_async(partial(empty_queue, access=self._link.access, queue=queue))
+
+
+async def empty_queue(store: BaseStore, access: StoreAccess, queue: str) -> int:
+    """Do the work of ``Purger.empty``, at a cost that does not depend on other queues."""
+    name = access.queue_name(queue)
+    delay_keys = await _read_delay_keys(store, access, name)
+    count = await store.queue(name).clear()
+    for start in range(0, len(delay_keys), MAX_OPERATIONS):
+        page = [Range(key) for key in delay_keys[start : start + MAX_OPERATIONS]]
+        found = await store.ask_all(page)
+        await _remove_if_stray(store, [kv for each in found for kv in each.kvs])
+    return count
+
+
+async def remove_stray_delay_keys(store: BaseStore, access: StoreAccess) -> None:
+    """Scan the delay keys of all queues, and delete those whose entries are gone."""
+    prefix = delay_key_prefix(access)
+    after = None
+    while page := (await store.range(prefix, after=after, limit=MAX_OPERATIONS)).kvs:
+        await _remove_if_stray(store, page)
+        after = page[-1].key
+
+
+async def _read_delay_keys(store: BaseStore, access: StoreAccess, name: str) -> list[bytes]:
+    prefix = delay_key_prefix(access).encode()
+    if not (await store.range(prefix, limit=1)).kvs:
+        return []
+    delay_keys = set()
+    async for value in read_values(store, name):
+        with contextlib.suppress(ValueError):  # an unreadable entry names no key
+            delay_keys.add(messages.delay_key_of(messages.decode(value)))
+    return [key for key in delay_keys if key.startswith(prefix)]
+
+
+async def _remove_if_stray(store: BaseStore, delay_keys: Sequence[KeyValue]) -> None:
+    if not delay_keys:
+        return
+    entries = [(queue_of_delay_key(kv.key), kv.value) for kv in delay_keys]
+    removals = []
+    for kv, has_entry in zip(delay_keys, await entries_exist(store, entries), strict=True):
+        if not has_entry:
+            # A requeue gives the entry a new id, and deleting its key would revoke the task.
+            is_unchanged = written_in(kv.key, kv.mod_revision)
+            removals.append(Transaction((is_unchanged,), (Delete(kv.key),)))
+    if removals:
+        await store.transaction([], removals)

@@ -1,0 +1,95 @@
+"""A requeue moves a held entry without losing or doubling it."""
+
+import asyncio
+
+import pytest
+
+from clusterconsensus import OutcomeUnknownError
+from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
+from clusterconsensus.store.model.operations import RevokeLease
+from clusterconsensus.store.recipes.held_entries import VALUES_PER_PAGE, claim_entry, read_values
+from tests.store.virtual import at_levels
+
+
+async def claim(store):
+    entry, _ = await claim_entry(store, "q", ttl=40, timeout=None)
+    return entry
+
+
+async def values(store):
+    return [value async for value in read_values(store, "q")]
+
+
+@at_levels(9)
+async def test_concurrent_requeues_keep_every_entry_and_its_count(cluster):
+    store = cluster.process()
+    sent = [b"%02d" % number for number in range(VALUES_PER_PAGE + 1)]
+    await asyncio.gather(*map(store.queue("q").put, sent))  # many ids have the same time
+    entries = [await claim(store) for _ in sent]
+    await store.queue("q").put(b"later")
+    await asyncio.gather(*(entry.requeue(0) for entry in entries))
+    first, *others = await values(store)
+    assert (first, sorted(others)) == (b"later", sent)
+    assert [(await claim(store)).deliveries for _ in range(2)] == [1, 2]
+
+
+@at_levels(9)
+async def test_largest_entry_moves_within_its_priority(cluster):
+    store = cluster.process()
+    for size, priority in [(MAX_VALUE_BYTES, 1), (1, 1), (2, 2)]:
+        await store.queue("q").put(bytes(size), priority=priority)
+    await (await claim(store)).requeue(0)
+    assert [len(value) for value in await values(store)] == [1, MAX_VALUE_BYTES, 2]
+
+
+@at_levels(9)
+@pytest.mark.parametrize("is_applied", [False, True])
+async def test_entry_pauses_once_after_a_move_with_an_unknown_outcome(cluster, is_applied):
+    async def time_out(*arguments):
+        if is_applied:
+            await cluster.process().transaction(*arguments)
+        raise OutcomeUnknownError("timed out", 1)
+
+    store = cluster.process()
+    await store.queue("q").put(b"a")
+    store.transaction = time_out
+    await (await claim(store)).requeue(5)
+    await claim(store)
+    assert (round(store.now()), await values(store)) == (5, [b"a"])
+
+
+@at_levels(9)
+@pytest.mark.parametrize("is_during_move", [False, True])
+async def test_former_holder_does_not_move_the_entry_of_another(cluster, is_during_move):
+    async def take_over():
+        await cluster.apply(RevokeLease(*cluster.state.leases))
+        await claim(other)
+
+    async def send_late(*arguments):
+        await take_over()
+        return await other.transaction(*arguments)
+
+    store = cluster.process()
+    other = cluster.process()
+    id = await store.queue("q").put(b"a")
+    entry = await claim(store)
+    if is_during_move:
+        store.transaction = send_late
+    else:
+        await take_over()
+    await entry.requeue(0)
+    assert await store.queue("q").status(id) == "taken"
+
+
+@at_levels(9)
+async def test_former_holder_leaves_the_id_key_of_a_moved_entry(cluster):
+    store = cluster.process()
+    await store.queue("q").put(b"a", id_key="id")
+    former = await claim(store)
+    await cluster.apply(RevokeLease(*cluster.state.leases))
+    current = await claim(cluster.process())
+    for entry in (former, current):
+        entry.id_key = b"id"
+    await current.requeue(0)
+    await former.remove()
+    assert await store.get("id") == (await claim(store)).id
