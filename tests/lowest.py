@@ -22,6 +22,7 @@ TOOLS = [
     "aiohttp",
     "coverage",
     "django-celery-beat",
+    "freezegun",
     "gevent",
     "sentry-sdk",
     "pytest",

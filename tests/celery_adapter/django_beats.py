@@ -1,86 +1,414 @@
-"""Runs several schedulers of django-celery-beat on one database, on a virtual clock."""
+"""Tests of the scheduler for django-celery-beat. ``test_beat`` runs them in their own process."""
 
-from datetime import UTC, datetime, timedelta
-from unittest.mock import patch
+import cProfile
+import pstats
+import random
+from datetime import UTC, datetime
+from functools import partial
+from unittest.mock import Mock, patch
 
-import django
-from celery.beat import Service
-from django.conf import settings
-from django.core.management import call_command
+import msgspec
+import pytest
+from django import db
+from django.db.models.signals import post_save
+from django.test import override_settings
+from freezegun import freeze_time
 
+from clusterconsensus.celery.beat import Scheduler
 from clusterconsensus.celery.stores import access_for
-from clusterconsensus.testing import BlockingTemporaryStore
-from tests.celery_adapter.backend_support import application
+from tests.celery_adapter.beat_project import (
+    OUTAGES,
+    START,
+    Project,
+    at,
+    every,
+    failing,
+    models,
+    once,
+    released_modules,
+    rows,
+    save,
+    update,
+)
+from tests.cluster_lifecycle.releases import unpacked
+from tests.searches import how_many
 
-START = datetime.now(UTC)
-clock, sent = [0], []
-
-
-def now(*_):
-    return START + timedelta(seconds=clock[0])
-
-
-def run(seconds, *beats):
-    """Return the tasks that the beats send at a time."""
-    clock[0] = seconds
-    sent.clear()
-    for _ in range(5):
-        waits = [beat.tick() for beat in beats]
-    assert all(waits)
-    return sent
-
-
-def check(app, models):
-    def start(seconds):
-        clock[0] = seconds
-        return Service(app, scheduler_cls="clusterconsensus-django").get_scheduler()
-
-    def edit(seconds, name, **fields):
-        clock[0] = seconds
-        models.PeriodicTask.objects.update_or_create(name=name, task=name, defaults=fields)
-
-    assert run(0, start(0)) == []
-    beats = start(40), start(40)  # a restart does not delay the first run
-    assert run(40, *beats) == []
-    assert run(60, *beats) == ["minutely"]
-    assert run(120, *reversed(beats)) == ["minutely"]
-    assert run(180, *beats) == ["minutely"]
-
-    beats = start(190), start(190)  # the database lacks the last run
-    assert run(190, *beats) == []
-    assert run(240, *beats) == ["minutely"]
-
-    edit(250, "minutely", enabled=False)
-    assert run(400, *beats) == []
-    edit(410, "minutely", enabled=True)
-    assert run(410, *beats) == []
-    assert run(470, *beats) == ["minutely"]
-
-    for seconds in 480, 500:
-        due = models.ClockedSchedule.objects.create(clocked_time=START + timedelta(0, seconds + 5))
-        edit(seconds, "once", clocked=due, one_off=True, enabled=True)
-        assert run(seconds + 1, *beats) == []
-        assert run(seconds + 5, *beats) == ["once"], (seconds, sent)
-        assert run(seconds + 9, *beats, start(seconds + 9)) == []
-        assert not models.PeriodicTask.objects.get(name="once").enabled
+DAY = 24 * 3600
+MINUTELY = {"a": {"task": "a", "schedule": 60}}
 
 
-def main():
-    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
-    settings.configure(INSTALLED_APPS=["django_celery_beat"], DATABASES={"default": database})
-    schedule = {"minutely": {"task": "minutely", "schedule": 60}}
-    app = application(beat_schedule=schedule, result_expires=None)
-    app.now, app.send_task = now, lambda name, *_, **options: sent.append(name)
-    app.set_current()
-    with patch("django.utils.timezone.now", now):
-        django.setup()
-        call_command("migrate", verbosity=0)
-        from django_celery_beat import models, schedulers
-
-        schedulers.ModelEntry._default_now = now
-        with BlockingTemporaryStore() as store, store.redirect(access_for(None).store):
-            check(app, models)
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    return released_modules(unpacked("0417d319", tmp_path_factory))
 
 
-if __name__ == "__main__":
-    main()
+@pytest.fixture(scope="module")
+def clock():
+    # msgspec encodes no subclass of datetime, such as freezegun's.
+    encode = partial(msgspec.json.encode, enc_hook=lambda time: time.isoformat())
+    with freeze_time(START) as frozen, patch("msgspec.json.encode", encode):
+        yield frozen
+
+
+@pytest.fixture
+def project(store, clock, caplog):
+    yield Project(clock)
+    assert not [each for each in caplog.get_records("call") if "failed to schedule" in each.msg]
+
+
+@pytest.fixture
+def old_scheduler(release, store):
+    """The Django scheduler of 0.10.0."""
+    stores, _, django_beat = release
+    with store.redirect(stores.get_store()):
+        yield django_beat.DatabaseScheduler
+
+
+def test_restarts_neither_delay_nor_repeat_a_configured_entry(project):
+    project.app.conf.beat_schedule = MINUTELY
+    for seconds, sent in [(0, []), (40, []), (60, ["a"]), (70, []), (120, ["a"])]:
+        project.move_to(seconds)
+        assert project.run(seconds, project.start(), project.start()) == sent
+
+
+def test_paused_row_counts_its_interval_from_the_resumption(project):
+    save("a", **every(60))
+    beats = project.start(), project.start()
+    assert project.run(60, *beats) == ["a"]
+    save("a", enabled=False)
+    assert project.run(400, *beats) == []
+    save("a", enabled=True)
+    assert project.run(459, *beats) == []
+    assert project.run(460, *beats) == ["a"]
+
+
+@pytest.mark.parametrize("edit", [save, update])
+def test_one_off_task_is_sent_once_each_time_it_is_enabled(project, edit):
+    save("a", **once(5))
+    beats = project.start(), project.start()
+    for seconds in 5, 25:
+        assert project.run(seconds - 1, *beats) == []
+        assert project.run(seconds, *beats) == ["a"]
+        assert project.run(seconds + 9, *beats, project.start()) == []
+        assert not rows.get().enabled
+        edit("a", enabled=True, **once(25))
+
+
+@pytest.mark.parametrize("reset", [{}, {"total_run_count": 0}])
+def test_resumed_row_is_sent_at_its_new_start_time(project, reset):
+    save("a", start_time=at(0), **every(30 * DAY))
+    beats = project.start(), project.start()
+    assert project.run(1, *beats) == ["a"]
+    save("a", enabled=False)
+    save("a", enabled=True, start_time=at(10), **reset)
+    assert [project.run(seconds, *beats) for seconds in (9, 10, 11)] == [[], ["a"], []]
+
+
+@pytest.mark.parametrize(("last_run", "due"), [(20, 80), (500, 560)])
+def test_edited_last_run_is_obeyed(project, last_run, due):
+    save("a", **every(60))
+    beat = project.start()
+    assert project.run(60, beat) == ["a"]
+    save("a", last_run_at=at(last_run))
+    assert project.run(min(due - 1, 130), beat) == []
+    assert project.run(due, beat) == ["a"]
+
+
+EDITS = {
+    "deleted": lambda: rows.get().delete(),
+    "disabled": lambda: save("a", enabled=False),
+    "disabled without notice": lambda: rows.update(enabled=False),
+    "postponed": lambda: update("a", start_time=at(200)),
+}
+
+
+@pytest.mark.parametrize("schedule", [once, every])
+@pytest.mark.parametrize("edit", EDITS)
+@pytest.mark.parametrize("step", OUTAGES)
+def test_row_that_is_edited_in_an_outage_is_neither_sent_nor_saved(project, step, edit, schedule):
+    def meanwhile():
+        project.move_to(190)
+        EDITS[edit]()
+        edited.extend(rows.values())
+
+    edited = []
+    save("a", **schedule(180))
+    beat = project.start()
+    project.run(0, beat)
+    project.move_to(180)
+    project.tick_with_outage(beat, step, meanwhile)
+    assert project.run(191, beat) == []
+    beat.sync()
+    assert list(rows.values()) == edited
+    assert project.run(200, beat) == (["a"] if edit == "postponed" else [])
+
+
+@pytest.mark.parametrize("step", OUTAGES)
+def test_row_that_expires_in_an_outage_is_disabled_and_not_sent(project, step):
+    save("a", expires=at(70), **every(60))
+    beat = project.start()
+    project.run(0, beat)
+    project.move_to(60)
+    project.tick_with_outage(beat, step, lambda: project.move_to(70))
+    assert project.run(70, beat) == []
+    assert not rows.get().enabled
+
+
+@pytest.mark.parametrize("schedule", [once, every])
+def test_edit_just_before_the_update_is_obeyed_and_costs_no_tick(project, schedule):
+    def edit_first(execute, sql, *arguments):
+        if sql.startswith("UPDATE") and edits:
+            save("a", **edits.pop())
+        return execute(sql, *arguments)
+
+    edits = [{"task": "b", "last_run_at": at(0)}]
+    save("a", **schedule(60))
+    with db.connection.execute_wrapper(edit_first):
+        assert project.run(60, project.start()) == ["b"]
+
+
+@pytest.mark.parametrize("schedule", [once, every])
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize("order", [1, -1])
+def test_restart_of_the_database_sends_each_task_once(project, schedule, is_applied, order):
+    for name in "abc":
+        save(name, **schedule(60))
+    beats = [project.start(), project.start()]
+    with failing("UPDATE", is_applied=is_applied):
+        assert project.run(60, beats[0]) == []
+    with failing("SELECT", error=db.InterfaceError):
+        assert project.run(70, *beats) == []
+    assert project.run(80, *beats[::order]) == ["a", "b", "c"]
+    assert project.run(90, *beats, project.start()) == []
+
+
+def test_one_off_task_is_sent_although_its_beat_died_after_the_claim(project):
+    save("a", **once(60))
+    with failing("UPDATE"):
+        project.run(60, project.start())
+    assert project.run(63, project.start()) == ["a"]
+
+
+def test_refused_update_is_logged_and_costs_no_tick(project, caplog):
+    save("a", **every(60))
+    beat = project.start()
+    with failing("UPDATE", error=db.InternalError):
+        assert project.run(60, beat) == []
+    assert "failed to schedule 'a'" in caplog.text
+    caplog.clear()
+    assert project.run(70, beat) == ["a"]
+
+
+def test_failed_reload_is_repeated(project):
+    beat = project.start()
+    project.move_to(1)
+    save("a", **once(2))
+    with failing('"total_run_count"'):
+        assert project.run(2, beat) == []
+    assert project.run(4, beat) == ["a"]
+
+
+def test_applications_save_of_a_stale_row_repeats_no_tick(project):
+    save("a", start_time=at(0), **every(60))
+    beat = project.start()
+    for seconds in 60, 120, 180:
+        stale = rows.get()
+        assert project.run(seconds, beat) == ["a"]
+        if seconds != 120:
+            stale.save()
+        assert project.run(seconds + 1, beat, project.start()) == []
+
+
+def test_receiver_can_delete_a_finished_one_off_task(project):
+    def delete(instance, **_):
+        if not instance.enabled:
+            instance.delete()
+
+    save("a", **once(1))
+    post_save.connect(delete, models.PeriodicTask)
+    try:
+        assert project.run(1, project.start()) == ["a"]
+    finally:
+        post_save.disconnect(delete, models.PeriodicTask)
+    assert not rows.exists()
+
+
+def test_clock_far_ahead_is_reported_and_the_remedy_works(project, store, caplog):
+    save("a", **every(60))
+    assert project.run(DAY, project.start()) == ["a"]
+    beat = project.start()
+    assert project.run(60, beat) == []
+    assert "86340 s in the future" in caplog.text
+    store.delete("celery/beat/a")
+    assert [project.run(seconds, beat) for seconds in (70, 130, 131)] == [[], ["a"], []]
+
+
+@pytest.mark.parametrize("is_aware", [False, True])
+@pytest.mark.parametrize("zone", ["UTC", "Asia/Tokyo", "America/Chicago"])
+def test_project_without_time_zones_sends_and_saves_its_runs(project, zone, is_aware):
+    def local_now():
+        return datetime.now(UTC).astimezone(project.app.timezone).replace(tzinfo=None)
+
+    project.app.conf.timezone = zone
+    with (
+        override_settings(USE_TZ=False, DJANGO_CELERY_BEAT_TZ_AWARE=is_aware, TIME_ZONE=zone),
+        patch("django.utils.timezone.now", local_now),
+    ):
+        save("a", **every(60))
+        beats = project.start(), project.start()
+        sent = [project.run(seconds, *beats) for seconds in (59, 60, 119, 120)]
+        assert sent == [[], ["a"], [], ["a"]]
+        beats[0].sync()
+        assert (rows.get().last_run_at, rows.get().total_run_count) == (at(120), 2)
+
+
+def test_edit_costs_no_request_and_at_most_twice_the_stock_schedulers_calls(project):
+    def calls_of_tick(beat):
+        with cProfile.Profile() as profile:
+            beat.tick()
+        return pstats.Stats(profile).total_calls
+
+    daily = every(DAY)
+    rows.bulk_create(models.PeriodicTask(name=str(n), task="a", **daily) for n in range(100))
+    project.app.conf.beat_schedule = MINUTELY
+    ours, stock = project.start(), project.start("django")
+    project.run(1, ours, stock)
+    save("7", task="b")
+    with patch.dict(vars(access_for(None).store), entry=(read := Mock())):
+        assert calls_of_tick(ours) <= 2 * calls_of_tick(stock)
+    read.assert_not_called()
+
+
+# -- the comparison with django-celery-beat's own scheduler
+
+
+def edit_randomly(rng, now):
+    name = rng.choice("abcd")
+    soon = now + rng.randrange(1, 60)
+    if name in "ab":
+        schedule = once(soon)
+    elif name == "c":
+        schedule = every(rng.choice([20, 50, 400]))
+    else:
+        # Between a start time and the next match, the stock scheduler sends only after a reload.
+        soon += 119.5 - soon % 120
+        minute = rng.choice(["*", "*/2"])
+        schedule = {"crontab": models.CrontabSchedule.objects.create(minute=minute)}
+    if not rows.filter(name=name).exists():
+        save(name, start_time=rng.choice([None, at(soon)]), **schedule)
+        return
+    edit = partial(rng.choice([save, update]), name)
+    edits = [
+        rows.get(name=name).delete,
+        partial(edit, enabled=False, last_run_at=None),
+        partial(edit, enabled=True, expires=None),
+        partial(edit, enabled=True, expires=None, **schedule),
+        partial(edit, enabled=True, expires=None, start_time=at(soon)),
+        partial(edit, task=f"{name}{now}"),
+        partial(edit, expires=at(now), start_time=None),
+    ]
+    rng.choice(edits)()
+
+
+def history(project, seed, run_step):
+    """Return what was sent and saved after each of many random edits."""
+
+    def edit(now):
+        project.move_to(now)
+        for _ in range(rng.randrange(3)):
+            edit_randomly(rng, now)
+
+    rng = random.Random(seed)
+    fields = "name", "task", "enabled", "last_run_at", "total_run_count", "start_time"
+    steps = []
+    now = 0
+    for _ in range(40):
+        now += rng.randrange(1, 30)
+        project.move_to(now)
+        now += rng.randrange(4, 30)
+        sent = run_step(now, partial(edit, now))
+        steps.append((now, sent, list(rows.order_by("name").values_list(*fields))))
+    return steps
+
+
+@pytest.mark.parametrize("seed", range(how_many(2, 10, "BEAT_SEEDS")))
+def test_beats_with_outages_send_and_save_the_same_as_the_stock_scheduler(project, seed):
+    def run_ours(now, edit):
+        rng.shuffle(beats)
+        project.tick_with_outage(beats[0], rng.choice(OUTAGES), edit)
+        return project.run(now, *beats)
+
+    def run_stock(now, edit):
+        """The reference is a beat that was stopped during the outage."""
+        edit()
+        beat = project.start("django")
+        sent = project.run(now, beat)
+        beat.sync()
+        return sent + project.run(now, project.start("django"))  # disables its one-off tasks
+
+    rng = random.Random(seed)
+    beats = [project.start(), project.start()]
+    ours = history(project, seed, run_ours)
+    project = Project(project.clock)
+    assert ours == history(project, seed, run_stock)
+    assert any(sent for _, sent, _ in ours)
+
+
+# -- beats of 0.10.0
+
+
+@pytest.mark.parametrize("is_configured", [False, True])
+@pytest.mark.parametrize("saves_first_run", [False, True])
+def test_unsaved_last_run_of_an_old_beat_survives(
+    project, old_scheduler, is_configured, saves_first_run
+):
+    save("a", **every(60))
+    project.app.conf.beat_schedule = MINUTELY if is_configured else {}
+    old = project.start(old_scheduler)
+    if not saves_first_run:
+        old.sync = Mock()
+    assert [project.run(seconds, old) for seconds in (60, 120, 130)] == [["a"], ["a"], []]
+    assert rows.get().total_run_count < 2
+    new = project.start()
+    assert [project.run(seconds, new) for seconds in (130, 179, 180)] == [[], [], ["a"]]
+    assert rows.get().total_run_count == 3
+
+
+def test_old_and_new_beats_send_each_tick_once(project, old_scheduler):
+    rng = random.Random(1)
+    save("a", **every(60))
+    beats = [project.start(old_scheduler), project.start()]
+    for seconds in range(60, 600, 60):
+        project.move_to(seconds - 10)
+        save("b", enabled=True, **once(seconds))
+        assert project.run(seconds, *rng.sample(beats, 2)) == ["a", "b"]
+        beats[0].sync()
+        assert project.run(seconds + 10, *beats) == []
+
+
+@pytest.mark.usefixtures("old_scheduler")
+def test_old_and_new_beats_without_django_send_each_tick_once(project, release):
+    project.app.conf.beat_schedule = MINUTELY
+    beats = [release[1].Scheduler(project.app), Scheduler(project.app)]
+    for seconds in 60, 120, 180:
+        assert project.run(seconds, *beats) == ["a"]
+        beats.reverse()
+
+
+@pytest.mark.parametrize("schedule", [once, every])
+def test_old_beat_leaves_a_claimed_row_to_the_new_one(project, old_scheduler, schedule):
+    save("a", **schedule(60))
+    old, new = project.start(old_scheduler), project.start()
+    with failing("UPDATE"):
+        project.run(60, new)
+    assert project.run(61, old) == []
+    assert project.run(62, new, old) == ["a"]
+
+
+def test_one_off_task_that_an_old_beat_has_sent_is_only_disabled(project, old_scheduler):
+    save("a", **once(60))
+    unsaved = rows.values().get()
+    assert project.run(60, project.start(old_scheduler)) == ["a"]
+    rows.update(**unsaved)
+    assert project.run(70, project.start()) == []
+    assert not rows.get().enabled

@@ -3,13 +3,12 @@
 import random
 import sys
 from datetime import UTC, datetime, timedelta
-from importlib.util import find_spec, module_from_spec
-from types import SimpleNamespace
+from importlib.util import find_spec
 from unittest.mock import Mock
 
 import pytest
 from celery.beat import Service
-from celery.exceptions import OperationalError
+from celery.exceptions import ImproperlyConfigured, OperationalError
 from celery.schedules import crontab
 
 from clusterconsensus.celery import beat as beat_module
@@ -28,6 +27,7 @@ from tests.harness.processes import ROOT
 
 START = datetime(2030, 1, 1, 23, 57, 30, tzinfo=UTC)
 DAY = 24 * 3600
+URL = "clusterconsensus://"
 
 
 class Hosts:
@@ -175,10 +175,10 @@ def test_backend_without_expiry_gets_its_cleanup(hosts, monkeypatch):
     sys.version_info >= (3, 12) and not find_spec("django_celery_beat"),
     reason="the test extras install django-celery-beat only on Python 3.11",
 )
-def test_database_schedulers_send_periodic_and_one_off_tasks_once():
-    command = [sys.executable, "-m", "tests.celery_adapter.django_beats"]
-    done = run_process(command, cwd=ROOT, capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (0, "")
+def test_scheduler_for_django_celery_beat_passes_its_tests():
+    command = [sys.executable, "-m", "pytest", "-q", "tests/celery_adapter/django_beats.py"]
+    done = run_process(command, cwd=ROOT, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_beat_reads_only_when_due_and_then_waits_for_an_outage(hosts, monkeypatch):
@@ -228,21 +228,43 @@ def test_entry_that_is_never_due_again_is_no_error(hosts):
     assert beat.tick() == 200
 
 
-@pytest.mark.parametrize("zone", [None, UTC])
-def test_database_scheduler_keeps_its_rows_in_step(monkeypatch, zone):
-    class Base:
-        __init__, apply_entry = object.__init__, Mock()
+@pytest.mark.parametrize(
+    ("broker", "backend", "key"),
+    [
+        (f"{URL}?namespace=shop", f"{URL}?namespace=blog", b"celery.shop/beat/a"),
+        ([f"{URL}?namespace=shop"], None, b"celery.shop/beat/a"),
+        (URL, f"{URL}?namespace=blog", b"celery/beat/a"),
+        ("memory://", f"{URL}?namespace=blog", b"celery.blog/beat/a"),
+        ("memory://", "cache+memory://", b"celery/beat/a"),
+    ],
+)
+def test_beat_uses_the_brokers_url_before_the_backends(hosts, store, broker, backend, key):
+    hosts.start(broker_url=broker, result_backend=backend, result_expires=None)
+    assert [kv.key for kv in store.range().kvs] == [key]
 
-    package = SimpleNamespace(schedulers=SimpleNamespace(DatabaseScheduler=Base))
-    monkeypatch.setitem(sys.modules, "django_celery_beat", package)
-    spec = find_spec("clusterconsensus.celery.django_beat")
-    spec.loader.exec_module(module := module_from_spec(spec))
-    beat, entry = module.DatabaseScheduler(), Mock(default_now=lambda: START.replace(tzinfo=zone))
-    entry.name, entry.model.date_changed = "a", START
-    for entry.model.one_off, suffix in [(False, ""), (True, f"/{START.isoformat()}")]:
-        assert beat.key_of(entry) == f"celery/beat/a{suffix}"
-    beat.adopt(entry, START, 3)
-    assert (entry.model.last_run_at, entry.model.total_run_count) == (entry.default_now(), 3)
-    beat.apply_entry(entry, "producer")
-    Base.apply_entry.assert_called_once_with(entry, "producer")
-    entry.is_due.assert_called_once()
+
+def test_namespaces_separate_entries_of_the_same_name(hosts):
+    beats = [hosts.start(result_backend=f"{URL}?namespace={name}") for name in "xxy"]
+    hosts.run(60, *beats)
+    assert hosts.sent == [60, 60]
+
+
+def test_invalid_url_ends_the_beat(hosts):
+    with pytest.raises(ImproperlyConfigured, match="namespace"):
+        hosts.start(broker_url=f"{URL}?namespace=a/b")
+
+
+def test_tick_in_an_outage_of_another_broker_is_sent_after_it(hosts, monkeypatch):
+    def channel():
+        if hosts.seconds < 90:
+            raise beat.connection.connection_errors[0]("the broker is down")
+        return Mock()
+
+    def sleep(seconds):
+        hosts.seconds += seconds
+
+    beat = hosts.start()
+    monkeypatch.setattr(beat.connection, "channel", channel)
+    monkeypatch.setattr(beat_module, "sleep", sleep)
+    hosts.run(60, beat)
+    assert hosts.sent == [90]

@@ -4,22 +4,30 @@ There is no leader. Each entry has a key with its last run, and the process that
 sends the task. So a tick is sent at most once, and there is nothing to take over.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property
+from time import sleep
 
-from celery import beat
+from celery import Celery, beat
 from celery.beat import ScheduleEntry
+from celery.exceptions import ImproperlyConfigured
 
 from clusterconsensus.celery.last_runs import LastRun, LastRuns, StoredRun, in_utc
 from clusterconsensus.celery.outages import logger
 from clusterconsensus.celery.stores import access_for
+from clusterconsensus.celery.urls import is_store_url
 from clusterconsensus.errors import SettingsError, StorageError, WrongClusterError
 
 MAX_WAIT_SECONDS = 300.0
 RETRY_SECONDS = 10.0
 MAX_SKEW_SECONDS = 5.0
 """A last run that is further in the future is reported."""
+
+BROKER_CHECK_SECONDS = 1.0
+"""Tasks that are due together share one check of the broker for this long."""
 
 
 @dataclass(frozen=True)
@@ -39,11 +47,12 @@ class Scheduler(beat.Scheduler):
 
     # There is no ``__init__``, because django-celery-beat's own would skip it.
     _next_checks: dict[str, _NextCheck] | None = None
+    _broker_checked_at = 0.0
 
     @cached_property
     def last_runs(self) -> LastRuns:
         """The keys through which the beats agree."""
-        return LastRuns(access_for(None))
+        return LastRuns(access_for(_store_url_of(self.app)))
 
     def setup_schedule(self) -> None:
         """Load ``beat_schedule``, and add the cleanup that another result backend may need."""
@@ -68,17 +77,26 @@ class Scheduler(beat.Scheduler):
         return float(min([self.max_interval, *waits]))
 
     def _check_entry(self, entry: ScheduleEntry) -> float:
-        """Call ``send_if_due``, so that one entry's error does not stop the other entries."""
+        """Send an entry if it is due, and return the seconds to its next check or retry."""
+        wait_seconds = RETRY_SECONDS
+        with self.logging_errors_of(entry):
+            wait_seconds = self.send_if_due(entry)
+        return min(wait_seconds, MAX_WAIT_SECONDS)
+
+    @contextmanager
+    def logging_errors_of(self, entry: ScheduleEntry) -> Iterator[None]:
+        """Log and suppress an error of one entry, so that it does not stop the others."""
         try:
-            return min(self.send_if_due(entry), MAX_WAIT_SECONDS)
+            yield
         except Exception as error:
             if self.affects_all_entries(error):
                 raise
             logger.exception("beat failed to schedule %r", entry.name)
-            return RETRY_SECONDS
 
     def affects_all_entries(self, error: Exception) -> bool:
         """Return whether an error must end the tick."""
+        if isinstance(error, ImproperlyConfigured):
+            return True
         return isinstance(error.__cause__, SettingsError | StorageError | WrongClusterError)
 
     def send_if_due(self, entry: ScheduleEntry) -> float:
@@ -110,11 +128,32 @@ class Scheduler(beat.Scheduler):
             self.adopt(entry, stored.time, stored.count)
 
     def _claim_and_send(self, entry: ScheduleEntry, stored: StoredRun) -> None:
-        producer = self.producer  # connects, so that an unreachable broker costs no tick
+        self.wait_for_broker()
         now = in_utc(entry.default_now())
         if self.last_runs.replace(stored, LastRun(now, entry.total_run_count + 1, written_at=now)):
             self.reserve(entry)
-            self.apply_entry(entry, producer=producer)
+            self.apply_entry(entry, producer=self.producer)
+
+    def wait_for_broker(self) -> None:
+        """Return when the broker responds. A tick that was claimed in its outage would be lost."""
+        if abs(self.app.now().timestamp() - self._broker_checked_at) < BROKER_CHECK_SECONDS:
+            return
+        while not self._broker_responds():
+            self.connection.collect()
+            del self.producer
+            sleep(BROKER_CHECK_SECONDS)
+        self._broker_checked_at = self.app.now().timestamp()
+
+    def _broker_responds(self) -> bool:
+        _ = self.producer  # creating it waits for a connection
+        if is_store_url(self.app.conf.broker_write_url):
+            return True  # the claim itself waits for this broker
+        try:
+            self.connection.channel().close()
+        except self.connection.connection_errors as error:
+            logger.warning("beat is waiting for the broker: %r", error)
+            return False
+        return True
 
     def key_of(self, entry: ScheduleEntry) -> str:
         """Return the key of an entry's last run."""
@@ -125,6 +164,17 @@ class Scheduler(beat.Scheduler):
         zone = entry.default_now().tzinfo
         entry.last_run_at = time.astimezone(zone) if zone else time.replace(tzinfo=None)
         entry.total_run_count = count
+
+
+def _store_url_of(app: Celery) -> str | None:
+    """Return the broker's URL if it names the store, or else the result backend's, or None."""
+    broker = app.conf.broker_write_url
+    if isinstance(broker, list | tuple):  # Kombu's other form of alternate URLs
+        broker = ";".join(broker)
+    for url in (broker, app.backend_cls or app.conf.result_backend):
+        if is_store_url(url):
+            return str(url)
+    return None
 
 
 def last_run_of(entry: ScheduleEntry, now: datetime) -> LastRun:

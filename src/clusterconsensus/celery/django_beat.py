@@ -1,32 +1,241 @@
-"""The scheduler of django-celery-beat in any number of processes."""
+"""The scheduler of django-celery-beat in any number of processes.
 
-from datetime import datetime
+The row decides whether a task is due, and the store decides which beat sends it. The schedule in
+memory only selects the rows to look at, and is never saved. For a row that may be due, a beat:
+
+1. waits for the broker and the store, and then reads the row;
+2. claims the run in the store, which can be another wait;
+3. reads the row again, and records the run there if it is still due, or else undoes the claim;
+4. sends the task.
+"""
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
 from typing import Any
 
+from django import db
 from django_celery_beat import schedulers
+from django_celery_beat.schedulers import ModelEntry
 
-from clusterconsensus.celery.beat import Scheduler
+from clusterconsensus.celery import beat_rows
+from clusterconsensus.celery.beat import (
+    MAX_SKEW_SECONDS,
+    MAX_WAIT_SECONDS,
+    Scheduler,
+    delay_for_future_run,
+    last_run_of,
+)
+from clusterconsensus.celery.beat_rows import RowUpdate
+from clusterconsensus.celery.last_runs import REFRESH, LastRun, StoredRun, in_utc
+from clusterconsensus.celery.outages import logger
+
+DATABASE_RETRY_SECONDS = 2.0
+
+ONE_OFF_CLAIM = timedelta(seconds=3)
+"""The claim of a one-off task is dated this far ahead, so that other beats leave its row alone.
+
+After that, a row that is still enabled was not sent, and another beat can claim it. A beat of
+0.10.0 disables it instead.
+"""
+
+_DATABASE_OUTAGES = (db.OperationalError, db.InterfaceError)
+
+
+@dataclass
+class _Claim:
+    """A run that this beat has won in the store, and has not sent yet."""
+
+    entry: ModelEntry
+    run: LastRun
+    replaced: StoredRun
+    attempted_update: RowUpdate | None = None
 
 
 class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
     """The scheduler for ``beat_scheduler = "clusterconsensus-django"``."""
 
-    def key_of(self, entry: Any) -> str:
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self._open_claim: _Claim | None = None
+        self._must_reload = False
+        self._has_reached_store = False
+        self._first_starts: dict[str, LastRun] = {}
+        super().__init__(*args, **kwargs)
+
+    def tick(self) -> float:
+        """Send the due rows, and return the seconds to sleep. Without the database, send none."""
+        if not self._has_reached_store:
+            # This starts the host's member and reports wrong settings, even if no row is due.
+            self.last_runs.read(self.last_runs.key_of(""))
+            self._has_reached_store = True
+        try:
+            if self._open_claim is not None:
+                claim = self._open_claim
+                with self.logging_errors_of(claim.entry):
+                    self._finish_claim(claim)
+            return super().tick()
+        except _DATABASE_OUTAGES as error:
+            logger.warning("beat is waiting for the database: %r", error)
+            db.close_old_connections()
+            self._must_reload = True  # the base class does not repeat a reload that has failed
+            return DATABASE_RETRY_SECONDS
+
+    def affects_all_entries(self, error: Exception) -> bool:
+        """Return whether an error must end the tick."""
+        return isinstance(error, _DATABASE_OUTAGES) or super().affects_all_entries(error)
+
+    def schedule_changed(self) -> bool:
+        """Return whether all rows must be loaded again."""
+        has_changed = super().schedule_changed() or self._must_reload
+        self._must_reload = False
+        return bool(has_changed)
+
+    def key_of(self, entry: ModelEntry) -> str:
         """Return the key of an entry. A one-off task that is enabled again gets a new one."""
         key = super().key_of(entry)
-        model = entry.model
-        return f"{key}/{model.date_changed.isoformat()}" if model.one_off else key
+        row = entry.model
+        return f"{key}/{row.date_changed.isoformat()}" if row.one_off else key
 
-    def adopt(self, entry: Any, time: datetime, count: int) -> None:
-        """Set the last run of an entry, and of the row that it saves later."""
-        super().adopt(entry, time, count)
-        entry.model.last_run_at = entry.last_run_at
-        entry.model.total_run_count = count
+    # -- deciding whether a row is due
 
-    def apply_entry(self, entry: Any, producer: Any = None) -> None:
-        """Send a task, and disable it at once if it is one-off.
+    def send_if_due(self, entry: ModelEntry) -> float:
+        """Send a row if it is due, and return the seconds to its next check."""
+        self._set_start_of_first_interval(entry)
+        if not self._has_ended(entry) and not self._is_misdated(entry):
+            is_due, wait_seconds = self._is_due_without_saving(entry)
+            if not is_due:
+                return wait_seconds
+        self.wait_for_broker()
+        stored = self.last_runs.read_or_create(self.key_of(entry), last_run_of(entry, self._now()))
+        if stored.run.time > self._now():
+            return delay_for_future_run(entry, stored, self._now())
+        current = self._reload(entry, stored)
+        if current is None:
+            return MAX_WAIT_SECONDS
+        wait_seconds = self._handle_current_row(current, stored)
+        entry.last_run_at = current.last_run_at
+        return wait_seconds
 
-        If another beat disabled it first, this one would save a count that blocks its next use.
-        """
-        super().apply_entry(entry, producer)
-        entry.is_due()
+    def _handle_current_row(self, entry: ModelEntry, stored: StoredRun) -> float:
+        """End or send a row that was just read, and return the seconds to its next check."""
+        was_sent_by_older_beat = stored.run.count > 0 and not stored.run.updates_row_first
+        if self._has_ended(entry) or (entry.model.one_off and was_sent_by_older_beat):
+            update = beat_rows.update_for_end(entry.model)
+            if update.apply():
+                self._announce(update)
+            return 0
+        is_due, wait_seconds = self._is_due_without_saving(entry)
+        if is_due:
+            self._claim_and_send(entry, stored)
+            return 0
+        self.last_runs.keep_alive(stored, self._now())
+        return wait_seconds
+
+    def _reload(self, outdated: ModelEntry, stored: StoredRun) -> ModelEntry | None:
+        """Return an entry as its row is now, or None if no enabled row has its key any more."""
+        row = beat_rows.read_row(self.Model, outdated.model.pk)
+        if row is None:
+            return None
+        # Creating the entry fills in the row's missing last run, so this must come first.
+        lacks_run = not row.one_off and beat_rows.lacks_run(row, stored.run)
+        entry = self.Entry(row, app=self.app)
+        if not row.enabled or self.key_of(entry) != stored.key:  # invalid arguments disable it
+            self._must_reload = True
+            return None
+        self._set_start_of_first_interval(entry)
+        if lacks_run or self._is_misdated(entry):
+            self.adopt(entry, stored.run.time, stored.run.count)
+        return entry
+
+    def _is_due_without_saving(self, entry: ModelEntry) -> tuple[bool, float]:
+        """Return whether an entry that has not ended is due, and the seconds to its next check."""
+        expires = entry.model.expires
+        entry.model.expires = None  # if it expired at this moment, ``is_due`` would save the row
+        try:
+            is_due, wait_seconds = self.is_due(entry)
+        finally:
+            entry.model.expires = expires
+        return is_due, float(self.max_interval if wait_seconds is None else wait_seconds)
+
+    def _has_ended(self, entry: ModelEntry) -> bool:
+        return beat_rows.has_ended(entry.model, self._now())
+
+    def _is_misdated(self, entry: ModelEntry) -> bool:
+        """Return whether a wrong clock, rather than a user, has put the last run in the future."""
+        row = entry.model
+        skew = timedelta(seconds=MAX_SKEW_SECONDS)
+        is_ahead = in_utc(entry.last_run_at) > self._now() + skew
+        return is_ahead and row.last_run_at <= row.date_changed + skew
+
+    def _set_start_of_first_interval(self, entry: ModelEntry) -> None:
+        """Correct an entry without a last run, for which the base class uses ``date_changed``."""
+        row = entry.model
+        if entry.last_run_at is not row.date_changed:
+            return
+        entry.last_run_at = beat_rows.time_of_edit(row)
+        # Each start of a beat saves the rows of ``beat_schedule``, which must not delay them.
+        is_new = row.total_run_count == 0 and not row.one_off
+        if is_new and row.name in self.app.conf.beat_schedule:
+            first_start = self._first_start_of(entry)
+            entry.last_run_at = min(entry.last_run_at, first_start.time)
+
+    def _first_start_of(self, entry: ModelEntry) -> LastRun:
+        """Return the key's value, from memory if possible, because each edit reloads all rows."""
+        now = self._now()
+        known = self._first_starts.get(entry.name)
+        if known is not None and now - known.written_at <= REFRESH:
+            return known
+        stored = self.last_runs.read_or_create(self.key_of(entry), last_run_of(entry, now))
+        self.last_runs.keep_alive(stored, now)
+        self._first_starts[entry.name] = stored.run
+        return stored.run
+
+    def _now(self) -> datetime:
+        return in_utc(self.app.now())
+
+    # -- sending
+
+    def _claim_and_send(self, entry: ModelEntry, stored: StoredRun) -> None:
+        now = self._now()
+        time = now + ONE_OFF_CLAIM if entry.model.one_off else now
+        run = LastRun(time, entry.total_run_count + 1, written_at=now, updates_row_first=True)
+        if self.last_runs.replace(stored, run):
+            self._finish_claim(_Claim(entry, run, replaced=stored))
+
+    def _finish_claim(self, claim: _Claim) -> None:
+        """Send a claimed run or undo the claim. If the database is down, the next tick does so."""
+        self._open_claim = None
+        try:
+            self.wait_for_broker()
+            update = self._record_run(claim)
+        except _DATABASE_OUTAGES:
+            self._open_claim = claim
+            raise
+        except Exception:
+            self.last_runs.undo(claim.run, claim.replaced)
+            raise
+        if update is None:
+            self.last_runs.undo(claim.run, claim.replaced)
+            return
+        self.apply_entry(claim.entry, producer=self.producer)
+        self._announce(update)
+
+    def _record_run(self, claim: _Claim) -> RowUpdate | None:
+        """Record a run in its row and return that update, or return None if it is no longer due."""
+        if claim.attempted_update is not None and claim.attempted_update.was_applied():
+            return claim.attempted_update
+        entry = self._reload(claim.entry, claim.replaced)
+        if entry is None or self._has_ended(entry):
+            return None
+        is_due, _ = self._is_due_without_saving(entry)
+        if not is_due:
+            return None
+        update = beat_rows.update_for_run(entry.model, self._now(), entry.total_run_count + 1)
+        claim.entry = entry
+        claim.attempted_update = update
+        return update if update.apply() else None
+
+    def _announce(self, update: RowUpdate) -> None:
+        """Notify the project of an update, and the other beats of a disabled row."""
+        update.send_signal()
+        if not update.row.enabled:
+            self.Changes.update_changed()

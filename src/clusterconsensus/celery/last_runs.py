@@ -24,6 +24,8 @@ class LastRun(msgspec.Struct, frozen=True):
     written_at: datetime
     host: str = msgspec.field(default_factory=socket.gethostname)
     write_id: uuid.UUID = msgspec.field(default_factory=uuid.uuid4)
+    updates_row_first: bool = False
+    """Whether the beat updates django-celery-beat's row before it sends, which 0.10.0 does not."""
 
 
 @dataclass(frozen=True)
@@ -57,14 +59,28 @@ class LastRuns:
         """Write a key, unless it exists."""
         self._put_if(key, run, revision=0)
 
+    def read_or_create(self, key: str, first: LastRun) -> StoredRun:
+        """Return the last run in a key, which gets the value ``first`` if it does not exist."""
+        while True:
+            stored = self.read(key)
+            if stored is not None:
+                return stored
+            self.create(key, first)
+
     def replace(self, stored: StoredRun, run: LastRun) -> bool:
         """Write a key if it is unchanged since it was read, and return whether it was written."""
         return self._put_if(stored.key, run, revision=stored.revision)
 
+    def undo(self, run: LastRun, replaced: StoredRun) -> None:
+        """Restore the value that a run has replaced, unless another beat has written since."""
+        stored = self.read(replaced.key)
+        if stored is not None and stored.run.write_id == run.write_id:
+            self.replace(stored, replaced.run)
+
     def keep_alive(self, stored: StoredRun, now: datetime) -> None:
         """Write a key again if it is older than ``REFRESH``, so that it does not expire."""
         if now - stored.run.written_at > REFRESH:
-            self.replace(stored, LastRun(stored.run.time, stored.run.count, written_at=now))
+            self.replace(stored, msgspec.structs.replace(stored.run, written_at=now))
 
     def _put_if(self, key: str, run: LastRun, *, revision: int) -> bool:
         store = self._access.store
