@@ -64,25 +64,27 @@ class _FailureLog:
     """The log of one storage's failures. A limiter that falls back to memory drops their cause."""
 
     def __init__(self) -> None:
-        self._logged = -math.inf
-        self._timeout: _StillStartingError | None = None
+        self._logged_at = -math.inf
+        self._unreported_timeout: _StillStartingError | None = None
 
     def report_start(self, error: BaseException | None) -> None:
         """Log why a lazy store's start has failed, or else that a call has timed out during it."""
-        cause, self._timeout = error or self._timeout, None
+        cause = error or self._unreported_timeout
+        self._unreported_timeout = None
         if cause is not None:
             self._write(cause)
 
     def report(self, error: BaseException) -> None:
         """Log an error, unless one was logged within the last minute."""
         if isinstance(error, _StillStartingError):
-            self._timeout = error  # the start's own error would be the better explanation
+            self._unreported_timeout = error  # the start's own error would explain more
         else:
             self._write(error)
 
     def _write(self, error: BaseException) -> None:
-        if (now := time.monotonic()) - self._logged >= LOG_SECONDS:
-            self._logged = now
+        now = time.monotonic()
+        if now - self._logged_at >= LOG_SECONDS:
+            self._logged_at = now
             _log.warning("the rate limiter failed to use the store: %s", error)
 
 
@@ -105,18 +107,24 @@ class _Counters:
         self._failures = failures
 
     async def _request(
-        self, method: Callable[..., Awaitable[ResultT]], *values: Any, timeout: float | None = None
+        self,
+        method: Callable[..., Awaitable[ResultT]],
+        *arguments: object,
+        timeout: float | None = None,
     ) -> ResultT:
-        store, timeout = self._store, timeout or self._timeout
+        """Call a method of the store with the limiter's timeout, and log its failure."""
+        store = self._store
         try:
             if isinstance(store, LazyStore) and store.started is None:
                 await self._wait_for_start(store)
-            return await method(*values, timeout=timeout)
+            return await method(*arguments, timeout=timeout or self._timeout)
         except ConsensusError as error:
             self._failures.report(error)
             raise
 
     async def _wait_for_start(self, store: LazyStore) -> None:
+        """Start a lazy store. After a timeout, the start continues and logs its own failure."""
+
         def report(start: asyncio.Task[BaseStore]) -> None:
             self._failures.report_start(None if start.cancelled() else start.exception())
 
@@ -126,10 +134,11 @@ class _Counters:
         await asyncio.wait([start], timeout=self._timeout)
         if not start.done():
             raise _StillStartingError(self._timeout)
-        start.result()
+        start.result()  # raises the error of a failed start
 
     def _counter(self, key: str, ttl: int | None = None) -> Counter:
-        return self._store.counter(_key_of(key).removeprefix(b"counter/"), ttl=ttl)
+        name = _key_of(key).removeprefix(b"counter/")  # the recipe adds this prefix
+        return self._store.counter(name, ttl=ttl)
 
     async def check(self) -> bool:
         """Return whether the cluster responds to a read within a second."""
@@ -141,14 +150,18 @@ class _Counters:
 
     async def reset(self) -> int:
         """Delete the counters of all limits, in several changes, and return their number."""
-        keys, deleted = Range(_PREFIX, end_of_directory(_PREFIX), RESET_STEP, keys_only=True), 0
-        while page := (await self._request(self._store.ask, keys)).kvs:
-            end = page[-1].key + b"\0"
-            result = await self._request(self._store.change, Delete(keys.key, end))
+        start = _PREFIX
+        deleted = 0
+        while True:
+            query = Range(start, end_of_directory(_PREFIX), limit=RESET_STEP, keys_only=True)
+            page = await self._request(self._store.ask, query)
+            if not page.kvs:
+                return deleted
+            after_page = page.kvs[-1].key + b"\0"
+            result = await self._request(self._store.change, Delete(start, after_page))
             assert isinstance(result, DeleteResult)
             deleted += result.deleted
-            keys = Range(end, keys.range_end, RESET_STEP, keys_only=True)
-        return deleted
+            start = after_page
 
     # -- fixed windows
 
@@ -163,7 +176,8 @@ class _Counters:
     async def get_expiry(self, key: str) -> float:
         """Return the Unix time at which a fixed window ends."""
         await enter_loop()
-        return await self._request(self._counter(key).seconds_left) + time.time()
+        seconds_left = await self._request(self._counter(key).seconds_left)
+        return seconds_left + time.time()
 
     async def clear(self, key: str) -> None:
         """Delete the count of a fixed window."""
@@ -176,6 +190,7 @@ class _Counters:
         return self._store.internals.wall_clock() / expiry
 
     async def _counts(self, key: str, window: int) -> list[int]:
+        """Return the counts of the previous window and of this one, from one read."""
         ranges = [Range(_key_of(f"{key}/{number}")) for number in (window - 1, window)]
         results = await self._request(self._store.ask_all, ranges)
         return [int(result.kvs[0].value) if result.kvs else 0 for result in results]
@@ -184,28 +199,35 @@ class _Counters:
         """Return the count and the seconds left of the previous window, and of the current one."""
         position = self._position(expiry)
         previous, current = await self._counts(key, int(position))
-        left = (1 - position % 1) * expiry
-        return previous, left if previous else 0.0, current, left + expiry
+        seconds_left = (1 - position % 1) * expiry
+        previous_ttl = seconds_left if previous else 0.0
+        current_ttl = seconds_left + expiry  # it also counts during the next window
+        return previous, previous_ttl, current, current_ttl
 
     async def acquire_sliding_window_entry(
         self, key: str, limit: int, expiry: int, amount: int = 1
     ) -> bool:
-        """Count a hit unless it exceeds the limit, and return whether it was counted."""
+        """Count a hit unless it exceeds the limit, and return whether it was counted.
+
+        The previous window's count has a weight that falls from 1 to 0 during the current window.
+        If the current window ends during a request, the hit is tried again in the next one.
+        """
         for _ in range(MAX_WINDOWS):
             window = int(self._position(expiry))
             previous, current = await self._counts(key, window)
             weight = window + 1 - self._position(expiry)
-            if weight <= 0:
+            if weight <= 0:  # the window has ended
                 continue
             if int(previous * weight) + current + amount > limit:
                 return False  # so a flood of refused hits writes nothing
             # Add first and decide by the sum, so that concurrent hits count each other.
             total = await self.incr(f"{key}/{window}", 2 * expiry, amount)
             weight = window + 1 - self._position(expiry)
-            if weight > 0 and int(previous * weight) + total <= limit:
+            is_same_window = weight > 0
+            if is_same_window and int(previous * weight) + total <= limit:
                 return True
-            await self.incr(f"{key}/{window}", 2 * expiry, -amount)
-            if weight > 0:
+            await self.incr(f"{key}/{window}", 2 * expiry, -amount)  # takes the hit back
+            if is_same_window:
                 return False
             # The window has ended, and hits of the next one may have missed this addition.
         return False
@@ -236,7 +258,7 @@ class AsyncStorage(
         store: BaseStore,
         timeout: float | None = None,
     ) -> None:
-        _check(uri, store, BaseStore, "clusterconsensus.store")
+        _check_arguments(uri, store, BaseStore, module="clusterconsensus.store")
         _Counters.__init__(self, store, request_timeout(timeout), _FailureLog())
         limits.aio.storage.Storage.__init__(self, uri, wrap_exceptions)
 
@@ -269,7 +291,7 @@ class Storage(limits.storage.Storage, limits.storage.SlidingWindowCounterSupport
         store: sync.BaseStore[Any],
         timeout: float | None = None,
     ) -> None:
-        _check(uri, store, sync.BaseStore, "clusterconsensus.sync")
+        _check_arguments(uri, store, sync.BaseStore, module="clusterconsensus.sync")
         super().__init__(uri, wrap_exceptions)
         self._store = store
         self._timeout = request_timeout(timeout)
@@ -277,14 +299,18 @@ class Storage(limits.storage.Storage, limits.storage.SlidingWindowCounterSupport
         self.storage = store
         """The store, which ``flask limiter config`` shows."""
 
-    def _call(self, method: Callable[..., Coroutine[Any, Any, ResultT]], *values: Any) -> ResultT:
-        def call() -> ResultT:
-            if isinstance(inner, LazyStore) and inner.started is None:
-                self._wait_for_start(inner)
-            return bridge_of(self._store).request(lambda: method(counters, *values))
+    def _call(
+        self, method: Callable[..., Coroutine[Any, Any, ResultT]], *arguments: object
+    ) -> ResultT:
+        """Run a method of ``_Counters`` to its end, and log its failure."""
+        async_store = wrapped(self._store)
+        counters = _Counters(async_store, self._timeout, self._failures)
 
-        inner = wrapped(self._store)
-        counters = _Counters(inner, self._timeout, self._failures)
+        def call() -> ResultT:
+            if isinstance(async_store, LazyStore) and async_store.started is None:
+                self._wait_for_start(async_store)
+            return bridge_of(self._store).request(lambda: method(counters, *arguments))
+
         try:
             return call_blocking(self._store, call)
         except ConsensusError as error:
@@ -292,12 +318,16 @@ class Storage(limits.storage.Storage, limits.storage.SlidingWindowCounterSupport
             raise
 
     def _wait_for_start(self, store: LazyStore) -> None:
-        # The bridge starts the store before it runs a call, and has no timeout for that.
-        start: Call[BaseStore] = Call(store.ready, lambda: self._failures.report_start(start.error))
+        """Start a lazy store within the timeout. The bridge would start it without one."""
+
+        def report() -> None:
+            self._failures.report_start(start.error)
+
+        start: Call[BaseStore] = Call(store.ready, report)
         bridge_of(self._store).begin(start)
         if not start.done.wait(self._timeout):
             raise _StillStartingError(self._timeout)
-        start.wait()
+        start.wait()  # raises the error of a failed start
 
     def check(self) -> bool:
         try:
@@ -333,14 +363,15 @@ class Storage(limits.storage.Storage, limits.storage.SlidingWindowCounterSupport
 
 
 def _key_of(key: str) -> bytes:
+    """Return the store's key for a limiter's key, which is hashed if it is too long."""
     name = key.encode(errors="surrogatepass")
     if len(name) > MAX_KEY_BYTES:
         name = b"\xff" + hashlib.sha256(name).hexdigest().encode()  # no text begins with that byte
     return _PREFIX + name
 
 
-def _check(uri: str | None, store: object, kind: type, module: str) -> None:
+def _check_arguments(uri: str | None, store: object, store_class: type, *, module: str) -> None:
     if uri and uri.partition("://")[2]:
         raise SettingsError("the storage URI must end with '://'; pass the store as an option")
-    if not isinstance(store, kind):
+    if not isinstance(store, store_class):
         raise TypeError(f"the option 'store' must be a store from {module}, got {store!r:.80}")
