@@ -27,6 +27,7 @@ SHARED = {
         "store.model.tickets",
         "store.task_record",
     },
+    "transactions.py": {"store.task_record"},
     "options.py": {"jobs.tasks"},
     "results.py": {"jobs.tasks.records", "store.task_record"},
     "records.py": {

@@ -365,9 +365,9 @@ def test_rerun_keeps_the_id_restores_the_attempts_and_does_not_expire(app):
 
 
 def test_concurrent_reruns_enqueue_once(app, monkeypatch):
-    def write_together(*arguments):
+    def write_together(*arguments, **options):
         barrier.wait(PATIENCE)
-        return write(*arguments)
+        return write(*arguments, **options)
 
     kind = type(backend(app)._records())
     result, write, barrier = failing(app, 1), kind.add_if, threading.Barrier(4)

@@ -6,7 +6,6 @@ worker. No message quotes ``LOCATION``, which may hold a password.
 
 from __future__ import annotations
 
-import contextlib
 import math
 import re
 from collections.abc import Mapping
@@ -33,50 +32,79 @@ class CacheSettings:
     If the cache is unusable, ``name`` is None and the first problem says why.
     """
 
-    def __init__(self, location: Any, params: Mapping[str, Any]) -> None:
+    def __init__(self, location: object, params: Mapping[str, Any]) -> None:
         options: dict[str, Any] = DEFAULT_OPTIONS | params.get("OPTIONS", {})
-        self.problems: list[Any] = []
-        self.store, self.name = options["STORE"], self._name(location)
-        if unknown := sorted(options.keys() - DEFAULT_OPTIONS.keys()):
-            text = f"unknown cache OPTIONS {unknown}; the options are {list(DEFAULT_OPTIONS)}"
-            self.problems.insert(0, checks.Error(text, id="clusterconsensus.E003"))
-            self.name = None
-        for key in sorted(params.keys() - {*_KEYS, *_OLD_KEYS}):
-            self._warn(2, f"{key!r} is ignored; limits belong in OPTIONS, and the keys are {_KEYS}")
+        self.problems: list[checks.CheckMessage] = []
+        self.store: str | None = options["STORE"]
+        self.name = self._read_name(location)
+        self._check_keys(params, options)
+
         given = options | {"TIMEOUT": params.get("TIMEOUT", _DEFAULTS["TIMEOUT"])}
-        given |= {key.upper(): params[key] for key in _OLD_KEYS if key in params}
-        self.timeout = self._number("TIMEOUT", given["TIMEOUT"])
-        if given["CULL_FREQUENCY"] in (0, "0"):  # Django's way to say "all entries"
-            given["CULL_FREQUENCY"] = 1
+        for key in _OLD_KEYS:
+            if key in params:
+                given[key.upper()] = params[key]
+        self.timeout = self._read_number("TIMEOUT", given["TIMEOUT"])
         self.limits = {
-            argument: int(min(self._number(key, given[key]) or _UNLIMITED, _UNLIMITED))
-            for key, argument in _LIMITS.items()
+            argument: self._read_limit(key, given[key]) for key, argument in _LIMITS.items()
         }
 
-    def _name(self, location: Any) -> str | bytes | None:
+    def _read_name(self, location: object) -> str | bytes | None:
+        """Return ``LOCATION`` as the name of the cache, or None if it is invalid."""
         if not isinstance(location, str | bytes):
             text = f"LOCATION must be a name such as 'sessions', got a {type(location).__name__}"
             self.problems.append(checks.Error(text, id="clusterconsensus.E001"))
             return None
         if _SERVER.search(str(location)):
             self._warn(
-                1,
+                "W001",
                 "LOCATION is a server's address, but only names this cache, so backups contain any "
                 "password in it; a name such as 'sessions' avoids that, and starts an empty cache",
             )
         return location
 
-    def _number(self, key: str, value: Any) -> Any:
-        """Return a setting as a number, or None for no limit."""
-        least, kind = (1, "at least 1") if key in _LIMITS else (-math.inf, "seconds")
-        with contextlib.suppress(TypeError, ValueError, OverflowError):
-            if value is None or (number := float(value)) == math.inf:
-                return None
-            if number >= least and not isinstance(value, bool):
-                return int(number) if number == int(number) else number
-        text = f"{key} must be None or a number of {kind}, got {value!r:.80}"
-        self._warn(3, f"{text}; the default of {_DEFAULTS[key]} applies")
-        return _DEFAULTS[key]
+    def _check_keys(self, params: Mapping[str, object], options: Mapping[str, object]) -> None:
+        """Report unknown keys. One in ``OPTIONS`` makes the cache unusable."""
+        unknown = sorted(options.keys() - DEFAULT_OPTIONS.keys())
+        if unknown:
+            text = f"unknown cache OPTIONS {unknown}; the options are {list(DEFAULT_OPTIONS)}"
+            self.problems.insert(0, checks.Error(text, id="clusterconsensus.E003"))
+            self.name = None
+        for key in sorted(params.keys() - {*_KEYS, *_OLD_KEYS}):
+            text = f"{key!r} is ignored; limits belong in OPTIONS, and the keys are {_KEYS}"
+            self._warn("W002", text)
 
-    def _warn(self, number: int, text: str) -> None:
-        self.problems.append(checks.Warning(text, id=f"clusterconsensus.W{number:03}"))
+    def _read_limit(self, key: str, value: object) -> int:
+        """Return an option as an argument of ``store.cache``."""
+        if key == "CULL_FREQUENCY" and value in (0, "0"):  # Django's way to say "all entries"
+            return 1
+        limit = self._read_number(key, value)
+        return _UNLIMITED if limit is None else int(min(limit, _UNLIMITED))
+
+    def _read_number(self, key: str, value: object) -> float | None:
+        """Return a setting as a number, or None for no limit. An invalid one gets its default."""
+        is_limit = key in _LIMITS
+        try:
+            return _parse_number(value, minimum=1 if is_limit else -math.inf)
+        except (TypeError, ValueError, OverflowError):
+            expected = "at least 1" if is_limit else "seconds"
+            self._warn(
+                "W003",
+                f"{key} must be None or a number of {expected}, got {value!r:.80}; "
+                f"the default of {_DEFAULTS[key]} applies",
+            )
+            return _DEFAULTS[key]
+
+    def _warn(self, code: str, text: str) -> None:
+        self.problems.append(checks.Warning(text, id=f"clusterconsensus.{code}"))
+
+
+def _parse_number(value: Any, *, minimum: float) -> float | None:
+    """Convert a number or its text, to an ``int`` if possible. None and infinity give None."""
+    if value is None:
+        return None
+    number = float(value)
+    if number == math.inf:
+        return None
+    if isinstance(value, bool) or not math.isfinite(number) or number < minimum:
+        raise ValueError(value)
+    return int(number) if number.is_integer() else number

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 from django.conf import settings
 from django.core import checks
@@ -17,37 +16,72 @@ _ENGINE = "clusterconsensus.django.sessions"
 _DJANGOS_ENGINE = "django.contrib.sessions.backends.cache"
 
 
-def check_caches(**kwargs: object) -> list[Any]:
+def check_caches(**kwargs: object) -> list[checks.CheckMessage]:
     """Return the problems of each alias that uses the store, and of the sessions."""
-    found: list[Any] = []
-    first: dict[object, tuple[str, CacheSettings]] = {}
-    places: dict[str, object] = {}
+    by_alias: dict[str, CacheSettings] = {}
     for alias in caches:
-        if isinstance(own := getattr(caches[alias], "settings", None), CacheSettings):
-            label, places[alias] = f"CACHES[{alias!r}]", (str(own.store), own.name)
-            found += [type(each)(each.msg, obj=label, id=each.id) for each in own.problems]
-            other, theirs = first.setdefault(places[alias], (label, own))
-            if theirs.limits != own.limits and own.name is not None:
-                text = f"it shares its LOCATION with {other}, whose different OPTIONS also apply"
-                found.append(checks.Warning(text, obj=label, id="clusterconsensus.W004"))
-            try:
-                check_store(own.store)
-            except ImproperlyConfigured as error:
-                found.append(checks.Warning(str(error), obj=label, id="clusterconsensus.W006"))
-    return found + [checks.Warning(text, id=id) for id, text in _session_problems(places)]
+        cache = getattr(caches[alias], "settings", None)
+        if isinstance(cache, CacheSettings):
+            by_alias[alias] = cache
+    problems: list[checks.CheckMessage] = []
+    for alias in by_alias:
+        problems += _cache_problems(alias, by_alias)
+    problems += _session_problems(by_alias)
+    return problems
 
 
-def _session_problems(places: dict[str, object]) -> Iterator[tuple[str, str]]:
-    engine, alias = settings.SESSION_ENGINE, settings.SESSION_CACHE_ALIAS
+def _cache_problems(
+    alias: str, by_alias: dict[str, CacheSettings]
+) -> Iterator[checks.CheckMessage]:
+    """Yield the problems of one entry of ``CACHES``, labelled with its alias."""
+    cache = by_alias[alias]
+    label = f"CACHES[{alias!r}]"
+    for problem in cache.problems:
+        message_class = type(problem)
+        yield message_class(problem.msg, obj=label, id=problem.id)
+
+    first = _aliases_of(cache, by_alias)[0]
+    if cache.name is not None and by_alias[first].limits != cache.limits:
+        text = f"it shares its LOCATION with CACHES[{first!r}], whose different OPTIONS also apply"
+        yield checks.Warning(text, obj=label, id="clusterconsensus.W004")
+
+    try:
+        check_store(cache.store)
+    except ImproperlyConfigured as error:
+        yield checks.Warning(str(error), obj=label, id="clusterconsensus.W006")
+
+
+def _session_problems(by_alias: dict[str, CacheSettings]) -> Iterator[checks.CheckMessage]:
+    """Yield a warning for each setting through which users can lose their sessions."""
+    engine = settings.SESSION_ENGINE
+    alias = settings.SESSION_CACHE_ALIAS
     if engine == _ENGINE and alias not in settings.CACHES:
-        yield "clusterconsensus.W007", f"SESSION_CACHE_ALIAS {alias!r} is not in CACHES"
-    if engine not in (_ENGINE, _DJANGOS_ENGINE) or alias not in places:
+        text = f"SESSION_CACHE_ALIAS {alias!r} is not in CACHES"
+        yield checks.Warning(text, id="clusterconsensus.W007")
+
+    are_in_store = engine in (_ENGINE, _DJANGOS_ENGINE) and alias in by_alias
+    if not are_in_store:
         return
     if engine == _DJANGOS_ENGINE:
-        yield "clusterconsensus.W008", f"SESSION_ENGINE logs users out in outages; use {_ENGINE!r}"
-    if alias == "default" or list(places.values()).count(places[alias]) > 1:
-        text = "clear() or a flood of other keys ends sessions; give SESSION_CACHE_ALIAS"
-        yield "clusterconsensus.W009", f"{text} a cache other than 'default', with its own LOCATION"
+        text = f"SESSION_ENGINE logs users out in outages; use {_ENGINE!r}"
+        yield checks.Warning(text, id="clusterconsensus.W008")
+
+    is_shared = alias == "default" or len(_aliases_of(by_alias[alias], by_alias)) > 1
+    if is_shared:
+        yield checks.Warning(
+            "clear() or a flood of other keys ends sessions; give SESSION_CACHE_ALIAS "
+            "a cache other than 'default', with its own LOCATION",
+            id="clusterconsensus.W009",
+        )
+
+
+def _aliases_of(cache: CacheSettings, by_alias: dict[str, CacheSettings]) -> list[str]:
+    """Return all aliases that have the store and the ``LOCATION`` of a cache."""
+    return [
+        alias
+        for alias, other in by_alias.items()
+        if str(other.store) == str(cache.store) and other.name == cache.name
+    ]
 
 
 checks.register(check_caches, checks.Tags.caches)

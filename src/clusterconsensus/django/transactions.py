@@ -8,14 +8,18 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper as Connection
+
+from clusterconsensus.store.task_record import Record
 
 logger = logging.getLogger("clusterconsensus.django")
 
-_registered: WeakKeyDictionary[Any, WeakValueDictionary[object, _Callback]] = WeakKeyDictionary()
+_registered: WeakKeyDictionary[Connection, WeakValueDictionary[str, _Callback]] = (
+    WeakKeyDictionary()
+)
 """The callbacks of each connection that Django has not dropped. Its own list is hidden while it
 runs them. A callback is in no reference cycle, so a rollback removes it from here at once."""
 
@@ -25,50 +29,67 @@ class _Callback:
     """The commit of one database. The callback of the last one in ``waiting`` runs the action."""
 
     alias: str
-    tasks: list[Any]
+    tasks: list[Record]
     action: Callable[[], None]
-    connection: Any
-    waiting: set[Any]
+    connection: Connection
+    waiting: set[Connection]
+    """The connections that have not committed. All callbacks of one action share this set."""
 
     def __call__(self) -> None:
-        if self.connection in self.waiting:  # a test can run a callback twice
-            self.waiting.remove(self.connection)
-            try:
-                if not self.waiting:
-                    self.action()
-            except BaseException:  # Django then skips the remaining callbacks
-                # The traceback keeps them alive, so a later error would log them again.
-                for each in (_registered.pop(self.connection, None) or {}).values():
-                    if self.connection in each.waiting:
-                        log_loss(each.tasks, "an earlier task of its transaction raised an error")
-                raise
+        """Note the commit of this connection, and run the action if it was the last one."""
+        if self.connection not in self.waiting:  # a test can run a callback twice
+            return
+        self.waiting.remove(self.connection)
+        if self.waiting:
+            return
+        try:
+            self.action()
+        except BaseException:
+            _log_skipped_callbacks(self.connection)
+            raise
 
 
-def log_loss(tasks: list[Any], reason: str) -> None:
+def _log_skipped_callbacks(connection: Connection) -> None:
+    """Log the tasks of the callbacks that Django skips after one has raised an error."""
+    # The traceback keeps them alive, so they are removed, or a later error would log them again.
+    callbacks = _registered.pop(connection, None)
+    if callbacks is None:
+        return
+    for callback in callbacks.values():
+        if connection in callback.waiting:
+            log_loss(callback.tasks, "an earlier task of its transaction raised an error")
+
+
+def log_loss(tasks: list[Record], reason: str) -> None:
     """Log the id and the path of each task whose transaction has committed without it."""
     for task in tasks:
         text = "failed to enqueue task %s (%r) after the commit: %s"
         logger.error(text, task.id, task.path, reason)
 
 
-def after_commit(alias: str, tasks: list[Any], action: Callable[[], None]) -> None:
+def after_commit(alias: str, tasks: list[Record], action: Callable[[], None]) -> None:
     """Run the action that adds tasks after the commits, or now if there is no transaction."""
-    waiting: set[Any] = set()
+    waiting: set[Connection] = set()
     for connection in connections.all(initialized_only=True):
         # Without autocommit, the end of the block is no commit and runs no callbacks.
         if connection.in_atomic_block and connection.commit_on_exit:
             waiting.add(connection)
             callback = _Callback(alias, tasks, action, connection, waiting)
-            _registered.setdefault(connection, WeakValueDictionary())[tasks[0].id] = callback
+            callbacks = _registered.setdefault(connection, WeakValueDictionary())
+            callbacks[tasks[0].id] = callback
             connection.on_commit(callback)
     if not waiting:
         action()
 
 
-def pending(alias: str, id: str) -> Any:
+def pending(alias: str, id: str) -> Record | None:
     """Return a backend's task that waits for a transaction of this thread, or None."""
-    waiting = (each.tasks for each in _callbacks() if each.alias == alias and each.waiting)
-    return next((task for tasks in waiting for task in tasks if task.id == id), None)
+    for callback in _callbacks():
+        if callback.alias == alias and callback.waiting:
+            for task in callback.tasks:
+                if task.id == id:
+                    return task
+    return None
 
 
 def run_pending() -> None:
@@ -78,5 +99,8 @@ def run_pending() -> None:
 
 
 def _callbacks() -> Iterator[_Callback]:
+    """Yield this module's callbacks in the open transactions of this thread."""
     for connection in connections.all(initialized_only=True):
-        yield from (each for _, each, _ in connection.run_on_commit if type(each) is _Callback)
+        for _savepoints, callback, _is_robust in connection.run_on_commit:
+            if type(callback) is _Callback:
+                yield callback

@@ -10,6 +10,7 @@ from clusterconsensus.django.tasks import TaskBackend, framework
 def backend_of(alias: str) -> TaskBackend:
     """Return a backend, or raise ``CommandError``."""
     backends = framework.package.task_backends
-    if alias not in backends or not isinstance(backend := backends[alias], TaskBackend):
+    backend = backends[alias] if alias in backends else None  # noqa: SIM401 - it has no ``get``
+    if not isinstance(backend, TaskBackend):
         raise CommandError(f"TASKS[{alias!r}] must use clusterconsensus.django.tasks.TaskBackend")
     return backend

@@ -20,8 +20,9 @@ except ModuleNotFoundError as error:
 base = import_module(f"{_name}.base")
 signals = import_module(f"{_name}.signals")
 exceptions = import_module(f"{_name}.exceptions")
-normalize_json = import_module(
-    f"{_name}.utils" if _is_backport else "django.utils.json"
-).normalize_json
+_json_module = f"{_name}.utils" if _is_backport else "django.utils.json"
+normalize_json = import_module(_json_module).normalize_json
+Task: Any = base.Task
+TaskResult: Any = base.TaskResult
 BaseTaskBackend: Any = import_module(f"{_name}.backends.base").BaseTaskBackend
 InvalidTask: Any = exceptions.InvalidTaskError if _is_backport else exceptions.InvalidTask

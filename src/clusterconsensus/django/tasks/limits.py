@@ -9,6 +9,7 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
 from clusterconsensus.django.tasks import results
+from clusterconsensus.django.tasks.framework import BaseTaskBackend
 from clusterconsensus.django.tasks.options import Limits, options_of, task_limits
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.jobs.orphaned_claims import OnTimeout
@@ -21,13 +22,13 @@ from clusterconsensus.store.model.tickets import Ticket
 class TaskLimits:
     """The limits of all tasks of a backend."""
 
-    def __init__(self, backend: Any) -> None:
+    def __init__(self, backend: BaseTaskBackend) -> None:
         self._alias = backend.alias
         self.common: Limits = options_of(backend)
         self.by_path = task_limits(backend)
-        every = [self.common, *self.by_path.values()]
-        self.max_attempts = max(each.max_attempts for each in every)
-        self.stops = any(each.stops for each in every)
+        all_limits = [self.common, *self.by_path.values()]
+        self.max_attempts = max(each.max_attempts for each in all_limits)
+        self.stops = any(each.stops for each in all_limits)
 
     def of(self, ticket: Ticket) -> Limits:
         """Return the limits of a task."""
@@ -35,42 +36,58 @@ class TaskLimits:
 
     def apply(self, jobs: Jobs[Any], on_timeout: OnTimeout) -> None:
         """Make jobs enforce the limits. ``on_timeout`` fails a task whose process has died."""
-        if self.common.time_limit or self.by_path or RunningJob.observer is not None:
+        has_limits = self.common.time_limit or self.by_path
+        is_supervised = RunningJob.observer is not None  # a parent process can report a crash
+        if has_limits or is_supervised:
             OwnLimits(self.stops, self._release_after, on_timeout).install(jobs)
 
     def _release_after(self, entry: Entry[Ticket]) -> float | None:
+        """Return the seconds after which a running task loses its claim, or None for never."""
         return self.of(entry.value).release_after()
 
-    def check(self) -> list[Any]:
+    def check(self) -> list[checks.CheckMessage]:
         """Return warnings about unsafe limits. An unknown task raises ``ImproperlyConfigured``."""
         for path in self.by_path:
-            try:
-                if (name := results.import_task(path).module_path) != path:
-                    raise ImportError(f"the task's own path is {name!r}")
-            except Exception as error:  # an import can raise anything
-                raise ImproperlyConfigured(
-                    f"invalid task {path!r:.200} in the PER_TASK of TASKS[{self._alias!r}]: {error}"
-                ) from error
-        hint = "Also run the worker with --processes, which ends such a task and no other."
-        if any(map(_finishes_killed_queries, settings.DATABASES.values())):
-            hint += (
-                ' Add "options": "-c client_connection_check_interval=1s" to the OPTIONS of the '
-                "PostgreSQL database, or a killed task's query keeps its locks."
-            )
-        return [
-            checks.Warning(
-                f"{name} can be retried while an attempt is still running beyond TIME_LIMIT; "
-                "set STOP_AT_LIMIT to True",
-                hint=hint,
-                obj=f"TASKS[{self._alias!r}]",
-                id="clusterconsensus.W010",
-            )
-            for name, own in {"a task": self.common, **self.by_path}.items()
-            if own.time_limit and own.max_attempts > 1 and not own.stop_at_limit
-        ]
+            self._check_path(path)
+        warnings = []
+        for name, limits in {"a task": self.common, **self.by_path}.items():
+            can_outlive_limit = limits.time_limit and not limits.stop_at_limit
+            if can_outlive_limit and limits.max_attempts > 1:
+                warning = checks.Warning(
+                    f"{name} can be retried while an attempt is still running beyond TIME_LIMIT; "
+                    "set STOP_AT_LIMIT to True",
+                    hint=_hint_for_stopping(),
+                    obj=f"TASKS[{self._alias!r}]",
+                    id="clusterconsensus.W010",
+                )
+                warnings.append(warning)
+        return warnings
+
+    def _check_path(self, path: str) -> None:
+        """Raise ``ImproperlyConfigured`` unless a task is defined at a path of ``PER_TASK``."""
+        try:
+            own_path = results.import_task(path).module_path
+            if own_path != path:
+                raise ImportError(f"the task's own path is {own_path!r}")
+        except Exception as error:  # an import can raise anything
+            raise ImproperlyConfigured(
+                f"invalid task {path!r:.200} in the PER_TASK of TASKS[{self._alias!r}]: {error}"
+            ) from error
 
 
-def _finishes_killed_queries(database: dict[str, Any]) -> bool:
-    """Return whether an item of ``DATABASES`` is PostgreSQL or PostGIS, without the check."""
-    engine, options = str(database.get("ENGINE")), str(database.get("OPTIONS"))
-    return "postg" in engine and "client_connection_check_interval" not in options
+def _hint_for_stopping() -> str:
+    """Return what else a project needs to end a task at its time limit."""
+    hint = "Also run the worker with --processes, which ends such a task and no other."
+    if any(_finishes_killed_queries(database) for database in settings.DATABASES.values()):
+        hint += (
+            ' Add "options": "-c client_connection_check_interval=1s" to the OPTIONS of the '
+            "PostgreSQL database, or a killed task's query keeps its locks."
+        )
+    return hint
+
+
+def _finishes_killed_queries(database: dict[str, object]) -> bool:
+    """Return whether an item of ``DATABASES`` keeps running a query whose client has died."""
+    is_postgres = "postg" in str(database.get("ENGINE"))  # PostgreSQL or PostGIS
+    detects_dead_clients = "client_connection_check_interval" in str(database.get("OPTIONS"))
+    return is_postgres and not detects_dead_clients

@@ -7,6 +7,7 @@ from typing import Annotated, Any
 import msgspec
 from django.core.exceptions import ImproperlyConfigured
 
+from clusterconsensus.django.tasks.framework import BaseTaskBackend
 from clusterconsensus.jobs.tasks import execution
 
 Seconds = Annotated[float, msgspec.Meta(ge=1, le=10**9)]
@@ -39,22 +40,23 @@ class Options(Limits):
 NAMES = [field.encode_name for field in msgspec.structs.fields(Options)]
 
 
-def task_limits(backend: Any) -> dict[str, Limits]:
+def task_limits(backend: BaseTaskBackend) -> dict[str, Limits]:
     """Return the limits of the tasks in ``PER_TASK``, or raise ``ImproperlyConfigured``."""
     names = [field.encode_name for field in msgspec.structs.fields(Limits)]
-    common, found = {key: backend.options[key] for key in names if key in backend.options}, {}
-    for path, own in options_of(backend).per_task.items():
+    common = {key: backend.options[key] for key in names if key in backend.options}
+    by_path = {}
+    for path, overrides in options_of(backend).per_task.items():
         try:
-            found[path] = msgspec.convert(common | own, Limits)
+            by_path[path] = msgspec.convert(common | overrides, Limits)
         except msgspec.ValidationError as error:
             raise ImproperlyConfigured(
                 f"invalid item {path!r:.200} in the PER_TASK of TASKS[{backend.alias!r}]: {error}; "
                 f"a task's options are {names}"
             ) from None
-    return found
+    return by_path
 
 
-def options_of(backend: Any) -> Options:
+def options_of(backend: BaseTaskBackend) -> Options:
     """Return the options of a backend, or raise ``ImproperlyConfigured``."""
     try:
         return msgspec.convert(backend.options, Options)

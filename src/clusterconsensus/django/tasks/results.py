@@ -12,7 +12,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 from msgspec.structs import replace
 
-from clusterconsensus.django.tasks.framework import base, normalize_json
+from clusterconsensus.django.tasks.framework import Task, TaskResult, base, normalize_json
 from clusterconsensus.jobs.tasks.records import checked_json
 from clusterconsensus.store.task_record import Record
 
@@ -27,11 +27,11 @@ class TaskAbandonedError(Exception):
 
 
 def as_json(what: str, value: object) -> Any:
-    """Return a value as it is after a round trip through JSON."""
+    """Return a value as it is after a round trip through JSON. ``what`` names it in errors."""
     return json.loads(checked_json(what, normalize_json(value)))
 
 
-def new_record(task: Any, args: object, kwargs: object) -> Record:
+def new_record(task: Task, args: object, kwargs: object) -> Record:
     """Return the record of a task that is enqueued now."""
     stored_args, stored_kwargs = as_json("the task's arguments", [args, kwargs])
     return Record(
@@ -46,14 +46,15 @@ def new_record(task: Any, args: object, kwargs: object) -> Record:
     )
 
 
-def import_task(path: str) -> Any:
+def import_task(path: str) -> Task:
     """Import a task, or raise ``ImportError``."""
-    if not isinstance(task := import_string(path), base.Task):
+    task = import_string(path)
+    if not isinstance(task, Task):
         raise ImportError(f"{path!r:.200} is not a Task")
     return task
 
 
-def task_of(record: Record, alias: str) -> Any:
+def task_of(record: Record, alias: str) -> Task:
     """Import the task of a record, or raise ``ImportError``."""
     return import_task(record.path).using(
         priority=record.priority,
@@ -63,9 +64,9 @@ def task_of(record: Record, alias: str) -> Any:
     )
 
 
-def result_of(record: Record, task: Any) -> Any:
+def result_of(record: Record, task: Task) -> TaskResult:
     """Return a ``TaskResult`` that shares nothing with its record."""
-    result = base.TaskResult(
+    result = TaskResult(
         task=task,
         id=record.id,
         status=base.TaskResultStatus(record.status),

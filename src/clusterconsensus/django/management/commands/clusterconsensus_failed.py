@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.core.management.base import BaseCommand, CommandError
 
@@ -13,6 +13,14 @@ from clusterconsensus.django.tasks.execution import Execution
 from clusterconsensus.django.tasks.records import Record, Records, records_of
 from clusterconsensus.store.model.tickets import plain_id
 from clusterconsensus.util.printable import LONGEST_ERROR, printable
+
+
+class _Failure(NamedTuple):
+    """The summary of a failed task. Summaries sort by their Unix time."""
+
+    time: float
+    id: str
+    text: str
 
 
 class Command(BaseCommand):
@@ -33,18 +41,25 @@ class Command(BaseCommand):
         try:
             records = records_of(backend)
             Execution(backend, records).sweep()  # a task that has lost its entry has failed too
-            if ids := [plain_id(each) for each in options["retry"] or ()]:
-                if refused := self._rerun(records, [*dict.fromkeys(ids)]):
-                    raise CommandError(f"no failed task has the id {printable(', '.join(refused))}")
+            if options["retry"]:
+                self._rerun_named(records, options["retry"])
                 return
-            failed = sorted(_summary(each, options["verbosity"] > 1) for each in records.failed())
+            is_verbose = options["verbosity"] > 1
+            failures = sorted(_summarize(each, is_verbose=is_verbose) for each in records.failed())
             if options["retry_all"]:
-                self._rerun(records, [id for _, id, _ in failed])
+                self._rerun(records, [failure.id for failure in failures])
             else:
-                for _, _, text in failed:
-                    self.stdout.write(text)
+                for failure in failures:
+                    self.stdout.write(failure.text)
         except ConsensusError as error:
             raise CommandError(error) from error
+
+    def _rerun_named(self, records: Records, given_ids: list[str]) -> None:
+        """Enqueue the tasks of ``--retry`` again, and then report those that had not failed."""
+        distinct_ids = list(dict.fromkeys(plain_id(id) for id in given_ids))
+        refused = self._rerun(records, distinct_ids)
+        if refused:
+            raise CommandError(f"no failed task has the id {printable(', '.join(refused))}")
 
     def _rerun(self, records: Records, ids: list[str]) -> list[str]:
         """Enqueue failed tasks again, and return the other ids."""
@@ -53,13 +68,13 @@ class Command(BaseCommand):
         return refused
 
 
-def _summary(record: Record, is_verbose: bool) -> tuple[float, str, str]:
-    """Return when a task failed, its id, and a line with its last error or also its tracebacks."""
+def _summarize(record: Record, *, is_verbose: bool) -> _Failure:
+    """Describe a failed task in one line, followed by its tracebacks if ``is_verbose``."""
     time = record.finished_at or record.enqueued_at
     fields = f"{time:%Y-%m-%d %H:%M:%S%z}", record.id, record.path, record.cause()
     lines = ["  ".join(map(printable, fields))]
-    for error in record.errors if is_verbose else ():
-        lines += [
-            f"    {printable(line, LONGEST_ERROR)}" for line in error["traceback"].splitlines()
-        ]
-    return time.timestamp(), record.id, "\n".join(lines)
+    if is_verbose:
+        for error in record.errors:
+            for line in error["traceback"].splitlines():
+                lines.append(f"    {printable(line, LONGEST_ERROR)}")
+    return _Failure(time.timestamp(), record.id, "\n".join(lines))
