@@ -38,6 +38,7 @@ After that, a row that is still enabled was not sent, and another beat can claim
 0.10.0 disables it instead.
 """
 
+_MAX_SKEW = timedelta(seconds=MAX_SKEW_SECONDS)
 _DATABASE_OUTAGES = (db.OperationalError, db.InterfaceError)
 
 
@@ -60,6 +61,7 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         self._has_reached_store = False
         self._first_starts: dict[str, LastRun] = {}
         super().__init__(*args, **kwargs)
+        self._configured_names = set(self.app.conf.beat_schedule)
 
     def tick(self) -> float:
         """Send the due rows, and return the seconds to sleep. Without the database, send none."""
@@ -100,25 +102,33 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
     def send_if_due(self, entry: ModelEntry) -> float:
         """Send a row if it is due, and return the seconds to its next check."""
         self._set_start_of_first_interval(entry)
-        if not self._has_ended(entry) and not self._is_misdated(entry):
+        now = self._now()
+        needs_attention = beat_rows.has_ended(entry.model, now) or _is_misdated(entry, now)
+        if not needs_attention:
             is_due, wait_seconds = self._is_due_without_saving(entry)
             if not is_due:
                 return wait_seconds
+        return self._check_with_store(entry)
+
+    def _check_with_store(self, entry: ModelEntry) -> float:
+        """Read an entry's key and row, act on them, and return the seconds to its next check."""
         self.wait_for_broker()
         stored = self.last_runs.read_or_create(self.key_of(entry), last_run_of(entry, self._now()))
-        if stored.run.time > self._now():
-            return delay_for_future_run(entry, stored, self._now())
+        now = self._now()
+        if stored.run.time > now:
+            return delay_for_future_run(entry, stored, now)
         current = self._reload(entry, stored)
         if current is None:
             return MAX_WAIT_SECONDS
         wait_seconds = self._handle_current_row(current, stored)
-        entry.last_run_at = current.last_run_at
+        entry.last_run_at = current.last_run_at  # so that it is no longer due in memory
         return wait_seconds
 
     def _handle_current_row(self, entry: ModelEntry, stored: StoredRun) -> float:
         """End or send a row that was just read, and return the seconds to its next check."""
         was_sent_by_older_beat = stored.run.count > 0 and not stored.run.updates_row_first
-        if self._has_ended(entry) or (entry.model.one_off and was_sent_by_older_beat):
+        has_ended = beat_rows.has_ended(entry.model, self._now())
+        if has_ended or (entry.model.one_off and was_sent_by_older_beat):
             update = beat_rows.update_for_end(entry.model)
             if update.apply():
                 self._announce(update)
@@ -142,7 +152,7 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
             self._must_reload = True
             return None
         self._set_start_of_first_interval(entry)
-        if lacks_run or self._is_misdated(entry):
+        if lacks_run or _is_misdated(entry, self._now()):
             self.adopt(entry, stored.run.time, stored.run.count)
         return entry
 
@@ -156,16 +166,6 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
             entry.model.expires = expires
         return is_due, float(self.max_interval if wait_seconds is None else wait_seconds)
 
-    def _has_ended(self, entry: ModelEntry) -> bool:
-        return beat_rows.has_ended(entry.model, self._now())
-
-    def _is_misdated(self, entry: ModelEntry) -> bool:
-        """Return whether a wrong clock, rather than a user, has put the last run in the future."""
-        row = entry.model
-        skew = timedelta(seconds=MAX_SKEW_SECONDS)
-        is_ahead = in_utc(entry.last_run_at) > self._now() + skew
-        return is_ahead and row.last_run_at <= row.date_changed + skew
-
     def _set_start_of_first_interval(self, entry: ModelEntry) -> None:
         """Correct an entry without a last run, for which the base class uses ``date_changed``."""
         row = entry.model
@@ -174,7 +174,7 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         entry.last_run_at = beat_rows.time_of_edit(row)
         # Each start of a beat saves the rows of ``beat_schedule``, which must not delay them.
         is_new = row.total_run_count == 0 and not row.one_off
-        if is_new and row.name in self.app.conf.beat_schedule:
+        if is_new and row.name in self._configured_names:
             first_start = self._first_start_of(entry)
             entry.last_run_at = min(entry.last_run_at, first_start.time)
 
@@ -224,7 +224,7 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         if claim.attempted_update is not None and claim.attempted_update.was_applied():
             return claim.attempted_update
         entry = self._reload(claim.entry, claim.replaced)
-        if entry is None or self._has_ended(entry):
+        if entry is None or beat_rows.has_ended(entry.model, self._now()):
             return None
         is_due, _ = self._is_due_without_saving(entry)
         if not is_due:
@@ -239,3 +239,12 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         update.send_signal()
         if not update.row.enabled:
             self.Changes.update_changed()
+
+
+def _is_misdated(entry: ModelEntry, now: datetime) -> bool:
+    """Return whether a wrong clock has put the last run in the future.
+
+    Such a clock also dates ``date_changed`` ahead, unlike a user who postpones the last run.
+    """
+    is_ahead = in_utc(entry.last_run_at) > now + _MAX_SKEW
+    return is_ahead and entry.model.last_run_at <= entry.model.date_changed + _MAX_SKEW
