@@ -241,6 +241,12 @@ def test_class_keeps_its_constants_and_an_instance_can_override_them():
     assert (arrived(sent).detail, arrived(sent).status) == ("it was deleted", 410)
 
 
+def test_attribute_with_a_leading_underscore_reaches_a_client():
+    sent = SoldOut("x")
+    sent._supplier = "farm"
+    assert arrived(sent)._supplier == "farm"
+
+
 def short_of(annotation, left):
     body = {"__annotations__": {"left": annotation}, "left": 0, "__module__": __name__}
     error = type("Short", (Refusal,), body)()
