@@ -230,7 +230,7 @@ def test_context_holds_off_a_stop_only_while_it_is_entered_and_left(is_async):
 
     def run():
         with running.running():
-            finish(done(in_context(note, is_async, lambda: context)(None)))
+            finish(done(in_context(note, lambda: context, is_async=is_async)(None)))
 
     shields, running = [], RunningJob("job", None, 30, Mock(), Mock())
     contextvars.Context().run(run)

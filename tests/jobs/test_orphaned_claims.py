@@ -92,7 +92,7 @@ async def test_claim_that_was_lost_needs_no_change(cluster, caplog):
 def job(monkeypatch):
     """Provide the state of a process with descendants, at the time 100."""
     monkeypatch.setattr(process_job, "steady_seconds", lambda: 100)
-    job = ProcessJob(Mock(), False, Mock(), lambda: True)
+    job = ProcessJob(Mock(), runs_schedules=False, report=Mock(), has_descendants=lambda: True)
     monkeypatch.setattr(RunningJob, "observer", job)
     return job
 
@@ -110,7 +110,7 @@ def test_limit_is_withdrawn_only_if_it_ends_in_time(job, deadline, state):
     attempt.announce()
     assert not attempt.loop.overdue
     attempt.limit(None, "late")
-    assert (job.ends_at, job.stops, attempt.loop.overdue) == state
+    assert (job.ends_at, job.has_stopping_limit, attempt.loop.overdue) == state
 
 
 def test_limit_that_does_not_stop_counts_from_the_first_report(job, monkeypatch):

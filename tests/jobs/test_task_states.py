@@ -241,7 +241,7 @@ async def test_write_is_repeated_each_second_with_one_warning(
 async def test_write_is_not_repeated_after_a_lost_entry_or_a_lasting_error(cluster, error, is_held):
     steps = app(cluster)[1].internals.execution()
     with pytest.raises(error):
-        await steps._patiently(Mock(held=is_held), Mock(side_effect=[example(error)]))
+        await steps._while_held(Mock(held=is_held), Mock(side_effect=[example(error)]))
 
 
 @at_levels(9)

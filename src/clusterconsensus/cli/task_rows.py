@@ -83,8 +83,8 @@ async def _readable_queues(store: StoreClient, prefix: bytes) -> list[bytes]:
 async def list_tasks(store: StoreClient, page: TaskPage, queues: list[bytes]) -> Listing[TaskRow]:
     """Read a page of the tasks in some queues."""
     found = await page.read(store, queues)
-    rows = [_row(name, record) for name, record, _ in found]
-    cursor = found[-1][2] if len(found) == page.limit else ""
+    rows = [_row(each.queue, each.record) for each in found]
+    cursor = found[-1].cursor if len(found) == page.limit else ""
     return Listing(rows=rows, next=cursor, time=time.time(), usage={})
 
 

@@ -15,7 +15,8 @@ from clusterconsensus.sync.base_store import BaseStore
 
 def latest_tick(store: BaseStore[Any], name: str) -> tuple[float, int]:
     """Return the time and the token of the latest tick that was claimed; zeros if none was."""
-    if (found := store.entry(SCHEDULES + name.encode())) is None:
+    found = store.entry(SCHEDULES + name.encode())
+    if found is None:
         return 0.0, 0
     record = parse_record(found)
     return record.tick, record.token
@@ -24,7 +25,7 @@ def latest_tick(store: BaseStore[Any], name: str) -> tuple[float, int]:
 def report_outcome(
     store: BaseStore[Any], name: str, token: int, outcome: Literal["enqueued", "done", "failed"]
 ) -> None:
-    """Record the state of the work of the tick that has a token.
+    """Set the outcome that a schedule shows, unless a tick has followed the one with ``token``.
 
     A failure also counts after later ticks, because work that is retried can outlast its period.
     """

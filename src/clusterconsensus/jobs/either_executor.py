@@ -15,9 +15,10 @@ class EitherExecutor(Executor):
     def __init__(
         self, in_loop: Executor, in_thread: Executor, is_async: Callable[[Any], bool]
     ) -> None:
-        super().__init__(in_loop.job, None)
+        super().__init__(in_loop.job, time_limit=None)
         self.limit_of = in_thread.limit_of
-        self._in_loop, self._in_thread = in_loop, in_thread
+        self._in_loop = in_loop
+        self._in_thread = in_thread
         self._is_async = is_async
 
     @property

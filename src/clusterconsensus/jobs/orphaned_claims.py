@@ -53,50 +53,69 @@ class JobReport(msgspec.Struct):
 
 def report_of(running_job: RunningJob) -> JobReport:
     """Describe a running job."""
-    report, work = JobReport(running_job.title, running_job.reason), running_job.work
+    report = JobReport(running_job.title, running_job.reason)
+    work = running_job.work
     if not isinstance(work, Entry):
         return replace(report, tick=unfinished(work))
-    tries = charged_tries(work)
     return replace(
-        report, failure=failure_of(work), id=running_job.id, token=work.token, tries=tries
+        report,
+        tries=charged_tries(work),
+        failure=failure_of(work),
+        id=running_job.id,
+        token=work.token,
     )
 
 
 async def settle(store: KeyStore, report: JobReport, on_timeout: OnTimeout | None) -> None:
     """End a claim of the previous process. If that fails, the claim expires as after a crash."""
-    change, error = report.failure, TimeoutError(f"{report.reason}, or blocked its worker too long")
-    if (tick := report.tick) is not None and not report.is_alone:
+    tick = report.tick
+    if tick is not None and not report.is_alone:
         # A suspect is repeated only once, because it may be the culprit.
-        tick.is_pending = not (report.has_failed or (report.is_suspect and tick.is_repeat))
+        is_repeated_suspect = report.is_suspect and tick.is_repeat
+        tick.is_pending = not (report.has_failed or is_repeated_suspect)
         if tick.is_pending:
             store.internals.singleton(UnfinishedTicks)[tick.key] = tick
     try:
         if report.is_alone:
-            return await _fail_process_job(store, report, on_timeout)
-        if report.has_failed:
-            logger.error("%s failed in the previous process: %s", report.title, error)
-            if await _ends_task(on_timeout, report, error):
-                return None
-            if isinstance(change, Reject):
-                change = replace(change, error=f"TimeoutError: {error}")
-        elif report.is_suspect:
-            return None  # it counts as a death
-        elif change is not None:
-            change = Settle(change.queue, change.name, change.lease, Verdict.UNSEEN)
-        if change is not None:
-            await store.internals.atomic(change, Applied, SETTLE_SECONDS)
+            await _fail_process_job(store, report, on_timeout)
+        elif report.has_failed:
+            await _fail_thread_job(store, report, on_timeout)
+        elif not report.is_suspect:  # a suspect's claim expires, which counts as a death
+            await _release_entry(store, report, Verdict.UNSEEN)
     except Exception as failure:  # the new jobs must start in any case
         logger.warning("failed to settle %s of the previous process: %s", report.title, failure)
 
 
 async def acknowledge(store: KeyStore, report: JobReport) -> None:
     """Remove the entry of a claim, if it is still held."""
-    if (held := report.failure) is not None:
-        done = Settle(held.queue, held.name, held.lease, Verdict.DONE)
-        await store.internals.atomic(done, Applied, SETTLE_SECONDS)
+    await _release_entry(store, report, Verdict.DONE)
 
 
-async def _ends_task(on_timeout: OnTimeout | None, report: JobReport, error: Exception) -> bool:
+async def _release_entry(store: KeyStore, report: JobReport, verdict: Verdict) -> None:
+    """End the claim of a job's entry with a verdict, if the job still held one."""
+    claim = report.failure  # that change names the entry and its lease
+    if claim is not None:
+        change = Settle(claim.queue, claim.name, claim.lease, verdict)
+        await store.internals.atomic(change, Applied, SETTLE_SECONDS)
+
+
+async def _fail_thread_job(
+    store: KeyStore, report: JobReport, on_timeout: OnTimeout | None
+) -> None:
+    """Count a failed try for the job for which a worker with threads was replaced."""
+    error = TimeoutError(f"{report.reason}, or blocked its worker too long")
+    logger.error("%s failed in the previous process: %s", report.title, error)
+    if await _fail_task(on_timeout, report, error):
+        return
+    change = report.failure
+    if isinstance(change, Reject):
+        change = replace(change, error=f"TimeoutError: {error}")
+    if change is not None:
+        await store.internals.atomic(change, Applied, SETTLE_SECONDS)
+
+
+async def _fail_task(on_timeout: OnTimeout | None, report: JobReport, error: Exception) -> bool:
+    """Save the failure if the job is a task, and return whether that has removed its entry."""
     if on_timeout is None or not report.id:
         return False
     return await asyncio.to_thread(on_timeout, report, error)
@@ -105,16 +124,18 @@ async def _ends_task(on_timeout: OnTimeout | None, report: JobReport, error: Exc
 async def _fail_process_job(
     store: KeyStore, report: JobReport, on_timeout: OnTimeout | None
 ) -> None:
+    """Fail the tick or the try of a job whose own process has crashed, or was killed."""
     cause = ChildProcessError(report.crash) if report.crash else TimeoutError(report.reason)
-    change, error = report.failure, describe(cause)
+    change = report.failure
+    error = describe(cause)
     if not report.is_logged:
         logger.error("%s failed: %s", report.title, error)
-    if await _ends_task(on_timeout, report, cause):
+    if await _fail_task(on_timeout, report, cause):
         return
     if report.tick is not None:
         with contextlib.suppress(LeaseNotFoundError):
             await store.change(RevokeLease(report.tick.lease), timeout=SETTLE_SECONDS)
-    elif isinstance(change, Reject):
+    elif isinstance(change, Reject):  # it was the last try
         change = replace(change, error=error)
         if (await store.internals.atomic(change, Applied, SETTLE_SECONDS)).succeeded:
             log_dead_letter(f"queue {change.queue.decode()!r:.200}", change.name, error)

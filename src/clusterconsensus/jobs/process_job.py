@@ -48,6 +48,7 @@ class ProcessJob:
     def __init__(
         self,
         permit: Permit,
+        *,
         runs_schedules: bool,
         report: Callable[[], None],
         has_descendants: Callable[[], bool],
@@ -59,13 +60,14 @@ class ProcessJob:
         self.running_job: RunningJob | None = None
         self.ends_at = math.inf
         """When the parent must kill the process, in ``steady_seconds``."""
-        self.stops = False
+        self.has_stopping_limit = False
         """Whether the job is within a limit that stops it."""
         self.final_report: JobReport | None = None
         """The claim that the exiting process leaves to another."""
         self.release_after: float | None = None
         """The job's time limit if that does not stop it. The grace period follows it."""
-        self._report, self._has_descendants = report, has_descendants
+        self._report = report
+        self._has_descendants = has_descendants
 
     def begin(self, label: str, release_after: float | None) -> None:
         """Count the start of a job of a queue or schedule."""
@@ -75,24 +77,23 @@ class ProcessJob:
         self.permit.note_turn(label)
 
     def on_change(self, running_job: RunningJob) -> None:
-        """Report the start of the job, and the start and the timely end of its limit."""
+        """Tell the parent when to kill this process, after a job or its limit has changed."""
         if self.final_report is not None:
             return
-        if (
-            self.stops
-            and running_job.deadline is None
-            and steady_seconds() >= self.ends_at - END_SECONDS
-        ):
-            running_job.loop.overdue = (
-                running_job.reason
-            )  # a limit in the event loop does not note that
+        has_left_limit = self.has_stopping_limit and running_job.deadline is None
+        if has_left_limit and steady_seconds() >= self.ends_at - END_SECONDS:
+            # It has left it too late. A limit in the event loop does not note that itself.
+            running_job.loop.overdue = running_job.reason
         if not running_job.is_running or running_job.loop.overdue:
             return
-        is_new, self.running_job = running_job is not self.running_job, running_job
+        is_new = running_job is not self.running_job
+        self.running_job = running_job
         if running_job.deadline is not None:
-            self.ends_at, self.stops = running_job.deadline + END_SECONDS, True
-        elif self.stops:
-            self.ends_at, self.stops = math.inf, False
+            self.ends_at = running_job.deadline + END_SECONDS
+            self.has_stopping_limit = True
+        elif self.has_stopping_limit:  # it has left its limit in time
+            self.ends_at = math.inf
+            self.has_stopping_limit = False
         elif is_new and self.release_after is not None:
             running_job.reason = limit_reason(self.release_after)
             self.ends_at = steady_seconds() + self.release_after + running_job.loop.grace
@@ -103,7 +104,9 @@ class ProcessJob:
 
         Any other process stays, so that it can refund the try after an outage.
         """
-        if not (lease.was_lost and self.stops and (running_job := self.running_job)):
+        running_job = self.running_job
+        is_stopped = lease.was_lost and self.has_stopping_limit
+        if running_job is None or not is_stopped:
             return
         if running_job.may_be_retried and self._has_descendants():
             logger.warning("%s has lost its entry; %s", running_job.title, self.remedy)
@@ -115,16 +118,19 @@ class ProcessJob:
     def withdraw(self) -> None:
         """Report that there is no job, unless it is left to another process."""
         if self.running_job is not None and self.final_report is None:
-            self.running_job, self.ends_at, self.stops = None, math.inf, False
+            self.running_job = None
+            self.ends_at = math.inf
+            self.has_stopping_limit = False
             self._report()
 
     def leave(self, running_job: RunningJob, lease: Acquisition) -> None:
         """Make the process exit after its stopped job, without releasing the claim."""
-        running_job.loop.overdue, running_job.loop.is_stopping = running_job.reason, True
+        running_job.loop.overdue = running_job.reason
+        running_job.loop.is_stopping = True
         self.final_report = replace(report_of(running_job), is_logged=True)
         self.ends_at = min(self.ends_at, steady_seconds() + lease.ttl * EXIT_SHARE)
         self._report()
-        lease.undo = None
+        lease.undo = None  # the lease's end must not release the claim
         if running_job.may_be_retried:  # a tick still records its outcome
             lease.end_soon()
 
@@ -142,8 +148,10 @@ class ProcessExecutor(Executor):
         label: str,
         release_after: Callable[[Any], float | None],
     ) -> None:
-        super().__init__(inner.job, None)
-        self._inner, self._job, self._release_after = inner, job, release_after
+        super().__init__(inner.job, time_limit=None)
+        self._inner = inner
+        self._job = job
+        self._release_after = release_after
         self._label = label
 
     @property
@@ -151,6 +159,7 @@ class ProcessExecutor(Executor):
         return self._inner.is_running
 
     async def until_ready(self) -> None:
+        """Wait for the thread of the previous job, if that has outlived its entry or tick."""
         if self.is_running:
             if self._job.running_job is not None:
                 text = "%s is still running, so its process takes no other job"
@@ -161,21 +170,26 @@ class ProcessExecutor(Executor):
         await self._inner.until_ready()
 
     async def perform(self, argument: Any, lease: Any) -> None:
-        inner, job, began = self._inner, self._job, steady_seconds()
-        job.begin(self._label, self._release_after(argument))
-        lease.on_stop(lambda: job.on_lease_end(lease))
+        """Run one job. If its time limit has stopped it, make the process exit."""
+        process = self._job
+        started_at = steady_seconds()
+        process.begin(self._label, self._release_after(argument))
+        lease.on_stop(lambda: process.on_lease_end(lease))
         has_expired = False
         try:
-            await inner.perform(argument, lease)
-        except Exception:  # the executor itself cancels a job in the store's event loop
-            elapsed = steady_seconds() - began + TIMER_SECONDS
-            has_expired = inner.keeps_lease and elapsed > (inner.time_limit or math.inf)
+            await self._inner.perform(argument, lease)
+        except Exception:
+            # The inner executor cancels an async job itself, and does not mark it as overdue.
+            stops_at_limit = self._inner.keeps_lease
+            elapsed = steady_seconds() - started_at + TIMER_SECONDS
+            has_expired = stops_at_limit and elapsed > (self._inner.time_limit or math.inf)
             raise
         finally:
-            if job.running_job is not None and (has_expired or job.running_job.loop.overdue):
-                job.leave(job.running_job, lease)
+            running_job = process.running_job
+            if running_job is not None and (has_expired or running_job.loop.overdue):
+                process.leave(running_job, lease)
             elif not self.is_running:
-                job.withdraw()
+                process.withdraw()
 
     def close(self) -> None:
         self._inner.close()

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Protocol
 
 from clusterconsensus.store.recipes.queue import Entry
+from clusterconsensus.store.recipes.tick_claimer import Tick
 from clusterconsensus.store.running.loops import JobLoop
 
 logger = logging.getLogger("clusterconsensus.jobs")
@@ -37,8 +38,7 @@ class RunningJob:
     observer: ClassVar[Observer | None] = None
 
     title: str
-    work: Any
-    """The entry or tick."""
+    work: Entry[Any] | Tick
     ttl: float
     loop: JobLoop
     replace_loop: Callable[[], object]
@@ -49,6 +49,7 @@ class RunningJob:
     deadline: float | None = None
     """When the job is stopped, in ``steady_seconds``."""
     reason: str = ""
+    """The text of the error if the job exceeds its time limit."""
     is_running: bool = True
     is_shielded: bool = False
     """Whether a stop must wait, because the context of ``Jobs`` is being entered or left."""
@@ -62,7 +63,7 @@ class RunningJob:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[RunningJob]:
-        """Enclose the job, in its own context."""
+        """Make this the current job of the context, and announce its start and its end."""
         current_job.set(self)
         self.announce()
         try:
@@ -73,7 +74,9 @@ class RunningJob:
 
     def limit(self, deadline: float | None, reason: str) -> None:
         """Note the start of the time limit with the text of its error, or its end with None."""
-        self.deadline, self.reason, self.hangs = deadline, reason, False
+        self.deadline = deadline
+        self.reason = reason
+        self.hangs = False
         self.announce()
 
     def add_thread(self) -> None:
@@ -83,7 +86,8 @@ class RunningJob:
 
     def report_hang(self, error: TimeoutError) -> None:
         """Log where the job hangs, and replace its loop unless an observer replaces the process."""
-        self.hangs, self.loop.overdue = True, self.reason
+        self.hangs = True
+        self.loop.overdue = self.reason
         observer = RunningJob.observer
         remedy = observer.remedy if observer else "it is not retried until it ends"
         logger.error("%s hangs after its time limit; %s", self.title, remedy, exc_info=error)

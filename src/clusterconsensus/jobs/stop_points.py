@@ -34,7 +34,7 @@ class StopPoints(NamedTuple):
 
 @functools.lru_cache(maxsize=256)
 def stop_points(code: CodeType) -> StopPoints:
-    """Analyze a function."""
+    """Classify the instructions of a function, from the last to the first."""
     steps = list(dis.get_instructions(code))
     handlers = {
         offset: entry.target
@@ -43,54 +43,62 @@ def stop_points(code: CodeType) -> StopPoints:
     }
     chains = {step.offset: set(_chain(handlers, step.offset)) for step in steps}
     guards = dict(_guards(steps, handlers, chains))
-    found, ahead = StopPoints(set(), set(), set()), set[int]()
+    points = StopPoints(cleanup=set(), entering=set(), safe=set())
+    guards_ahead: set[int] = set()  # those of the instructions up to the next call or return
     for step, following in reversed([*itertools.zip_longest(steps, steps[1:])]):
         end = len(code.co_code) if following is None else following.offset
         offsets = range(step.offset, end, 2)  # with its inline caches
-        own = chains[step.offset] & guards.keys()
-        cleaned = {each for each in guards.keys() - own if step.offset in guards[each]}
-        is_entering = not ahead <= own
-        ahead = own | cleaned | (set() if _ENDS_STEP.match(step.opname) else ahead)
-        if cleaned:
-            found.cleanup.update(offsets)
-        elif is_entering:
-            found.entering.update(offsets)
+        covering = chains[step.offset] & guards.keys()
+        cleaning = {each for each in guards.keys() - covering if step.offset in guards[each]}
+        if cleaning:
+            points.cleanup.update(offsets)
+        elif guards_ahead - covering:
+            points.entering.update(offsets)
             if step.opname.startswith(_OPERATIONS):
-                found.safe.add(step.offset)
-        elif _has_right_handler(code, step, following, step.offset in handlers):
-            found.safe.add(step.offset)
-    return found
+                points.safe.add(step.offset)
+        elif _has_right_handler(code, step, following, has_handler=step.offset in handlers):
+            points.safe.add(step.offset)
+        if _ENDS_STEP.match(step.opname):
+            guards_ahead = set()
+        guards_ahead |= covering | cleaning
+    return points
 
 
 def _chain(handlers: dict[int, int], offset: int) -> Iterator[int]:
     """Yield the handlers through which an exception at an offset can pass."""
     while offset in handlers:
-        yield (offset := handlers[offset])
+        offset = handlers[offset]
+        yield offset
 
 
 def _guards(
     steps: list[dis.Instruction], handlers: dict[int, int], chains: dict[int, set[int]]
 ) -> Iterator[tuple[int, set[int]]]:
-    """Yield each guard, with the offsets after its block's start that have one of its lines."""
+    """Yield the offset of each guard, with the offsets of its code and of that code's copies."""
     lines = {step.offset: step.positions and step.positions.lineno for step in steps}
     for first, second in itertools.pairwise(steps):
-        if first.opname != "PUSH_EXC_INFO" or second.opname == "POP_TOP":  # or a bare ``except``
+        starts_handler = first.opname == "PUSH_EXC_INFO"
+        is_bare_except = second.opname == "POP_TOP"
+        if not starts_handler or is_bare_except:
             continue
-        guard, outer = first.offset, handlers[first.offset]  # ``outer`` covers the handler's code
-        direct = (step.opname for step in steps if handlers.get(step.offset) == outer)
-        if {"CHECK_EXC_MATCH", "CHECK_EG_MATCH"}.isdisjoint(direct):
-            start = min((at for at, chain in chains.items() if guard in chain), default=-1)
-            code = [at for at, chain in chains.items() if chain & {guard, outer} == {outer}]
-            own_lines = {lines[at] for at in code if at != guard}
-            yield guard, {at for at, line in lines.items() if at > start and line in own_lines}
+        guard = first.offset
+        outer = handlers[guard]  # it covers the handler's own code
+        opnames = {step.opname for step in steps if handlers.get(step.offset) == outer}
+        if opnames & {"CHECK_EXC_MATCH", "CHECK_EG_MATCH"}:  # an ``except`` clause is no guard
+            continue
+        block_start = min((at for at, chain in chains.items() if guard in chain), default=-1)
+        guard_code = [at for at, chain in chains.items() if outer in chain and guard not in chain]
+        guard_lines = {lines[at] for at in guard_code if at != guard}
+        yield guard, {at for at, line in lines.items() if at > block_start and line in guard_lines}
 
 
 def _has_right_handler(
-    code: CodeType, step: dis.Instruction, following: dis.Instruction | None, has_handler: bool
+    code: CodeType, step: dis.Instruction, following: dis.Instruction | None, *, has_handler: bool
 ) -> bool:
-    """Return whether an instruction is known to be covered. Every loop has such an instruction.
+    """Return whether an instruction is known to have the handlers of its enclosing blocks.
 
     The compiler omits the handler of a jump whose condition it inverts, or which it adds itself.
+    Still, every loop has an instruction for which this is true.
     """
     if step.opname.startswith("POP_JUMP"):
         return has_handler

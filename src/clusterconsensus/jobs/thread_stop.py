@@ -45,8 +45,11 @@ such as ``__enter__``. Either may also contain the job's whole work."""
 
 BUDGET_SECONDS = 0.25
 
-FAR_CALLS, NEAR_CALLS = 50, 10_000
-"""The budget of most instructions, and of those next to a thread that hangs."""
+FAR_CALLS = 50
+"""The budget of most instructions."""
+
+NEAR_CALLS = 10_000
+"""The budget of the instructions next to a thread that hangs."""
 
 _TOOL_IDS = (4, 3)
 """Those that Python has not assigned to debuggers, coverage, profilers or optimizers."""
@@ -109,15 +112,14 @@ class ThreadStop:
         """
         is_in_cleanup = any(map(_is_in_cleanup, frames))
         with _lock:
-            if (tool := _tool()) is None:  # a loop may be in its cleanup at every request
+            tool = _tool()
+            if tool is None:
+                # The wait is limited, because a loop may be in its cleanup at every request.
                 must_wait = not frames or (is_in_cleanup and self._keeps_waiting())
                 return not must_wait and self._is_allowed() and self._raise_soon(frames)
-            self._codes = []
-            for frame in frames:
-                if _is_in_cleanup(frame) or (self._is_patient() and _is_entering(frame)):
-                    self._codes = []  # the functions that it has called run at full speed
-                self._codes.append(frame.f_code)
-            self._near = _near_points(frames[-len(self._codes) :])
+            monitored = self._frames_to_monitor(frames)
+            self._codes = [frame.f_code for frame in monitored]
+            self._near = _near_points(monitored)
             self._hangs_at = min(self._hangs_at, steady_seconds() + STAY_SECONDS)
             _pending[self._ident] = self
             _update_events(tool)
@@ -130,7 +132,16 @@ class ThreadStop:
                 _pending.pop(self._ident, None)
                 _update_events(_tool())
 
+    def _frames_to_monitor(self, frames: list[FrameType]) -> list[FrameType]:
+        """Omit the frames that a cleanup or an ``__enter__`` has called; they run at full speed."""
+        first = 0
+        for index, frame in enumerate(frames):
+            if _is_in_cleanup(frame) or (self._is_patient() and _is_entering(frame)):
+                first = index
+        return frames[first:]
+
     def _raise_soon(self, frames: list[FrameType]) -> bool:
+        """Have Python raise the exception without monitoring, and return whether it will."""
         import ctypes
 
         set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
@@ -143,6 +154,7 @@ class ThreadStop:
         return self.was_raised
 
     def _is_patient(self) -> bool:
+        """Return whether the wait of ``PATIENCE_SECONDS`` has begun, and has not ended."""
         return steady_seconds() < self._patient_until < math.inf
 
     def _keeps_waiting(self) -> bool:
@@ -151,10 +163,14 @@ class ThreadStop:
         return self._is_patient()
 
     def _raise_if_safe(self, frames: list[FrameType]) -> None:
+        """Raise ``JobStopped`` in the calling thread, unless the stop has to wait."""
         if any(map(_is_in_cleanup, frames)) or not _is_safe(frames):
             return
-        is_busy = sys.exception() is not None or any(map(_is_entering, frames[1:]))
-        if not (is_busy and self._keeps_waiting()) and self._is_allowed():
+        is_in_except = sys.exception() is not None
+        prefers_to_wait = is_in_except or any(map(_is_entering, frames[1:]))
+        if prefers_to_wait and self._keeps_waiting():
+            return
+        if self._is_allowed():
             self.was_raised = True
             raise JobStopped
 
@@ -162,7 +178,9 @@ class ThreadStop:
 @functools.cache
 def _tool() -> int | None:
     """Return this module's id for ``sys.monitoring``, if one is free. It is never given back."""
-    for tool in _TOOL_IDS if _monitoring else ():
+    if _monitoring is None:
+        return None
+    for tool in _TOOL_IDS:
         if _monitoring.get_tool(tool) is None:
             _monitoring.use_tool_id(tool, "clusterconsensus")
             _monitoring.register_callback(tool, _monitoring.events.INSTRUCTION, _on_instruction)
@@ -176,21 +194,22 @@ def _update_events(tool: int | None) -> None:
     """Monitor exactly the functions that a pending stop needs."""
     wanted = {id(code): code for stop in _pending.values() for code in stop._codes}
     now = steady_seconds()
-    for key in _monitored.keys() - wanted.keys():
-        _monitoring.set_local_events(tool, _monitored.pop(key).code, 0)
-    budgets: dict[int, dict[int, float]] = {key: {} for key in wanted}
+    for code_id in _monitored.keys() - wanted.keys():
+        _monitoring.set_local_events(tool, _monitored.pop(code_id).code, 0)
+    budgets: dict[int, dict[int, float]] = {code_id: {} for code_id in wanted}
+    # If two stops are near one instruction, the later one has the larger budget, and sets it last.
     for stop in sorted(_pending.values(), key=lambda each: each._hangs_at):
-        for key, offset in stop._near:
-            budgets[key][offset] = math.inf if now < stop._hangs_at else NEAR_CALLS
-    for key, code in wanted.items():
-        entry = _monitored.get(key)
-        if entry is None or (entry.calls and now - entry.since >= BUDGET_SECONDS):
-            _monitored[key] = _Monitored(code, stop_points(code).safe, now, budgets[key])
+        for code_id, offset in stop._near:
+            budgets[code_id][offset] = math.inf if now < stop._hangs_at else NEAR_CALLS
+    for code_id, code in wanted.items():
+        monitored = _monitored.get(code_id)
+        if monitored is None or (monitored.calls and now - monitored.since >= BUDGET_SECONDS):
+            _monitored[code_id] = _Monitored(code, stop_points(code).safe, now, budgets[code_id])
             # Only a new start enables the instructions that have used their budget.
             _monitoring.set_local_events(tool, code, 0)
             _monitoring.set_local_events(tool, code, _monitoring.events.INSTRUCTION)
         else:
-            entry.budgets = budgets[key]
+            monitored.budgets = budgets[code_id]
 
 
 def _near_points(frames: list[FrameType]) -> list[tuple[int, int]]:
@@ -208,21 +227,28 @@ def _near_points(frames: list[FrameType]) -> list[tuple[int, int]]:
 
 
 def _on_instruction(code: CodeType, offset: int) -> object:
-    if (entry := _monitored.get(id(code))) is None:
+    """Stop the calling thread if it has a pending stop, or else charge the instruction's budget.
+
+    This is the callback of ``sys.monitoring``, for which ``DISABLE`` ends an instruction's events.
+    """
+    monitored = _monitored.get(id(code))
+    if monitored is None:
         return None
-    if offset not in entry.safe:
+    if offset not in monitored.safe:
         return _monitoring.DISABLE
     stop = _pending.get(threading.get_ident())
     if stop is not None and not stop.was_raised:
         stop._raise_if_safe(list(_outwards(sys._getframe(1))))
         return None
-    if (budget := entry.budgets.get(offset, FAR_CALLS)) == math.inf:
+    budget = monitored.budgets.get(offset, FAR_CALLS)
+    if budget == math.inf:
         return None
-    entry.calls[offset] += 1
-    return _monitoring.DISABLE if entry.calls[offset] > budget else None
+    monitored.calls[offset] += 1
+    return _monitoring.DISABLE if monitored.calls[offset] > budget else None
 
 
 def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield a frame and its callers, up to the call from ``time_limit``."""
     while frame is not None and frame.f_globals.get("__name__") != _CALLER:
         yield frame
         frame = frame.f_back
@@ -239,12 +265,15 @@ def _is_entering(frame: FrameType) -> bool:
 def _is_safe(frames: list[FrameType]) -> bool:
     """Return whether an exception in the innermost frame harms no library, and is not lost."""
     frame = frames[0]
-    if _package(frame) in _OWNS_LOCKS and frame.f_code.co_name not in _WAITS:
+    may_hold_lock = _package(frame) in _OWNS_LOCKS and frame.f_code.co_name not in _WAITS
+    if may_hold_lock:
         return False
-    callbacks = [getattr(each, "__code__", None) for each in gc.callbacks]  # lose it as well
+    gc_callbacks = [getattr(each, "__code__", None) for each in gc.callbacks]
     for outer in frames:
-        if outer.f_code in callbacks or _FINALIZERS & {_package(outer), outer.f_code.co_name}:
+        is_finalizer = _package(outer) in _FINALIZERS or outer.f_code.co_name in _FINALIZERS
+        if is_finalizer or outer.f_code in gc_callbacks:  # Python would only print the exception
             return False
+    # The standard library works on behalf of the nearest other package.
     packages = (_package(each) for each, _ in traceback.walk_stack(frame))
     caller = next((each for each in packages if each not in sys.stdlib_module_names), "")
     return caller not in _FRAGILE or frame.f_code.co_qualname in _STORE_WAITS

@@ -11,6 +11,7 @@ from types import FrameType, TracebackType
 from typing import Any, TypeVar
 
 from clusterconsensus.job_hooks import StopHooks
+from clusterconsensus.jobs.functions import LoopJob
 from clusterconsensus.jobs.running_job import STAY_SECONDS, RunningJob, current_job
 from clusterconsensus.jobs.thread_stop import ThreadStop
 from clusterconsensus.store.model.errors import LeaseLostError
@@ -24,7 +25,6 @@ WAKE_SECONDS = 0.5
 """The pause before another attempt to wake it, in case its query had not begun at the last."""
 
 ValueT = TypeVar("ValueT")
-Job = Callable[[Any], object]
 
 
 class TimeLimit:
@@ -53,7 +53,9 @@ class TimeLimit:
         self._reason = reason
         self._on_expiry = on_expiry
         self._running_job = current_job.get() if stops else None
-        self._head_start = STAY_SECONDS / 2 if is_async else 0.0  # of the cancellation
+        """The job to stop; None if the limit only reports its expiry."""
+        self._head_start = STAY_SECONDS / 2 if is_async else 0.0
+        """The seconds that a coroutine's cancellation gets before its thread is stopped."""
         self._raise_at = self._deadline + self._head_start
         self._is_stopping = False
         self._wake_at = 0.0
@@ -74,7 +76,7 @@ class TimeLimit:
             finally:
                 self._leave()  # the last point at which the exception can arrive
         finally:
-            self._leave()
+            self._leave()  # again, because the exception may have interrupted the first call
             if self._running_job is not None:
                 self._running_job.limit(None, self._reason)
             if self.has_expired or self._is_stopping:
@@ -88,6 +90,7 @@ class TimeLimit:
                     raise LeaseLostError("the job was stopped, because it had lost its entry")
 
     def _leave(self) -> None:
+        """Note that the function has ended, so that the watcher no longer stops the thread."""
         with self._gate:
             self._has_left.set()
 
@@ -96,6 +99,7 @@ class TimeLimit:
         return not (is_shielded or self._has_left.is_set())
 
     def _watch(self) -> None:
+        """Report the expiry, and then a hang, unless the call ends first. This is the watcher."""
         self._wait(self._deadline)
         with self._gate:
             if self._has_left.is_set():
@@ -112,25 +116,31 @@ class TimeLimit:
 
     def _wait(self, deadline: float) -> bool:
         """Wait for the end of the call, and interrupt it when due. Return whether it has ended."""
-        while (pause := deadline - (now := steady_seconds())) > 0:
-            if self._running_job is not None:
-                if self._running_job.may_be_retried and not self._running_job.work.held:
+        running_job = self._running_job
+        while (now := steady_seconds()) < deadline:
+            pause = deadline - now
+            if running_job is not None:
+                has_lost_entry = running_job.may_be_retried and not running_job.work.held
+                if has_lost_entry:
                     self._raise_at = min(self._raise_at, now + self._head_start)
-                if is_due := now >= self._raise_at and not self._stop.was_raised:
+                is_due = now >= self._raise_at and not self._stop.was_raised
+                if is_due:
                     self._interrupt(now)
                 else:
                     self._stop.withdraw()
-                is_urgent = is_due and not self._running_job.hangs
+                is_urgent = is_due and not running_job.hangs
                 pause = min(pause, RETRY_SECONDS if is_urgent else HELD_CHECK_SECONDS)
             if self._has_left.wait(pause):
                 return True
         return False
 
     def _interrupt(self, now: float) -> None:
+        """Request the stop of the thread, and wake it if it waits, as for a database query."""
         with self._gate:
             if self._has_left.is_set():
                 return
-            self._is_stopping, frames = True, self._stop.frames()
+            self._is_stopping = True
+            frames = self._stop.frames()
             may_land = self._stop.request(frames)
         if may_land and now >= self._wake_at and self._hooks is not None:
             self._wake_at = now + WAKE_SECONDS
@@ -140,6 +150,7 @@ class TimeLimit:
         return _timeout_in(self._stop.frames(), self._reason)
 
     def _report(self, error: TimeoutError) -> None:
+        """Call ``on_expiry`` while the error is handled, so that it can log the traceback."""
         try:
             raise error
         except TimeoutError:
@@ -147,11 +158,11 @@ class TimeLimit:
 
 
 def limited(
-    job: Job, track: Callable[[Any], RunningJob], seconds: float | None, *, is_async: bool
-) -> Job:
+    job: LoopJob, track: Callable[[Any], RunningJob], seconds: float | None, *, is_async: bool
+) -> LoopJob:
     """Return a blocking job that has a ``RunningJob``, and is stopped after ``seconds``, if any."""
 
-    def run(work: Any) -> object:
+    def run(work: object) -> object:
         with track(work).running():
             if seconds is None:
                 return job(work)
@@ -161,25 +172,34 @@ def limited(
     return run
 
 
-def limited_async(job: Job, track: Callable[[Any], RunningJob], seconds: float | None) -> Job:
+def limited_async(
+    job: LoopJob, track: Callable[[Any], RunningJob], seconds: float | None
+) -> LoopJob:
     """Like ``limited``, for a job in the store's event loop, which its executor cancels."""
 
-    async def run(work: Any) -> None:
+    async def run(work: object) -> None:
         def report_hang() -> None:
-            frames, awaited = [], running
-            while inspect.iscoroutine(awaited) and awaited.cr_frame is not None:
-                frames.append(awaited.cr_frame)
-                awaited = awaited.cr_await  # type: ignore[assignment]
-            running_job.report_hang(_timeout_in(frames[:0:-1], running_job.reason))
+            frames = _awaiting_frames(call)[1:]  # without that of ``call_async_job``
+            running_job.report_hang(_timeout_in(reversed(frames), running_job.reason))
 
         with track(work).running() as running_job, contextlib.ExitStack() as timers:
             if seconds is not None:
                 running_job.limit(steady_seconds() + seconds, limit_reason(seconds))
                 timer = asyncio.get_running_loop().call_later(seconds + STAY_SECONDS, report_hang)
                 timers.callback(timer.cancel)
-            await (running := call_async_job(job, work))
+            call = call_async_job(job, work)
+            await call
 
     return run
+
+
+def _awaiting_frames(coroutine: object) -> list[FrameType]:
+    """Return the frames of a suspended coroutine and of those that it awaits, outermost first."""
+    frames = []
+    while inspect.iscoroutine(coroutine) and coroutine.cr_frame is not None:
+        frames.append(coroutine.cr_frame)
+        coroutine = coroutine.cr_await
+    return frames
 
 
 def _timeout_in(frames: Iterable[FrameType], reason: str) -> TimeoutError:

@@ -36,7 +36,11 @@ class Conversion:
         self._has_untyped_part = _has_untyped_part(kind)
 
     def dump(self, value: object, limit: int = MAX_JSON_BYTES) -> Any:
-        """Like ``convert``, but check the size, and let untyped parts take the form of JSON."""
+        """Return a value as ``convert`` does, unless it exceeds ``limit`` bytes.
+
+        If the annotation leaves a type open, a value that JSON would change is accepted, in its
+        changed form. For example, integer keys become text.
+        """
         try:
             data = self.convert(value)
         except (TypeError, ValueError) as error:
@@ -73,7 +77,8 @@ class ArgumentConversion(Conversion):
 
     def __init__(self, what: str, kind: Any, *, is_plain: bool) -> None:
         super().__init__(what, kind)
-        self._is_plain, self._has_warned = is_plain, False
+        self._is_plain = is_plain
+        self._has_warned = False
 
     def _encode(self, value: object) -> bytes:
         if self._is_plain:
@@ -81,7 +86,8 @@ class ArgumentConversion(Conversion):
         data = self._values.encode(value)
         if type(value) in SIMPLE or self._has_warned:
             return data
-        if (lost := self._lost_types(value, data)) and not self._has_warned:
+        lost = self._lost_types(value, data)
+        if lost and not self._has_warned:  # another thread may have warned meanwhile
             self._has_warned = True
             logger.warning(
                 "%(what)s loses the type %(all)s, so the task receives another value. To keep it, "
@@ -92,30 +98,39 @@ class ArgumentConversion(Conversion):
         return data
 
     def _lost_types(self, value: object, data: bytes) -> list[str]:
-        if not (sent := Counter(each for each in _types_in(value) if each not in _PLAIN)):
+        """Return the names of the types within a value that decoding its JSON does not restore."""
+        sent = Counter(each for each in _types_in(value) if each not in _PLAIN)
+        if not sent:
             return []
         arrived = Counter(_types_in(self._decode(data)))
+        lost = sent - arrived
+        if self._has_untyped_part:
+            return [each.__name__ for each in lost]
         # An exact annotation selects the container, and can name the base class of a scalar.
         bases = [each for each in arrived if not is_record(each)]
-        declared = () if self._has_untyped_part else (tuple, bytearray, memoryview, *SETS, *bases)
-        return [each.__name__ for each in sent - arrived if not issubclass(each, declared)]
+        converted_on_purpose = (tuple, bytearray, memoryview, *SETS, *bases)
+        return [each.__name__ for each in lost if not issubclass(each, converted_on_purpose)]
 
 
-def _refuse(value: object) -> None:
+def _refuse_unannotated(value: object) -> None:
     raise TypeError(f"it has a {type(value).__name__}, so annotate the parameter with its type")
 
 
-_check_plain = json.JSONEncoder(default=_refuse).encode
+_check_plain = json.JSONEncoder(default=_refuse_unannotated).encode
 
 
 def _types_in(value: object) -> Iterator[type]:
     """Yield the type of a value, and that of each of its parts."""
     parts = [value]
-    for part in parts:
+    for part in parts:  # also visits those that it appends
         kind = type(part)
         yield kind if kind in _PLAIN else origin_of(kind)
-        if kind not in SIMPLE:
-            parts += values_of(part).values() if is_model(kind) else parts_of(part) or ()
+        if kind in SIMPLE:
+            continue
+        if is_model(kind):
+            parts += values_of(part).values()
+        else:
+            parts += parts_of(part) or ()
 
 
 def _has_untyped_part(kind: Any) -> bool:
@@ -142,13 +157,15 @@ def _decode_iterable(kind: Any, data: Any) -> Any:
                 GenericAlias(list, get_args(kind)), dec_hook=_decode_iterable
             )
             items = decoder.decode(msgspec.json.encode(data))
-            return data if any(differences(data, items, is_json=True)) else items
+            loses_data = any(differences(data, items, is_json=True))
+            return data if loses_data else items
     return decode_other(kind, data)
 
 
-def _in_json_form(value: Any) -> Any:
+def _in_json_form(value: object) -> object:
     """Return a value whose keys are text, and which has None for NaN and infinity."""
-    if is_record(kind := type(value)) and not is_model(kind):
+    kind = type(value)
+    if is_record(kind) and not is_model(kind):
         value = values_of(value)
     if isinstance(value, dict):
         return {_key_text(key): _in_json_form(part) for key, part in value.items()}

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -83,12 +83,21 @@ class TaskTry(Generic[TaskT]):
     task: TaskT
     entry: Entry[Ticket]
     delivered: float = 0.0
+    """When this worker received the entry, in ``steady_seconds``."""
     limit: TimeLimit | None = None
 
     @property
     def held(self) -> bool:
         """Whether the attempt has neither lost its entry nor exceeded its limit."""
         return self.entry.held and not (self.limit and self.limit.has_expired)
+
+
+class _RemainingLimit(NamedTuple):
+    """The time limit of an attempt whose function is about to start."""
+
+    seconds: float
+    reason: str
+    stops: bool
 
 
 class Execution(ABC, Generic[TaskT]):
@@ -117,7 +126,10 @@ class Execution(ABC, Generic[TaskT]):
 
     @abstractmethod
     def tries_of(self, record: Record, charged: int) -> tuple[int, int]:
-        """Return a task's tries and their limit, given its entry's; 0 if the queue limits them."""
+        """Return the number of this try, and the most tries that the task may have.
+
+        ``charged`` is the count of its entry. The number is 0 if the queue enforces the limit.
+        """
 
     @abstractmethod
     def resolve(self, record: Record) -> TaskT:
@@ -147,9 +159,10 @@ class Execution(ABC, Generic[TaskT]):
     def on_end(self, record: Record, task: TaskT | None) -> None:
         """Announce a saved outcome while its exception is handled. ``task`` can be None."""
 
-    def for_retry(self, record: Record, error: BaseException, is_last: bool) -> Record | None:
+    def for_retry(self, record: Record, error: BaseException, *, is_last: bool) -> Record | None:
         """Return the record after a failed attempt, or None if no attempt is left."""
-        if is_last or (retries := record.retries + 1) >= self.limits_of(record).max_attempts:
+        retries = record.retries + 1
+        if is_last or retries >= self.limits_of(record).max_attempts:
             return None
         failed = self.failed(record, error)
         return replace(failed, status="READY", finished_at=None, retries=retries)
@@ -166,74 +179,75 @@ class Execution(ABC, Generic[TaskT]):
 
     async def perform(self, entry: Entry[Ticket], *, in_loop: bool = False) -> None:
         """Run the task of an entry. An exception means that the entry must be delivered again."""
-        delivered, has_returned = steady_seconds(), False
-        if (run := await self._patiently(entry, lambda: self._start(entry))) is None:
+        delivered = steady_seconds()
+        run = await self._while_held(entry, lambda: self._start(entry))
+        if run is None:
             return
         run.delivered = delivered
         call, is_async = self.begin(run)
-        if (attempt := current_job.get()) is not None:
-            attempt.announce()  # the task's own backoff also follows a crash
+        running_job = current_job.get()
+        if running_job is not None:
+            running_job.announce()  # ``begin`` has set the backoff, which a crash must use too
+        has_returned = False
         try:
-            value = await self._await(run, call) if in_loop else self._call(run, call, is_async)
+            if in_loop:
+                value = await self._await(run, call)
+            else:
+                value = self._call(run, call, is_async=is_async)
             has_returned = True  # an invalid return value is no reason to repeat the work
             outcome = self.succeeded(run, value)
         except BaseException as error:
-            if not run.held or (in_loop and not isinstance(error, Exception)):
+            is_cancellation = in_loop and not isinstance(error, Exception)
+            if not run.held or is_cancellation:
                 raise  # the interruption may have caused the error
-            if has_returned or not await self._retry(run, error):
+            will_retry = not has_returned and await self._retry(run, error)
+            if not will_retry:
                 await self._finish(run, self.failed(run.record, error))
             elif not self.resets_tries:
-                raise
+                raise  # the queue counts the try
         else:
             await self._finish(run, outcome)
 
-    def _remaining_limit(self, run: TaskTry[TaskT]) -> tuple[float | None, str, bool]:
-        """Return the seconds that an attempt has from now, its error, and whether it is stopped."""
+    def _remaining_limit(self, run: TaskTry[TaskT]) -> _RemainingLimit | None:
+        """Return the time limit of an attempt from now on, if it has one."""
         limits = self.limits_of(run.record)
-        if (seconds := limits.time_limit) is None:
-            return None, "", False
-        reason = f"the task exceeded its {self.limit_name} of {seconds:g} s"
-        if not limits.stops:
-            lateness = steady_seconds() - run.delivered - MARGIN_SECONDS / 2
-            seconds -= min(max(0.0, lateness), seconds / 2)
-        return seconds, reason, limits.stops
-
-    def _call(self, run: TaskTry[TaskT], call: Callable[[], Any], is_async: bool) -> object:
-        seconds, reason, stops = self._remaining_limit(run)
+        seconds = limits.time_limit
         if seconds is None:
+            return None
+        reason = f"the task exceeded its {self.limit_name} of {seconds:g} s"
+        if not limits.stops:  # it must expire before the entry is released, even after a slow start
+            lateness = max(0.0, steady_seconds() - run.delivered - MARGIN_SECONDS / 2)
+            seconds -= min(lateness, seconds / 2)
+        return _RemainingLimit(seconds, reason, limits.stops)
+
+    def _call(self, run: TaskTry[TaskT], call: Callable[[], object], *, is_async: bool) -> object:
+        """Call a task's function in this thread, within its time limit."""
+        limit = self._remaining_limit(run)
+        if limit is None:
             return call()
         run.limit = TimeLimit(
-            seconds, reason, stops=stops, is_async=is_async, on_expiry=partial(self.expire, run)
+            limit.seconds,
+            limit.reason,
+            stops=limit.stops,
+            is_async=is_async,
+            on_expiry=partial(self.expire, run),
         )
         return run.limit.call(call)
 
     async def _await(self, run: TaskTry[TaskT], call: Callable[[], Any]) -> object:
-        """Like ``_call``, for an async function in the event loop of the store."""
+        """Await a task's function in the store's event loop, within its time limit."""
+        value = None
 
         async def job(_: object) -> None:
-            values.append(await call())
+            nonlocal value
+            value = await call()
 
-        (seconds, reason, stops), values = self._remaining_limit(run), list[object]()
-        attempt, limit = current_job.get() if stops else None, asyncio.timeout(seconds)
-        if attempt is not None and seconds is not None:
-            attempt.limit(steady_seconds() + seconds, reason)
-            report = partial(attempt.report_hang, TimeoutError(reason))
-            timer = asyncio.get_running_loop().call_later(seconds + STAY_SECONDS, report)
-        try:
-            async with limit:
-                await await_job(job, None)
-        except TimeoutError as error:
-            if limit.expired():
-                raise TimeoutError(reason) from error.__context__
-            raise
-        finally:
-            if attempt is not None:
-                timer.cancel()
-                attempt.loop.overdue = reason if limit.expired() else ""
-                attempt.limit(None, reason)
-        if limit.expired():  # the function has suppressed its cancellation
-            raise TimeoutError(reason)
-        return values[0]
+        limit = self._remaining_limit(run)
+        if limit is None:
+            await await_job(job, None)
+        else:
+            await _await_within(limit, job)
+        return value
 
     def expire(self, run: TaskTry[TaskT], error: Exception) -> None:
         """Save the failure of an attempt that has reached its limit. Runs in a helper thread."""
@@ -245,66 +259,85 @@ class Execution(ABC, Generic[TaskT]):
             self.logger.warning("the timeout of task %s was not saved: %s", run.record.id, failure)
 
     async def _start(self, entry: Entry[Ticket]) -> TaskTry[TaskT] | None:
-        records, id = self.records, entry.value.id
-        local = await records.load_if_new(id)  # if it is stale, each write below is refused
+        """Mark the task of an entry as running; return None if this delivery must not run it.
+
+        The loop reads the record again after a conflict, and after abandoning the task.
+        """
+        records = self.records
+        id = entry.value.id
+        local_copy = await records.load_if_new(id)  # if it is stale, each write below is refused
         while True:
-            record, revision = local or await records.load(id)
-            local = None
+            record, revision = local_copy or await records.load(id)
+            local_copy = None
             if record is None:
                 self.logger.warning("task %r is skipped, because its result has expired", id)
                 return None
-            if record.token > entry.token or (record.finished_at and not record.is_abandoned):
+            if await self._is_obsolete(entry, record):
                 return None
-            entry_id = await records.entry_id(record.queue_name, id) if record.errors else ""
-            if entry_id not in ("", entry.id):
-                return None  # the task was rerun, with another entry
             if record.is_cancelled and not record.finished_at:
                 if await self._end(self.cancelled(record), revision, entry):
                     return None
                 continue
-            tries, most = self.tries_of(record, charged_tries(entry))
-            if most == 1:
+            tries, max_tries = self.tries_of(record, charged_tries(entry))
+            if max_tries == 1:
                 count_outage(entry)
-            fenced = replace(record, token=entry.token + 1)  # the next iteration skips it
+            fenced = replace(record, token=entry.token + 1)  # it makes this delivery obsolete
             try:
                 task = self.resolve(record)
             except Exception as error:
-                missed = TaskTry(record, revision, None, entry)
-                if not (reason := await self.postpone(missed, error)):
+                reason = await self.postpone(TaskTry(record, revision, None, entry), error)
+                if not reason:
                     return None
                 await self._abandon(fenced, revision, reason, entry)
                 continue
-            _check_held(entry)
+            _require_held(entry)
             if record.token == entry.token:  # a request that timed out has started it
                 return TaskTry(record, revision, task, entry)
-            is_exact = most == 1 or isinstance(RunningJob.observer, ProcessJob)
-            if record.status != "READY" and tries > (most if is_exact else max(most, LEAST_DEATHS)):
+            if _has_lost_last_try(record, tries, max_tries):
                 reason = f"its worker was lost in try {tries - 1}"
                 await self._abandon(fenced, revision, reason, entry)
                 continue
-            now, worker = self.now(), f"{socket.gethostname()[:50]}:{os.getpid()}"
-            attempt = replace(
-                self.started(record.reopened(), worker),
-                status="RUNNING",
-                started_at=record.started_at or now,
-                last_attempted_at=now,
-                token=entry.token,
-            )
-            if saved := await records.start(attempt, revision, entry.id, is_first=record.is_new):
-                _check_held(entry)  # or it may have been cancelled during a slow response
-                return TaskTry(attempt, saved, task, entry)
+            running = self._running(record, entry.token)
+            new_revision = await records.start(running, revision, entry.id, is_first=record.is_new)
+            if new_revision:
+                _require_held(entry)  # or it may have been cancelled during a slow response
+                return TaskTry(running, new_revision, task, entry)
+
+    async def _is_obsolete(self, entry: Entry[Ticket], record: Record) -> bool:
+        """Return whether a task has ended, or belongs to a later delivery or to another entry."""
+        has_ended = record.finished_at is not None and not record.is_abandoned
+        if has_ended or record.token > entry.token:
+            return True
+        if not record.errors:  # only a failed task can have been rerun with another entry
+            return False
+        entry_id = await self.records.entry_id(record.queue_name, record.id)
+        return entry_id not in ("", entry.id)
+
+    def _running(self, record: Record, token: int) -> Record:
+        """Return the record of an attempt that this process starts now."""
+        now = self.now()
+        worker = f"{socket.gethostname()[:50]}:{os.getpid()}"
+        return replace(
+            self.started(record.reopened(), worker),
+            status="RUNNING",
+            started_at=record.started_at or now,
+            last_attempted_at=now,
+            token=token,
+        )
 
     async def _retry(self, run: TaskTry[TaskT], error: BaseException) -> bool:
         """Save a failed attempt and return True, unless it was the last one."""
 
         async def save() -> bool:
-            while ready := self.for_retry(run.record, error, run.entry.is_last_try):
+            # A request to cancel conflicts with the write, and can then rule out the retry.
+            while ready := self.for_retry(run.record, error, is_last=run.entry.is_last_try):
                 is_saved = await self._save_retry(ready, run.revision, run.entry.id)
                 if is_saved or not await self._reload(run):
                     return True
             return False
 
-        if will_retry := await self._patiently(run.entry, save):
+        will_retry = await self._while_held(run.entry, save)
+        if will_retry:
             self.on_retry(run, error)
         return will_retry
 
@@ -312,39 +345,55 @@ class Execution(ABC, Generic[TaskT]):
         return await self.records.start(ready, revision, entry_id, resets_tries=self.resets_tries)
 
     async def _reload(self, run: TaskTry[TaskT]) -> bool:
-        """Return whether an attempt's record has changed only by a request to cancel it."""
+        """Adopt a changed record if the attempt still owns it, and return whether that happened.
+
+        The only such change is a request to cancel the task.
+        """
         stored, revision = await self.records.load(run.record.id)
-        is_same = stored and (stored.status, stored.token) == ("RUNNING", run.record.token)
-        if stored is None or not is_same or revision == run.revision:
+        if stored is None or revision == run.revision:
             return False
-        run.record, run.revision = stored, revision
+        if stored.status != "RUNNING" or stored.token != run.record.token:
+            return False
+        run.record = stored
+        run.revision = revision
         return True
 
     async def _finish(self, run: TaskTry[TaskT], outcome: Record) -> None:
-        async def save() -> bool:
-            while True:
-                try:
-                    if await self._end(forms[0], run.revision, run.entry, run.task):
-                        return True
-                except (QuotaExceededError, InvalidChangeError):
-                    if len(forms) == 1:
-                        raise
-                    del forms[0]
-                    continue
-                stored, _ = await self.records.load(outcome.id)
-                if stored is not None and _outcome(stored) == _outcome(forms[0]):
-                    await self._close(stored)  # a request that timed out has saved it
-                    self.on_end(forms[0], run.task)
-                    return True
-                if not await self._reload(run):
-                    return False
-
-        forms, note = self.outcomes(run, outcome), "; it finished, but was not acknowledged yet"
+        """Save and log the outcome of an attempt, also after an outage."""
+        forms = self.outcomes(run, outcome)
         seconds = steady_seconds() - run.delivered
-        if await self._patiently(run.entry, save, note):
-            _log_end(forms[0], seconds)
-        else:
+        saved = await self._while_held(
+            run.entry,
+            partial(self._save_outcome, run, forms),
+            note="; it finished, but was not acknowledged yet",
+        )
+        if saved is None:
             self.logger.warning("the outcome of task %s is dropped: its entry was lost", outcome.id)
+        else:
+            _log_end(saved, seconds)
+
+    async def _save_outcome(self, run: TaskTry[TaskT], forms: list[Record]) -> Record | None:
+        """Save and return the first form of an outcome that fits; None if the task was lost.
+
+        Refused forms are removed from the list, so that a repeated call skips them.
+        """
+        while True:
+            outcome = forms[0]
+            try:
+                if await self._end(outcome, run.revision, run.entry, run.task):
+                    return outcome
+            except (QuotaExceededError, InvalidChangeError):
+                if len(forms) == 1:
+                    raise
+                del forms[0]
+                continue
+            stored, _ = await self.records.load(outcome.id)
+            if stored is not None and _outcome(stored) == _outcome(outcome):
+                await self._close(stored)  # a request that timed out has saved it
+                self.on_end(outcome, run.task)
+                return outcome
+            if not await self._reload(run):
+                return None
 
     async def _end(
         self, record: Record, revision: int, entry: Entry[Ticket] | None, task: TaskT | None = None
@@ -364,7 +413,7 @@ class Execution(ABC, Generic[TaskT]):
         with contextlib.suppress(ConsensusError):  # a sweep repeats it
             await self.records.close(record.queue_name, record.id)
 
-    async def _patiently(
+    async def _while_held(
         self, entry: Entry[Ticket], step: Callable[[], Work[ValueT]], note: str = ""
     ) -> ValueT:
         """Repeat a step while the store is unavailable or full, as long as the entry is held."""
@@ -406,19 +455,23 @@ class Execution(ABC, Generic[TaskT]):
     async def _save_loss(
         self, record: Record, revision: int, claim: JobReport, error: Exception
     ) -> None:
+        """Retry, cancel or fail a running task whose process has crashed or was killed."""
         is_last = isinstance(claim.failure, Reject)
         if isinstance(error, ChildProcessError) and not self.resets_tries:
-            tries, most = self.tries_of(record, claim.tries)  # a crash uses a try, and no attempt
-            if is_last or tries >= most:  # not ``_abandon``: its entry would run it again
+            # The queue counts this crash, so the record changes only after the last try.
+            tries, max_tries = self.tries_of(record, claim.tries)
+            if is_last or tries >= max_tries:  # not ``_abandon``: its entry would run it again
                 lost = self.abandoned_error(f"{error} in its last try")
-                await self._fail(record, revision, lost, None)
-        elif (ready := self.for_retry(record, error, is_last)) is not None:
+                await self._fail(record, revision, lost, entry=None)
+            return
+        ready = self.for_retry(record, error, is_last=is_last)
+        if ready is not None:
             entry_id = await self.records.entry_id(record.queue_name, record.id)
             await self._save_retry(ready, revision, entry_id)
         elif record.is_cancelled:
-            await self._end(self.cancelled(record), revision, None)
+            await self._end(self.cancelled(record), revision, entry=None)
         else:
-            await self._fail(record, revision, error, None)
+            await self._fail(record, revision, error, entry=None)
 
     async def inspect(self, id: str) -> tuple[Record | None, int]:
         """Return a record and its revision, corrected by what has happened to its entry."""
@@ -435,20 +488,30 @@ class Execution(ABC, Generic[TaskT]):
                 if record.dead_letter and status in ("waiting", "taken"):
                     record = replace(record.reopened(), dead_letter=entry_id)
                 return record, revision
-            if status in ("waiting", "taken"):
-                return record if status == "taken" else replace(record, status="READY"), revision
-            if (await records.load(id))[1] != revision:
-                continue  # it has just finished, so a reader must write nothing
-            reason = "its entry was cancelled, cleared or discarded"
-            for dead in await records.done(queue.dead_letters(after=entry_id[:-1], limit=1)):
-                if dead.id == entry_id:
-                    reason = f"its entry is a dead letter after {dead.tries} tries: {dead.error}"
-            record = replace(record, dead_letter=entry_id)
-            if status is None and entry_id and not self.reruns_records:  # it can never run again
-                record = replace(record, args=[], kwargs={})
-                await self._fail(record, revision, self.abandoned_error(reason), None)
-            else:
-                await self._abandon(record, revision, reason, None)
+            if status == "taken":
+                return record, revision
+            if status == "waiting":  # also if its worker was lost
+                return replace(record, status="READY"), revision
+            _, latest_revision = await records.load(id)
+            if latest_revision == revision:  # or it has just finished, and needs no write
+                await self._fail_orphan(record, revision, entry_id, is_removed=status is None)
+
+    async def _fail_orphan(
+        self, record: Record, revision: int, entry_id: str, *, is_removed: bool
+    ) -> None:
+        """Fail an unfinished task whose entry was removed, or is a dead letter."""
+        queue = self.records.queue(record.queue_name)
+        just_before = entry_id[:-1]
+        reason = "its entry was cancelled, cleared or discarded"
+        for dead in await self.records.done(queue.dead_letters(after=just_before, limit=1)):
+            if dead.id == entry_id:
+                reason = f"its entry is a dead letter after {dead.tries} tries: {dead.error}"
+        record = replace(record, dead_letter=entry_id)
+        if is_removed and entry_id and not self.reruns_records:  # it can never run again
+            record = replace(record, args=[], kwargs={})
+            await self._fail(record, revision, self.abandoned_error(reason), entry=None)
+        else:
+            await self._abandon(record, revision, reason, entry=None)
 
     async def holder_of(self, new: Record) -> tuple[Record | None, str, Revisions]:
         """Return the unfinished task in the queue of a new one that has the same unique key.
@@ -456,13 +519,18 @@ class Execution(ABC, Generic[TaskT]):
         If there is none, return the key that the new task must take, and the conditions for that.
         The first choice is the key that all queues share, because 0.9.0 knows only that one.
         """
-        records, free, revisions = self.records, [], dict[bytes, int]()
+        records = self.records
+        free = []
+        revisions: dict[bytes, int] = {}
         queue_hash = hashlib.sha256(new.queue_name.encode()).hexdigest()[:32]
         for unique in (new.unique, f"{new.unique}-{queue_hash}"):
-            key, record = records.key(unique, "unique"), None
-            if found := await records.done(records.store.entry(key)):
+            key = records.key(unique, "unique")
+            record = None
+            found = await records.done(records.store.entry(key))
+            if found:
                 id = found.value.decode(errors="replace")
-                record, revisions[records.key(id)] = await self.inspect(id)
+                record, revision = await self.inspect(id)
+                revisions[records.key(id)] = revision
             revisions[key] = found.mod_revision if found else 0
             if record is None or record.finished_at:
                 free.append(unique)
@@ -472,23 +540,33 @@ class Execution(ABC, Generic[TaskT]):
 
     def cancelled(self, record: Record) -> Record:
         """Return a record that has ended without an outcome."""
-        ended = replace(record, status="CANCELLED", finished_at=self.now(), return_value=None)
-        return replace(ended, args=[], kwargs={}, errors=[], dead_letter="")
+        return replace(
+            record,
+            status="CANCELLED",
+            finished_at=self.now(),
+            return_value=None,
+            args=[],
+            kwargs={},
+            errors=[],
+            dead_letter="",
+        )
 
     async def _abandon(
         self, record: Record, revision: int, reason: str, entry: Entry[Ticket] | None
     ) -> None:
+        """Fail a task that no worker has finished. Requeuing its entry runs it again."""
         error = self.abandoned_error(reason)
         await self._fail(replace(record, is_abandoned=True), revision, error, entry)
 
     async def _fail(
         self, record: Record, revision: int, error: Exception, entry: Entry[Ticket] | None
     ) -> None:
+        """Save, announce and log a failure outside an attempt, unless the record has changed."""
         task = None
         with contextlib.suppress(Exception):  # a failing import may be the reason
             task = self.resolve(record)
         try:
-            raise error
+            raise error  # ``on_end`` expects it to be the exception that is being handled
         except Exception:
             if await self._end(self.failed(record, error), revision, entry, task):
                 self.logger.error("task %s (%r) has failed: %r", record.id, record.path, str(error))
@@ -502,12 +580,44 @@ class Execution(ABC, Generic[TaskT]):
                     await self.records.close(name, id)
 
 
+async def _await_within(limit: _RemainingLimit, job: Callable[[None], Work[None]]) -> None:
+    """Run an async job, cancel it at its limit, and report a hang if it ignores that."""
+    timeout = asyncio.timeout(limit.seconds)
+    running_job = current_job.get() if limit.stops else None
+    if running_job is not None:
+        running_job.limit(steady_seconds() + limit.seconds, limit.reason)
+        report = partial(running_job.report_hang, TimeoutError(limit.reason))
+        hang_timer = asyncio.get_running_loop().call_later(limit.seconds + STAY_SECONDS, report)
+    try:
+        async with timeout:
+            await await_job(job, None)
+    except TimeoutError as error:
+        if timeout.expired():
+            raise TimeoutError(limit.reason) from error.__context__
+        raise
+    finally:
+        if running_job is not None:
+            hang_timer.cancel()
+            running_job.loop.overdue = limit.reason if timeout.expired() else ""
+            running_job.limit(None, limit.reason)
+    if timeout.expired():  # the function has suppressed its cancellation
+        raise TimeoutError(limit.reason)
+
+
+def _has_lost_last_try(record: Record, tries: int, max_tries: int) -> bool:
+    """Return whether a task's worker has died in the last try that the task may have."""
+    has_own_process = isinstance(RunningJob.observer, ProcessJob)
+    if max_tries != 1 and not has_own_process:  # another task may have killed the worker
+        max_tries = max(max_tries, LEAST_DEATHS)
+    return record.status != "READY" and tries > max_tries
+
+
 def _log_end(record: Record, seconds: float) -> None:
     text = "task %s (%r) %s in %.3f s"
     finished_logger.info(text, record.id, record.path, _ENDINGS[record.status], seconds)
 
 
-def _check_held(entry: Entry[Ticket]) -> None:
+def _require_held(entry: Entry[Ticket]) -> None:
     if not entry.held:
         raise LeaseLostError(f"the entry of task {entry.value.id} was lost before the task started")
 

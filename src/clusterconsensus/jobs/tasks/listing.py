@@ -12,7 +12,7 @@ import json
 import re
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
-from typing import Literal, get_args
+from typing import Literal, NamedTuple, get_args
 
 from msgspec.structs import replace
 
@@ -34,13 +34,70 @@ CLAIMS_BATCH = 100
 _POSITION = re.compile(rb"([^/]{1,10000})/([0-9]{3}/[0-9a-fn-]{1,100})")
 
 
+class ListedTask(NamedTuple):
+    """One row of a page. ``queue`` is the store's name of the task's queue."""
+
+    queue: bytes
+    record: Record
+    cursor: str
+
+
+class _StoredTask(NamedTuple):
+    """The keys that determine the status of a task. Each is None if it is missing."""
+
+    record: KeyValue | None
+    progress: KeyValue | None
+    claim: KeyValue | None
+    tries: KeyValue | None
+    entry: KeyValue | None
+    dead_letter: KeyValue | None
+
+    @staticmethod
+    def keys(queue: bytes, entry_name: bytes, id: str) -> list[bytes]:
+        """Return the keys to read for a task, in the order of the fields."""
+        task_keys = TaskKeys(queue)
+        queue_keys = QueueKeys(queue)
+        return [
+            task_keys.records + id.encode(),
+            task_keys.progress + id.encode(),
+            queue_keys.claims + entry_name,
+            queue_keys.tries + entry_name,
+            queue_keys.entries + entry_name,
+            queue_keys.dead + entry_name,
+        ]
+
+    def current_record(self) -> Record | None:
+        """Return the record, corrected by the state of its entry; None if either is gone."""
+        if self.record is None:
+            return None
+        if self.entry is None and self.dead_letter is None:
+            return None
+        record = decode(self.record.value)
+        if self.dead_letter:
+            return _as_dead_letter(record, parse_failure(self.tries) or Failure())
+        if record.is_abandoned and record.dead_letter:  # an old client has requeued it
+            return record.reopened()
+        if record.status != "RUNNING":
+            return record
+        is_held = self.tries and self.claim and self.claim.lease
+        if not is_held:  # its worker was lost
+            return replace(record, status="READY")
+        if self.progress:
+            return replace(record, progress=json.loads(self.progress.value))
+        return record
+
+
 async def queue_names(store: KeyStore, prefix: bytes) -> list[bytes]:
-    """Return the names of the queues of tasks that have a key with a prefix."""
-    names, start, end = [], prefix, prefix_end(prefix)
-    while kvs := (await store.ask(Range(start, end, 1, keys_only=True))).kvs:
-        names.append(kvs[0].key.split(b"/")[1])
-        start = prefix_end(QUEUES + names[-1] + b"/")
-    return names
+    """Return the names of the queues that have a key with a prefix. It reads one key of each."""
+    names: list[bytes] = []
+    start = prefix
+    while True:
+        found = await store.ask(Range(start, prefix_end(prefix), limit=1, keys_only=True))
+        if not found.kvs:
+            return names
+        name = found.kvs[0].key.split(b"/")[1]
+        names.append(name)
+        start = prefix_end(QUEUES + name + b"/")
 
 
 class TaskPage:
@@ -54,64 +111,55 @@ class TaskPage:
             )
         if type(limit) is not int or not 1 <= limit <= MAX_LISTED:
             raise ValueError(f"limit must be an integer from 1 to {MAX_LISTED}, got {limit!r:.80}")
-        self._status, self.limit = status, limit
+        self._status = status
+        self.limit = limit
         self._after = _position(after) if after else (b"", b"")
 
-    async def read(
-        self, store: KeyStore, queues: Iterable[bytes]
-    ) -> list[tuple[bytes, Record, str]]:
-        """Return the store's queue, the record and the cursor of each task."""
-        (first_queue, last_name), rows = self._after, list[tuple[bytes, Record, str]]()
-        for queue in sorted(each for each in queues if each >= first_queue):
-            keys, after = QueueKeys(queue), last_name if queue == first_queue else b""
-            while (room := self.limit - len(rows)) and (
-                ids := await self._candidates(store, keys, after)
-            ):
-                records = await self._records(store, queue, ids)
-                rows += [(queue, record, _cursor(queue, name)) for name, record in records[:room]]
-                after = max(ids)
-        return rows
+    async def read(self, store: KeyStore, queues: Iterable[bytes]) -> list[ListedTask]:
+        """Return the page's tasks from some queues."""
+        cursor_queue, cursor_entry = self._after
+        rows: list[ListedTask] = []
+        for queue in sorted(each for each in queues if each >= cursor_queue):
+            after = cursor_entry if queue == cursor_queue else b""
+            while len(rows) < self.limit:
+                ids_by_entry = await self._candidates(store, QueueKeys(queue), after)
+                if not ids_by_entry:
+                    break
+                rows += await self._rows(store, queue, ids_by_entry)
+                after = max(ids_by_entry)
+        return rows[: self.limit]
 
     async def _candidates(self, store: KeyStore, keys: QueueKeys, after: bytes) -> dict[bytes, str]:
         """Return the names of the next entries that may have the status, with their tasks' ids."""
+        if self._status == "running":
+            names = await _held_entries(store, keys, after)
+            entries = await _read_keys(store, [keys.entries + name for name in names])
+            return {name: _task_id(entries.get(keys.entries + name)) for name in names}
         prefix = keys.dead if self._status == "failed" else keys.entries
-        if self._status != "running":
-            kvs = (await store.range(prefix, limit=BATCH, after=prefix + after)).kvs
-            return {kv.key.removeprefix(prefix): task_of(kv.key, kv.value)[1] for kv in kvs}
-        names = await _held_entries(store, keys, after)
-        entries = await _read_keys(store, [prefix + name for name in names])
-        ids = {key: task_of(key, kv.value)[1] for key, kv in entries.items()}
-        return {name: ids.get(prefix + name, "") for name in names}
+        page = await store.range(prefix, limit=BATCH, after=prefix + after)
+        return {kv.key.removeprefix(prefix): _task_id(kv) for kv in page.kvs}
 
-    async def _records(
-        self, store: KeyStore, queue: bytes, ids: dict[bytes, str]
-    ) -> list[tuple[bytes, Record]]:
-        """Return the entries whose tasks have the status now, with their records."""
-        keys, tasks, records = QueueKeys(queue), TaskKeys(queue), []
-        wanted = {
-            name: [
-                *(prefix + id.encode() for prefix in (tasks.records, tasks.progress)),
-                *(prefix + name for prefix in (keys.claims, keys.tries, keys.entries, keys.dead)),
-            ]
-            for name, id in ids.items()
-        }
-        found = await _read_keys(store, [key for own in wanted.values() for key in own])
-        for name, own in wanted.items():
-            stored, progress, claim, tries, entry, letter = map(found.get, own)
-            if not (stored and (entry or letter)):
-                continue
-            record = decode(stored.value)
-            if letter:
-                record = _as_dead_letter(record, parse_failure(tries) or Failure())
-            elif record.is_abandoned and record.dead_letter:  # an old client has requeued it
-                record = record.reopened()
-            elif record.status == "RUNNING" and not (tries and claim and claim.lease):
-                record = replace(record, status="READY")  # its worker was lost
-            elif record.status == "RUNNING" and progress:
-                record = replace(record, progress=json.loads(progress.value))
-            if STATUSES[record.status] == self._status:
-                records.append((name, record))
-        return records
+    async def _rows(
+        self, store: KeyStore, queue: bytes, ids_by_entry: dict[bytes, str]
+    ) -> list[ListedTask]:
+        """Read some tasks in one request, and return those that have the status now."""
+        wanted = {name: _StoredTask.keys(queue, name, id) for name, id in ids_by_entry.items()}
+        found = await _read_keys(store, [key for keys in wanted.values() for key in keys])
+        rows = []
+        for name, keys in wanted.items():
+            stored = _StoredTask(*(found.get(key) for key in keys))
+            record = stored.current_record()
+            if record is not None and STATUSES[record.status] == self._status:
+                rows.append(ListedTask(queue, record, _cursor(queue, name)))
+        return rows
+
+
+def _task_id(entry: KeyValue | None) -> str:
+    """Return the id of the task in an entry or a dead letter; empty if there is none."""
+    if entry is None:
+        return ""
+    _, id = task_of(entry.key, entry.value)
+    return id
 
 
 async def _held_entries(store: KeyStore, keys: QueueKeys, after: bytes) -> list[bytes]:
@@ -120,14 +168,19 @@ async def _held_entries(store: KeyStore, keys: QueueKeys, after: bytes) -> list[
     Those have both a claim and tries. Delayed entries have only claims, and dead letters only
     tries, so alternating between the two ranges skips any number of either in one step.
     """
-    while tries := (await store.ask(Range(keys.tries + after + b"\0", keys.timers, 1))).kvs:
-        start = keys.claims + tries[0].key.removeprefix(keys.tries)
-        claims = await store.ask(Range(start, prefix_end(keys.claims), CLAIMS_BATCH))
+    while True:
+        # The keys of the timers follow those of the tries.
+        tries = await store.ask(Range(keys.tries + after + b"\0", keys.timers, limit=1))
+        if not tries.kvs:
+            return []
+        first_tried = tries.kvs[0].key.removeprefix(keys.tries)
+        claims = await store.ask(
+            Range(keys.claims + first_tried, prefix_end(keys.claims), limit=CLAIMS_BATCH)
+        )
         held = [kv.key.removeprefix(keys.claims) for kv in claims.kvs if kv.lease]
         if held or not claims.more:
             return held[:BATCH]
         after = claims.kvs[-1].key.removeprefix(keys.claims)
-    return []
 
 
 async def _read_keys(store: KeyStore, keys: Sequence[bytes]) -> dict[bytes, KeyValue]:
@@ -139,7 +192,8 @@ def _as_dead_letter(record: Record, failure: Failure) -> Record:
     """Return a record with its queue's failure, which no worker may have saved yet."""
     if record.finished_at:
         return record
-    time, cause = datetime.fromtimestamp(failure.time, UTC), f"TaskAbandonedError: {failure.error}"
+    time = datetime.fromtimestamp(failure.time, UTC)
+    cause = f"TaskAbandonedError: {failure.error}"
     return replace(record, status="FAILED", finished_at=time, errors=[{"cause": cause}])
 
 
@@ -148,7 +202,9 @@ def _cursor(queue: bytes, name: bytes) -> str:
 
 
 def _position(cursor: str) -> tuple[bytes, bytes]:
+    """Return the queue and the name of the entry that a cursor encodes."""
     with contextlib.suppress(ValueError, TypeError):
-        if found := _POSITION.fullmatch(base64.urlsafe_b64decode(cursor + "==")):
+        found = _POSITION.fullmatch(base64.urlsafe_b64decode(cursor + "=="))
+        if found:
             return found[1], found[2]
     raise ValueError(f"{cursor!r:.80} is not a cursor; pass the cursor of a page's last task")

@@ -23,11 +23,13 @@ async def append_if(store: KeyStore, change: AppendMany) -> bool:
         if result.succeeded:
             await Consumer.make_way(store, change.queue, result.name)
         return result.succeeded
+    # Older members lack that operation, so a transaction writes the same keys.
     if change.delay:
         raise UnsupportedOperationError(
             "a task with both unique and delay needs version 0.9.0; upgrade all members"
         )
-    [entry], keys = change.entries, QueueKeys(change.queue)
+    [entry] = change.entries
+    keys = QueueKeys(change.queue)
     revision = (await store.range(keys.top + b"/", limit=1)).revision
     name = entry_name(change.priority, revision, store.chance.getrandbits(64))
     puts = [Put(keys.entries + name, entry.value), *(Put(*each) for each in entry.writes(name))]
@@ -35,9 +37,10 @@ async def append_if(store: KeyStore, change: AppendMany) -> bool:
     return (await store.transaction(conditions, puts)).succeeded
 
 
-def burial(queue: str, letter: DeadLetter, lease: int) -> Transaction:
-    """Return the addition of a dead letter, if its entry has left. It expires with a lease."""
-    keys, name = QueueKeys(queue.encode()), letter.id.encode()
+def add_dead_letter(queue: str, letter: DeadLetter, lease: int) -> Transaction:
+    """Return a transaction that adds a dead letter under a lease, if its entry is gone."""
+    keys = QueueKeys(queue.encode())
+    name = letter.id.encode()
     error = letter.error.encode(errors="backslashreplace").decode()[:MAX_ERROR_CHARACTERS]
     time = letter.time.timestamp() if letter.time else 0.0
     details = msgspec.json.encode(Failure(letter.tries, error, letter.host, time))
@@ -45,7 +48,8 @@ def burial(queue: str, letter: DeadLetter, lease: int) -> Transaction:
     return Transaction((written_in(keys.entries + name, 0),), puts)
 
 
-def reset_of_tries(queue: str, entry_id: str, token: int) -> Transaction:
+def reset_tries(queue: str, entry_id: str, token: int) -> Transaction:
     """Return the change that makes a queue forget an entry's tries, if a claim still holds it."""
-    keys, name = QueueKeys(queue.encode()), entry_id.encode()
+    keys = QueueKeys(queue.encode())
+    name = entry_id.encode()
     return Transaction((written_in(keys.claims + name, token),), (Delete(keys.tries + name),))

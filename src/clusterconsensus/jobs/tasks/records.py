@@ -29,7 +29,7 @@ from clusterconsensus.store.caller.connection import Consistency
 from clusterconsensus.store.model.atomic_operations import AppendMany, NewEntry
 from clusterconsensus.store.model.errors import QuotaExceededError, UnsupportedOperationError
 from clusterconsensus.store.model.layout import written_in
-from clusterconsensus.store.model.operations import Delete, Operation, Put
+from clusterconsensus.store.model.operations import Delete, Operation, Put, Transaction
 from clusterconsensus.store.model.tickets import Ticket
 from clusterconsensus.store.recipes.bulk_put import put_entries
 from clusterconsensus.store.recipes.dead_letters import DeadLetter
@@ -107,10 +107,10 @@ class Records(StoreCalls):
     async def add_many(
         self, records: Iterable[Record], queue_name: str, priority: int, delay: float
     ) -> None:
-        """Enqueue new tasks that have one queue and one priority."""
+        """Enqueue new tasks that have one queue and one ``Record.priority``."""
         entries: Iterable[NewEntry] = (self._new_entry(each, {}) for each in records)
         if self.is_blocking:
-            entries = listed(entries)  # the event loop has other callers
+            entries = listed(entries)  # encode them in this thread, not in the shared event loop
         queue = self.queue_name(queue_name).encode()
         await self.in_loop(
             lambda store: put_entries(store, queue, entries, priority=100 - priority, delay=delay)
@@ -130,6 +130,7 @@ class Records(StoreCalls):
         return await self.in_loop(lambda store: queue_writes.append_if(store, change))
 
     def _new_entry(self, record: Record, puts: Mapping[bytes, bytes]) -> NewEntry:
+        """Return a task's entry, with which the store writes its record, pointer and ``puts``."""
         writes = (self.key(record.id), record.padded()), *puts.items()
         return NewEntry(record.ticket(), writes, self.pointer(record.queue_name, record.id))
 
@@ -151,26 +152,35 @@ class Records(StoreCalls):
 
     async def entry_id(self, queue_name: str, id: str) -> str:
         """Return the id of an unfinished task's entry, or else an empty string."""
-        return (await self.done(self.store.get(self.pointer(queue_name, id))) or b"").decode()
+        value = await self.done(self.store.get(self.pointer(queue_name, id)))
+        return value.decode() if value else ""
 
     async def busy_queues(self) -> list[str]:
         """Return the names of the queues that have unfinished tasks."""
-        names, after = [], None
-        while kvs := (await self.done(self.store.range(self._pointers, limit=1, after=after))).kvs:
-            prefix = kvs[0].key.decode().rpartition("/")[0]
-            names.append(unquote(prefix.removeprefix(self._pointers)))
-            after = f"{prefix}/~"  # sorts after every id
-        return names
+        names: list[str] = []
+        after = None
+        while True:
+            page = await self.done(self.store.range(self._pointers, limit=1, after=after))
+            if not page.kvs:
+                return names
+            queue_prefix = page.kvs[0].key.decode().rpartition("/")[0]
+            names.append(unquote(queue_prefix.removeprefix(self._pointers)))
+            after = f"{queue_prefix}/~"  # sorts after every id
 
     async def orphans(self, queue_name: str) -> list[str]:
         """Return the ids of tasks with a pointer but no entry. A busy queue may hide a few."""
-        queue, prefix, ids = self.queue(queue_name), self.pointer(queue_name, ""), list[str]()
+        queue = self.queue(queue_name)
+        prefix = self.pointer(queue_name, "")
+        # Usually there are no more pointers than entries, which makes a search unnecessary.
         size_before = await self.done(queue.size())
         page = await self.done(self.store.range(prefix, limit=1))
-        surplus = page.count - max(size_before, await self.done(queue.size()))
-        while len(ids) < surplus and page.kvs:
+        size_after = await self.done(queue.size())
+        expected = page.count - max(size_before, size_after)
+        ids: list[str] = []
+        while len(ids) < expected and page.kvs:
             for pointer in page.kvs:
-                if await self.done(queue.status(pointer.value.decode())) in (None, "dead"):
+                status = await self.done(queue.status(pointer.value.decode()))
+                if status in (None, "dead"):
                     ids.append(pointer.key.removeprefix(prefix).decode())
             page = await self.done(self.store.range(prefix, limit=PAGE, after=page.kvs[-1].key))
         return ids
@@ -197,43 +207,52 @@ class Records(StoreCalls):
         With ``resets_tries``, the queue forgets the tries of the entry. ``is_first`` means that the
         stored record is new, so its other keys are as they were enqueued.
         """
-        id, queue = record.id, record.queue_name
+        id = record.id
+        queue = record.queue_name
         writes: list[Operation] = [Put(self.key(id), record.padded())]
         if is_first:
             return await self.write(id, revision, *writes)
         writes.append(Put(self.pointer(queue, id), entry_id.encode()))
-        if record.errors:
+        if record.errors:  # it may have counted among the failures that are kept
             writes.append(Delete(self.key(id, "kept")))
         if record.errors and record.unique:  # a requeued task takes its key back, if that is free
             writes.append(take_if_free(self.key(record.unique, "unique"), id.encode()))
-        if record.result_ttl is not None:
+        if not record.is_from_framework:
             writes.append(Delete(self.key(id, "progress")))
         if resets_tries:
-            reset = queue_writes.reset_of_tries(self.queue_name(queue), entry_id, record.token)
+            reset = queue_writes.reset_tries(self.queue_name(queue), entry_id, record.token)
             writes.append(reset)
         return await self.write(id, revision, *writes)
 
     async def acknowledge(self, record: Record, revision: int, entry: Entry[Ticket]) -> bool:
-        """Do ``finish`` and acknowledge the entry, or do nothing.
+        """Save an outcome and remove its entry in one change; return whether that succeeded.
 
         Only a record that ``needs_report`` must then be closed.
         """
-        id, ttl, unique = record.id, await self._lifetime(record), self.key(record.unique, "unique")
-        doomed = [] if record.result_ttl is None else [self.key(id, "progress")]
+        id = record.id
+        ttl = await self._lifetime(record)
+        unique = self.key(record.unique, "unique")
+        obsolete_keys = [] if record.is_from_framework else [self.key(id, "progress")]
         if not record.needs_report:
-            doomed.append(self.pointer(record.queue_name, id))
+            obsolete_keys.append(self.pointer(record.queue_name, id))
             if record.unique and await self.done(self.store.get(unique)) == id.encode():
-                doomed.append(unique)
+                obsolete_keys.append(unique)
         with contextlib.suppress(UnsupportedOperationError):
             finish = self.queue(record.queue_name).finish(
-                entry, self.key(id), record.encode(), revision=revision, ttl=ttl, delete=doomed
+                entry,
+                self.key(id),
+                record.encode(),
+                revision=revision,
+                ttl=ttl,
+                delete=obsolete_keys,
             )
             return await self.done(finish)
         return False
 
     async def finish(self, record: Record, revision: int) -> int | None:
         """Save an outcome unless the record has changed, and return its new revision."""
-        key, ttl = self.key(record.id), await self._lifetime(record)
+        key = self.key(record.id)
+        ttl = await self._lifetime(record)
         return await self.done(self.store.put_if(key, record.encode(), revision=revision, ttl=ttl))
 
     async def _lifetime(self, record: Record) -> float | None:
@@ -242,16 +261,24 @@ class Records(StoreCalls):
         if record.status != "FAILED" or ttl is None or ttl >= KEPT_SECONDS:
             return ttl
         queue = self.queue(record.queue_name)
-        if record.dead_letter and not await self.done(queue.status(record.dead_letter)):
-            return ttl  # it was cancelled
-        key, size = self.key(record.id, "kept"), len(record.encode())
-        kept = await self.done(self.store.range(self.key("", "kept"), limit=MAX_KEPT + 1))
-        sizes = [int(kv.value) for kv in kept.kvs if kv.key != key]
-        if len(sizes) < MAX_KEPT and sum(sizes) + size <= MAX_KEPT_BYTES:
-            with contextlib.suppress(QuotaExceededError):
-                await self.done(self.store.put(key, str(size), ttl=KEPT_SECONDS))
-                return KEPT_SECONDS
+        was_removed = record.dead_letter and not await self.done(queue.status(record.dead_letter))
+        if not was_removed and await self._reserve_room(record):
+            return KEPT_SECONDS
         return ttl
+
+    async def _reserve_room(self, record: Record) -> bool:
+        """Count a failure among those that are kept longer; return False if there is no room."""
+        key = self.key(record.id, "kept")
+        size = len(record.encode())
+        kept = await self.done(self.store.range(self.key("", "kept"), limit=MAX_KEPT + 1))
+        other_sizes = [int(kv.value) for kv in kept.kvs if kv.key != key]
+        if len(other_sizes) >= MAX_KEPT or sum(other_sizes) + size > MAX_KEPT_BYTES:
+            return False
+        try:
+            await self.done(self.store.put(key, str(size), ttl=KEPT_SECONDS))
+        except QuotaExceededError:
+            return False
+        return True
 
     async def close(self, queue_name: str, id: str) -> None:
         """Report the outcome of a finished task and delete its other keys, also if it has expired.
@@ -265,37 +292,51 @@ class Records(StoreCalls):
             Delete(self.key(id, "progress")),
         ]
         if found is None:
-            held = [if_held(id.encode(), Delete(key)) for key in await self._unique_keys(id)]
-            await self.write(id, 0, *writes, *held)
+            writes += [if_held(id.encode(), Delete(key)) for key in await self._unique_keys(id)]
+            await self.write(id, 0, *writes)
             return
-        record, conditions = decode(found.value), [written_in(found.key, found.mod_revision)]
-        if not (record.finished_at and (entry_id := await self.entry_id(queue_name, id))):
+        record = decode(found.value)
+        if not record.finished_at:
             return
+        entry_id = await self.entry_id(queue_name, id)
+        if not entry_id:  # it is closed already
+            return
+        conditions = [written_in(found.key, found.mod_revision)]
         has_failed = record.status == "FAILED"
         if record.unique:
             key = self.key(record.unique, "unique")
             release = Put(key, id.encode(), found.lease) if has_failed else Delete(key)
             writes.append(if_held(id.encode(), release))
         if has_failed and not record.dead_letter:
-            letter = _dead_letter(record, entry_id)
-            burial = queue_writes.burial(self.queue_name(queue_name), letter, found.lease)
-            buried = replace(record, is_abandoned=True, dead_letter=entry_id)
-            if record.result_ttl is None:  # Django subtracts them from a requeued entry's tries
-                buried.retries = 0
-            conditions += burial.compare
-            writes += [*burial.success, Put(found.key, buried.encode().encode(), found.lease)]
-        if (await self.done(self.store.transaction(conditions, writes))).succeeded and record.tick:
-            blocking: Any = self.store  # only Django has such tasks
-            report_outcome(blocking, *record.tick, "failed" if has_failed else "done")
+            addition = self._dead_letter_addition(record, entry_id, found.lease)
+            conditions += addition.compare
+            writes += addition.success
+        result = await self.done(self.store.transaction(conditions, writes))
+        if result.succeeded and record.tick:
+            schedule, token = record.tick
+            blocking_store: Any = self.store  # only Django has such tasks
+            report_outcome(blocking_store, schedule, token, "failed" if has_failed else "done")
+
+    def _dead_letter_addition(self, record: Record, entry_id: str, lease: int) -> Transaction:
+        """Return a transaction that adds a failed task's dead letter, and updates its record."""
+        letter = _dead_letter(record, entry_id)
+        addition = queue_writes.add_dead_letter(self.queue_name(record.queue_name), letter, lease)
+        updated = replace(record, is_abandoned=True, dead_letter=entry_id)
+        if record.is_from_framework:  # Django subtracts them from a requeued entry's tries
+            updated.retries = 0
+        put = Put(self.key(record.id), updated.encode().encode(), lease)
+        return Transaction(addition.compare, (*addition.success, put))
 
     async def _unique_keys(self, id: str) -> list[bytes]:
         """Search for the unique key of a task whose record has expired before it was closed."""
-        prefix, after = self.key("", "unique"), None
-        while kvs := (await self.done(self.store.range(prefix, limit=PAGE, after=after))).kvs:
-            if keys := [kv.key for kv in kvs if kv.value == id.encode()]:
+        prefix = self.key("", "unique")
+        after = None
+        while True:
+            page = await self.done(self.store.range(prefix, limit=PAGE, after=after))
+            keys = [kv.key for kv in page.kvs if kv.value == id.encode()]
+            if keys or not page.kvs:
                 return keys
-            after = kvs[-1].key
-        return []
+            after = page.kvs[-1].key
 
 
 def listed(items: Iterable[T]) -> list[T]:
@@ -311,12 +352,14 @@ def listed(items: Iterable[T]) -> list[T]:
 
 def checked_json(what: str, value: object, limit: int = MAX_JSON_BYTES) -> str:
     """Return a value as JSON, or raise ``ValueError`` if that is too long."""
-    if len(text := json.dumps(value)) > limit:
+    text = json.dumps(value)
+    if len(text) > limit:
         raise ValueError(f"{what}: {len(text)} bytes of JSON exceed the limit of {limit}")
     return text
 
 
 def _dead_letter(record: Record, entry_id: str) -> DeadLetter:
     workers = record.worker_ids
-    host, tries = (workers[-1], max(len(workers), record.retries + 1)) if workers else ("", 0)
+    host = workers[-1] if workers else ""
+    tries = max(len(workers), record.retries + 1) if workers else 0
     return DeadLetter(entry_id, record.ticket(), record.cause(), record.finished_at, host, tries)

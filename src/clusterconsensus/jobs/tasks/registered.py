@@ -57,7 +57,10 @@ MAX_MISS_SECONDS = 300.0
 BRIEF_BYTES = 300
 """The length of an error, as JSON, that fits into the room that each record reserves."""
 
-_UNKNOWN = Limits(None, False, MAX_LOSSES, 0, 0)
+_UNKNOWN = Limits(
+    time_limit=None, stop_at_limit=False, max_attempts=MAX_LOSSES, backoff=0, max_backoff=0
+)
+"""The limits of a task that this process has not registered."""
 
 
 class TaskAbandonedError(Exception):
@@ -98,22 +101,22 @@ class Tasks:
         context_of: Callable[[], functions.JobContext | None],
     ) -> None:
         self.by_name: dict[str, Definition] = {}
-        self.queues: dict[str, dict[str, Any]] = {}
+        self.queues: dict[str, dict[str, int]] = {}
         """The options that the tasks of each queue have given for it."""
         self.context_of = context_of
         self._plan = plan
         self._store_of = store_of
         self._loop: asyncio.AbstractEventLoop | None = None
         self._execution_on = lru_cache(2)(  # a blocking store, and the async one within it
-            lambda store, loop: TaskExecution(self, Records(store, NAME, None, loop))
+            lambda store, loop: TaskExecution(self, Records(store, NAME, ttl=None, loop=loop))
         )
 
     def execution(self, store: Any = None) -> TaskExecution:
-        """Return the steps on a store, by default on the current one."""
+        """Return the ``TaskExecution`` for a store, by default for the current one."""
         return self._execution_on(store or self._store_of(), self._loop)
 
     def call(self, what: str, work: Callable[[TaskExecution], Work[Any]]) -> Any:
-        """Do the work of a public method on a blocking store, or return it for an async one."""
+        """Run the public method ``what`` on a blocking store, or return its coroutine otherwise."""
         if self._plan.is_blocking:
             return drive(work(self.execution()))
         if not is_in_event_loop():  # a task would be lost with a coroutine that is never awaited
@@ -123,31 +126,38 @@ class Tasks:
             )
         return work(self.execution())
 
-    def add(self, new: Definition, **options: Any) -> None:
-        """Register a task. ``options`` are those of its queue, and None if they were not given."""
-        plan, given = self._plan, dict(self.queues.get(new.queue, {}))
+    def add(self, new: Definition, queue_options: dict[str, int]) -> None:
+        """Register a task, with the options that it has given for its whole queue."""
+        plan = self._plan
         if plan.runner is not None and plan.runner.is_active:
             raise RuntimeError(f"task {new.name!r} must be registered before the jobs are started")
         if new.name in self.by_name:
             raise ValueError(f"task {new.name!r} is already registered; pass another name=")
-        for key, value in options.items():
-            if value is not None and given.setdefault(key, value) != value:
+        given = self.queues.get(new.queue, {})
+        for key, value in queue_options.items():
+            if key in given and given[key] != value:
                 raise ValueError(
                     f"task {new.name!r} has {key}={value}, but another task of its queue has "
                     f"{given[key]}; use one value, or pass another queue="
                 )
-        self.by_name[new.name], self.queues[new.queue] = new, given
+        self.by_name[new.name] = new
+        self.queues[new.queue] = given | queue_options
+        self._update_plan(new.queue)
+
+    def _update_plan(self, queue: str) -> None:
+        """Make workers serve a queue of tasks, apply their limits, and sweep for orphans."""
+        plan = self._plan
         plan.own_limits = OwnLimits(
-            any(each.limits.stops for each in self.by_name.values()),
-            lambda entry: self.limits_of(entry.value).release_after(),
-            lambda *timeout: self.execution().fail_blocked(*timeout),
+            stops=any(each.limits.stops for each in self.by_name.values()),
+            release_after=lambda entry: self.limits_of(entry.value).release_after(),
+            on_timeout=lambda claim, error: self.execution().fail_blocked(claim, error),
         )
-        plan.registrations[f"tasks of queue {new.queue!r}"] = Registration(
-            partial(self._loops, new.queue),
+        plan.registrations[f"tasks of queue {queue!r}"] = Registration(
+            partial(self._loops, queue),
             self.run,
             is_async=False,
             time_limit=None,
-            concurrency=given.get("concurrency"),
+            concurrency=self.queues[queue].get("concurrency"),
             stops_at_limit=False,
             has_own_limits=True,
             is_async_for=None if plan.is_blocking else self.is_async,
@@ -164,7 +174,8 @@ class Tasks:
 
     def queue(self, name: str) -> Any:
         """Return the store's queue for a queue of tasks."""
-        records, ttl = self.execution().records, self.queues[name].get("ttl", CLAIM_SECONDS)
+        records = self.execution().records
+        ttl = self.queues[name].get("ttl", CLAIM_SECONDS)
         return records.store.queue(records.queue_name(name), Ticket, ttl=ttl, max_tries=MAX_LOSSES)
 
     def bind(self) -> None:
@@ -172,21 +183,25 @@ class Tasks:
         self._loop = None if self._plan.is_blocking else asyncio.get_running_loop()
 
     def _loops(self, name: str) -> Loops:
+        """Return the loops of a queue for a run that starts now, in the current event loop."""
         self.bind()
         loops: Loops = wrapped(self.queue(name)).internals
         return loops
 
     def limits_of(self, ticket: Ticket) -> Limits:
         """Return the limits of a task."""
-        return known.limits if (known := self.by_name.get(ticket.path)) else _UNKNOWN
+        definition = self.by_name.get(ticket.path)
+        return _UNKNOWN if definition is None else definition.limits
 
     def is_async(self, entry: Entry[Ticket]) -> bool:
         """Return whether the task of an entry needs no thread."""
-        return (known := self.by_name.get(entry.value.path)) is None or known.is_async
+        definition = self.by_name.get(entry.value.path)
+        return definition is None or definition.is_async  # an unknown task is only postponed
 
     def run(self, entry: Entry[Ticket]) -> object:
         """Run the task of an entry in this thread, or return a coroutine in an event loop."""
-        work = self.execution().perform(entry, in_loop=(in_loop := is_in_event_loop()))
+        in_loop = is_in_event_loop()
+        work = self.execution().perform(entry, in_loop=in_loop)
         return work if in_loop else drive(work)
 
 
@@ -209,18 +224,26 @@ class TaskExecution(Execution[_Call]):
         return self.tasks.limits_of(ticket)
 
     def tries_of(self, record: Record, charged: int) -> tuple[int, int]:
-        most = self.limits_of(record).max_attempts
-        forgotten = record.status == "RUNNING" and record.misses > 0  # see ``postpone``
-        return charged + forgotten if most < MAX_LOSSES else 0, most
+        max_tries = self.limits_of(record).max_attempts
+        if max_tries >= MAX_LOSSES:  # the queue's own limit is reached first
+            return 0, max_tries
+        # ``postpone`` resets the queue's count, but keeps the status RUNNING of a lost worker.
+        has_uncounted_loss = record.status == "RUNNING" and record.misses > 0
+        tries = charged + 1 if has_uncounted_loss else charged
+        return tries, max_tries
 
     def resolve(self, record: Record) -> _Call:
-        if (known := self.tasks.by_name.get(record.path)) is None:
+        definition = self.tasks.by_name.get(record.path)
+        if definition is None:
             raise LookupError(f"this worker has no task {record.path!r:.200}")
-        return _Call(known, known.signature.call_of(record), RunningTask())
+        return _Call(definition, definition.signature.call_of(record), RunningTask())
 
     async def postpone(self, run: TaskTry[None], error: Exception) -> str:
-        record, entry = run.record.reopened(), run.entry
-        if record.misses >= MAX_MISSES and not run.record.finished_at:
+        """Delay a task that this worker cannot run. After too many misses, return why it fails."""
+        record = run.record.reopened()
+        entry = run.entry
+        was_requeued = run.record.finished_at is not None
+        if record.misses >= MAX_MISSES and not was_requeued:
             return f"no worker could run it in {record.misses + 1} deliveries: {describe(error)}"
         logger.warning("task %s (%r) is postponed: %.500r", record.id, record.path, error)
         errors = [{"cause": _brief(describe(error, "postponed: "))}]
@@ -235,8 +258,10 @@ class TaskExecution(Execution[_Call]):
         return replace(record, worker_ids=[worker], misses=0)
 
     def begin(self, run: TaskTry[_Call]) -> tuple[Callable[[], Any], bool]:
-        call, values = run.task, [None]  # a context can suppress the function's exception
-        known, limits, retries = call.definition, call.definition.limits, run.record.retries
+        """Set the backoff and ``current_task``. Return the call, and whether it is async."""
+        call = run.task
+        limits = call.definition.limits
+        retries = run.record.retries
         if retries + 1 < limits.max_attempts:
             longest = min(limits.backoff * 2.0 ** min(retries, 100), limits.max_backoff)
             call.delay = longest * wrapped(self.records.store).chance.uniform(0.5, 1)
@@ -244,35 +269,45 @@ class TaskExecution(Execution[_Call]):
         call.running = RunningTask(run, self.records)
         running_task.set(call.running)
         subtask_wait.set(SubtaskWait(run.record))
+        return self._in_context(run), call.definition.is_async
 
-        def invoke(_: object) -> Any:
-            args, kwargs = call.arguments
-            values[0] = value = known.function(*args, **kwargs)
-            return value
+    def _in_context(self, run: TaskTry[_Call]) -> Callable[[], object]:
+        """Return a function that runs a task within ``Jobs.context``, and returns its value."""
+        function: Callable[..., Any] = run.task.definition.function
+        is_async = run.task.definition.is_async
+        args, kwargs = run.task.arguments
+        value = None  # it stays None if the context suppresses the function's exception
+
+        def invoke(_: object) -> None:
+            nonlocal value
+            value = function(*args, **kwargs)
 
         async def invoke_async(_: object) -> None:
-            values[0] = await invoke(None)
+            nonlocal value
+            value = function(*args, **kwargs)
+            value = await value
 
         job = functions.in_context(
-            invoke_async if known.is_async else invoke, known.is_async, self.tasks.context_of
+            invoke_async if is_async else invoke, self.tasks.context_of, is_async=is_async
         )
 
         async def in_loop() -> object:
             await job(run)  # type: ignore[misc]
-            return values[0]
+            return value
 
         def in_thread() -> object:
-            (functions.in_own_event_loop(job) if known.is_async else job)(run)
-            return values[0]
+            blocking_job = functions.in_own_event_loop(job) if is_async else job
+            blocking_job(run)
+            return value
 
-        return in_loop if is_in_event_loop() else in_thread, known.is_async
+        return in_loop if is_in_event_loop() else in_thread
 
     def succeeded(self, run: TaskTry[_Call], value: object) -> Record:
-        known: Definition = run.task.definition
+        definition = run.task.definition
         if inspect.iscoroutine(value):  # from a decorator that hides an async function
             value.close()
-            raise TypeError(f"task {known.name!r} returned a coroutine instead of awaiting it")
-        stored = known.signature.result.dump(value) if run.record.result_ttl else None
+            raise TypeError(f"task {definition.name!r} returned a coroutine instead of awaiting it")
+        stored = definition.signature.result.dump(value) if run.record.result_ttl else None
         end_with_finish(run.entry)
         now = self.now()
         return replace(
@@ -295,32 +330,37 @@ class TaskExecution(Execution[_Call]):
         return super().cancelled(_without_next_try(record))
 
     def failed(self, record: Record, error: BaseException) -> Record:
-        record, cause = _without_next_try(record), describe(error)
-        if isinstance(error, TaskAbandonedError):  # any reader must be able to save it
+        record = _without_next_try(record)
+        cause = describe(error)
+        if isinstance(error, TaskAbandonedError):  # a reader saves it, even in a full store
             cause = _brief(cause)
         return replace(record, status="FAILED", finished_at=self.now(), errors=[{"cause": cause}])
 
-    def for_retry(self, record: Record, error: BaseException, is_last: bool) -> Record | None:
+    def for_retry(self, record: Record, error: BaseException, *, is_last: bool) -> Record | None:
         if record.is_cancelled or isinstance(error, PermanentError):
             return None
         if isinstance(error, RetryLater):
             return replace(record, status="READY")
-        ready = super().for_retry(record, error, is_last)
-        return ready and _shortened(ready)
+        ready = super().for_retry(record, error, is_last=is_last)
+        return None if ready is None else _with_brief_errors(ready)
 
     def on_retry(self, run: TaskTry[_Call], error: BaseException) -> None:
         if isinstance(error, RetryLater):
-            return postpone(run.entry, error.seconds)
-        record, delay = run.record, run.task.delay
+            postpone(run.entry, error.seconds)
+            return
+        record = run.record
+        delay = run.task.delay
         text = "try %d of task %s (%r) failed; the next one is in %.1f s"
         logger.error(text, record.retries + 1, record.id, record.path, delay, exc_info=error)
-        return postpone(run.entry, delay)
+        postpone(run.entry, delay)
 
     def outcomes(self, run: TaskTry[_Call], record: Record) -> list[Record]:
+        """Return an outcome in full, then without details, and then as a failure to save it."""
         writer = run.task.running.internals
-        if writer.has_seen_request or (run.record.is_cancelled and record.status == "FAILED"):
+        failed_after_request = run.record.is_cancelled and record.status == "FAILED"
+        if writer.has_seen_cancellation or failed_after_request:
             record = self.cancelled(record)
-        forms = [replace(record, progress=writer.progress), _shortened(record)]
+        forms = [replace(record, progress=writer.progress), _with_brief_errors(record)]
         if record.return_value is not None:
             error = ValueError("the result exceeds max_change_bytes, or the store is full")
             forms.append(self.failed(run.record, error))
@@ -340,10 +380,11 @@ def _without_next_try(record: Record) -> Record:
 
 
 def _brief(text: str) -> str:
+    """Shorten an error's text until it fits into the room that each record reserves."""
     while len(json.dumps(text)) > BRIEF_BYTES:
         text = text[: len(text) * 3 // 4] + "..."
     return text
 
 
-def _shortened(record: Record) -> Record:
+def _with_brief_errors(record: Record) -> Record:
     return replace(record, errors=[{"cause": _brief(each["cause"])} for each in record.errors])

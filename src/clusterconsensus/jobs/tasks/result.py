@@ -9,7 +9,7 @@ import json
 from collections.abc import Coroutine
 from datetime import datetime
 from types import GenericAlias
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, overload
 
 from msgspec.structs import replace
 
@@ -54,6 +54,13 @@ class TaskFailedError(Exception):
     """The task that ``wait`` was called for has failed, or was cancelled."""
 
 
+class _WatchStart(NamedTuple):
+    """A revision at which a task was unfinished, and the name of its entry."""
+
+    revision: int
+    entry: bytes
+
+
 class TaskResult(Generic[ValueT, AnyStoreT]):
     """The state of a task when it was last read. With an async store, await the methods.
 
@@ -91,8 +98,11 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
     @property
     def value(self) -> ValueT | None:
         """The task's return value, or None. A process that lacks the task gets plain JSON."""
-        known, data = self._tasks.by_name.get(self.name), self._record.return_value
-        return data if known is None or data is None else known.signature.result.load(data)  # type: ignore[no-any-return]
+        definition = self._tasks.by_name.get(self.name)
+        value: ValueT | None = self._record.return_value
+        if definition is not None and value is not None:
+            value = definition.signature.result.load(value)
+        return value
 
     @property
     def error(self) -> str | None:
@@ -138,13 +148,18 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
         return self._arguments()[1] if self._record.can_run_again else None
 
     def _arguments(self) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return the arguments as the caller passed them, converted if this process can do that."""
         record = self._record
         with contextlib.suppress(Exception):  # the validators of a type can raise anything
             args, kwargs = self._tasks.by_name[self.name].signature.call_of(record)
             return tuple(args), kwargs
-        args, named = copy.deepcopy((record.args, list(record.kwargs.items())))
-        count = max(0, (record.positional or 0) - len(args))  # these are stored by name
-        return (*args, *(value for _, value in named[:count])), dict(named[count:])
+        args = copy.deepcopy(record.args)
+        kwargs = copy.deepcopy(record.kwargs)
+        # The remaining positional arguments are stored as the first keywords.
+        remaining = max(0, (record.positional or 0) - len(args))
+        for name in list(kwargs)[:remaining]:
+            args.append(kwargs.pop(name))
+        return tuple(args), kwargs
 
     @overload
     def refresh(self: TaskResult[ValueT, AsyncStore]) -> Coroutine[Any, Any, None]: ...
@@ -213,6 +228,7 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
         self._record = record
 
     async def _cancel(self, execution: TaskExecution) -> bool:
+        """Cancel a waiting task, or ask a running one to end. After a conflict, read it again."""
         records = execution.records
         while True:
             record, revision = await read(execution, self.id)
@@ -220,27 +236,40 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
                 return False
             self._record = record
             if record.status == "READY":
-                entry_id = record.dead_letter or await records.entry_id(record.queue_name, self.id)
-                if await records.finish(ended := execution.cancelled(record), revision):
-                    self._record = ended
-                    with contextlib.suppress(ConsensusError):  # a worker and a sweep do it later
-                        await records.done(records.queue(record.queue_name).cancel(entry_id))
-                        await records.close(record.queue_name, self.id)
+                if await self._cancel_waiting(execution, record, revision):
                     return True
-            elif record.status != "RUNNING" or record.is_cancelled:
-                return record.status == "CANCELLED"
-            else:
-                asked = replace(record, is_cancelled=True, progress=None).padded()
-                if await records.write(self.id, revision, Put(records.key(self.id), asked)):
+            elif record.status == "RUNNING" and not record.is_cancelled:
+                requested = replace(record, is_cancelled=True, progress=None).padded()
+                if await records.write(self.id, revision, Put(records.key(self.id), requested)):
                     return False
+            else:
+                return record.status == "CANCELLED"
+
+    async def _cancel_waiting(
+        self, execution: TaskExecution, record: Record, revision: int
+    ) -> bool:
+        """Save the cancellation and remove the entry; return False if the record has changed."""
+        records = execution.records
+        entry_id = record.dead_letter or await records.entry_id(record.queue_name, self.id)
+        cancelled = execution.cancelled(record)
+        if not await records.finish(cancelled, revision):
+            return False
+        self._record = cancelled
+        with contextlib.suppress(ConsensusError):  # a worker and a sweep do it later
+            await records.done(records.queue(record.queue_name).cancel(entry_id))
+            await records.close(record.queue_name, self.id)
+        return True
 
     async def _wait(
         self, store: AsyncStore, timeout: float | None, caller: SubtaskWait | None
     ) -> None:
-        deadline, execution, outage = Deadline(timeout), self._tasks.execution(store), ""
-        warnings = caller and asyncio.create_task(
-            caller.warn(execution.records, self._record, self)
-        )
+        """Wait for the task's end, also through outages. ``caller`` is set within another task."""
+        deadline = Deadline(timeout)
+        execution = self._tasks.execution(store)
+        outage = ""
+        warnings = None
+        if caller is not None:
+            warnings = asyncio.create_task(caller.warn(execution.records, self._record, self))
         try:
             async with asyncio.timeout(deadline.request_timeout):
                 while True:
@@ -264,47 +293,65 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
     async def _watch(self, execution: TaskExecution, deadline: Deadline) -> None:
         """Watch the record, and also the entry, which can leave its queue without a worker."""
         records = execution.records
-        store, key, entries = records.store, records.key(self.id), records.queue(self.queue).entries
+        store = records.store
+        key = records.key(self.id)
+        entries = records.queue(self.queue).entries
 
-        async def until_removed(revision: int, entry: bytes) -> int:
+        async def entry_change(start: _WatchStart) -> int:
             await asyncio.sleep(WATCH_AFTER_SECONDS)  # so that a short task costs one watch
-            return await next_change(store, entries + entry, b"", revision)
+            return await next_change(store, entries + start.entry, b"", start.revision)
 
         while True:
-            if not (start := self._start_of_new(store, deadline)):
+            start = self._start_at_enqueue(store, deadline)
+            if start is None:
                 async with store.internals.singleton(_ReadingWaits):
-                    if not (start := await self._read_start(execution)):
-                        return
+                    start = await self._read_start(execution)
+            if start is None:  # the task has ended
+                return
             async with deadline.limit():
-                change = next_change(store, key, b"", start[0], self._note)
-                await first_of(change, until_removed(*start))
+                record_change = next_change(store, key, b"", start.revision, self._on_record_events)
+                await first_of(record_change, entry_change(start))
             if self.status == "succeeded":
                 return
 
-    async def _read_start(self, execution: TaskExecution) -> tuple[int, bytes] | None:
-        """Read the task. Return the revision and the entry to watch, or None if it has ended."""
+    async def _read_start(self, execution: TaskExecution) -> _WatchStart | None:
+        """Read the task, and return where a watch must start; None if the task has ended."""
         records = execution.records
-        keys = records.key(self.id), records.pointer(self.queue, self.id)
-        found, pointer = await records.store.ask_all([Range(key) for key in keys])
-        if found.kvs and (record := decode(found.kvs[0].value)).status == "SUCCESSFUL":
+        found, pointer = await records.store.ask_all(
+            [Range(records.key(self.id)), Range(records.pointer(self.queue, self.id))]
+        )
+        record = decode(found.kvs[0].value) if found.kvs else None
+        if record is not None and record.status == "SUCCESSFUL":
             self._record = record
             return None
-        await self._read(execution)
-        entry = self._record.dead_letter.encode() or (pointer.kvs[0].value if pointer.kvs else b"")
-        return None if self._record.finished_at else (found.revision, entry)
+        await self._read(execution)  # any other status also depends on the entry
+        if self._record.finished_at:
+            return None
+        entry = pointer.kvs[0].value if pointer.kvs else b""
+        return _WatchStart(found.revision, self._record.dead_letter.encode() or entry)
 
-    def _start_of_new(self, store: AsyncStore, deadline: Deadline) -> tuple[int, bytes] | None:
-        """Like ``_read_start``, without a read; None unless the task has just been enqueued."""
-        entry, self._new_entry = self._new_entry.encode(), ""
+    def _start_at_enqueue(self, store: AsyncStore, deadline: Deadline) -> _WatchStart | None:
+        """Return where to watch a task that was just enqueued, or None if it must be read first.
+
+        The name of a new entry holds its revision and its time. Only the first wait uses that.
+        """
+        entry = self._new_entry.encode()
+        self._new_entry = ""
         is_short = deadline.timeout is not None and deadline.timeout < SHORT_WAIT_SECONDS
-        if is_short or not (self._record.is_new and (parsed := parse_timed_name(entry))):
+        if is_short or not self._record.is_new:
+            return None
+        parsed = parse_timed_name(entry)
+        if parsed is None:
             return None
         revision, due, is_delayed = parsed
         is_recent = abs(store.internals.wall_clock() - due) < RECENT_SECONDS
-        return (revision, entry) if is_recent and not is_delayed else None
+        return _WatchStart(revision, entry) if is_recent and not is_delayed else None
 
-    def _note(self, events: tuple[Event, ...]) -> bool:
-        """Take a first start or a success from the watch. Return False to continue watching."""
+    def _on_record_events(self, events: tuple[Event, ...]) -> bool:
+        """Return whether the watch must end, which it does at any change but the first start.
+
+        A start or a success is adopted from the event. After other changes, the task is read again.
+        """
         if events[-1].deleted:
             return True
         record = decode(events[-1].kv.value)
@@ -330,7 +377,9 @@ async def read(execution: TaskExecution, id: str) -> tuple[Record | None, int]:
             return None, 0
         if record.status != "RUNNING":
             return record, revision
-        if found := await records.done(records.store.get(records.key(id, "progress"))):
+        found = await records.done(records.store.get(records.key(id, "progress")))
+        if found:
             return replace(record, progress=json.loads(found)), revision
-        if (await records.load(id))[1] == revision:  # or its end has just deleted the progress
+        _, latest_revision = await records.load(id)
+        if latest_revision == revision:  # or its end has just deleted the progress
             return record, revision

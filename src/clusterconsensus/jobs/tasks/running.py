@@ -55,8 +55,8 @@ class RunningTask:
     @property
     def is_cancelled(self) -> bool:
         """Whether a caller has asked to cancel the task. After True, the task ends as cancelled."""
-        self.internals.has_seen_request |= self.internals.has_request
-        return self.internals.has_seen_request
+        self.internals.has_seen_cancellation |= self.internals.is_cancel_requested
+        return self.internals.has_seen_cancellation
 
     def report(self, progress: object) -> None:
         """Set the ``progress`` of the task's result. It is written in the background.
@@ -71,15 +71,19 @@ class ProgressWriter:
     """Watches the record of a try and writes its progress, in the event loop of the store."""
 
     def __init__(self, run: TaskTry[Any] | None, records: Records | None) -> None:
-        self.progress: Any = None
-        self.has_request = self.has_seen_request = False
-        self._entry, self._is_writing = run and run.entry, False
-        if run and records:
-            self._records = Records(wrapped(records.store), records.name, None)
-            self._record, self._revision = run.record, run.revision
+        self.progress: object = None
+        self.is_cancel_requested = False
+        self.has_seen_cancellation = False
+        """Whether the function has read ``is_cancelled`` as True."""
+        self._entry = run.entry if run else None
+        self._is_writing = False
+        if run and records:  # a direct call has neither
+            self._records = Records(wrapped(records.store), records.name, ttl=None)
+            self._record = run.record
+            self._revision = run.revision
             accompany(run.entry, WATCH_SECONDS, self._watch)
 
-    def report(self, progress: Any) -> None:
+    def report(self, progress: object) -> None:
         """Replace the progress. Callable from any thread."""
         self.progress = progress
         if self._entry and not self._is_writing:
@@ -87,9 +91,12 @@ class ProgressWriter:
             accompany(self._entry, 0, self._write)
 
     async def _write(self) -> None:
-        id, written = self._record.id, None
+        """Save the progress whenever it has changed, at most once in ``PROGRESS_SECONDS``."""
+        id = self._record.id
+        written = None
         while True:  # until the claim ends
-            if (latest := self.progress) != written:
+            latest = self.progress
+            if latest != written:
                 put = Put(self._records.key(id, "progress"), json.dumps(latest).encode())
                 with contextlib.suppress(ConsensusError):  # the store is unavailable or full
                     if await self._records.write(id, self._revision, put):
@@ -97,18 +104,22 @@ class ProgressWriter:
             await asyncio.sleep(PROGRESS_SECONDS)
 
     async def _watch(self) -> None:
-        store, key = self._records.store, self._records.key(self._record.id)
+        """Follow the record until a caller asks to cancel the task, or this try has ended."""
+        store = self._records.store
+        key = self._records.key(self._record.id)
         revision = self._revision
         with contextlib.suppress(ConsensusError):  # the store is closing
-            while not self.has_request:
+            while not self.is_cancel_requested:
                 changed = await next_change(store, key, b"", revision)
                 [found] = await read_at_least(store, [Range(key)], changed)
-                if not found.kvs or (record := decode(found.kvs[0].value)).status != "RUNNING":
+                if not found.kvs:
                     return
-                if record.token != self._record.token:
+                record = decode(found.kvs[0].value)
+                if record.status != "RUNNING" or record.token != self._record.token:
                     return
-                revision, self._revision = found.revision, found.kvs[0].mod_revision
-                self.has_request = record.is_cancelled
+                revision = found.revision
+                self._revision = found.kvs[0].mod_revision
+                self.is_cancel_requested = record.is_cancelled
 
 
 running_task = ContextVar[RunningTask]("clusterconsensus.task")

@@ -29,22 +29,17 @@ class Signature:
     """The parameters and the result of one function."""
 
     def __init__(self, function: Function, name: str) -> None:
-        self._name, self._signature = name, signature_of(function)
+        self._name = name
         self._function = function
-        self._conversions = {}
-        for each in self._signature.parameters.values():
-            kind, what = _type_of(function, each), f"argument {each.name!r} of task {name!r}"
-            if each.kind is Parameter.VAR_POSITIONAL:
-                kind = tuple[kind, ...]  # type: ignore[valid-type]
-            elif each.kind is Parameter.VAR_KEYWORD:
-                kind = dict[str, kind]  # type: ignore[valid-type]
-            elif each.default is None and getattr(kind, "__origin__", kind) is not Raw:
-                # As in ``name: str = None``. ``Raw``, also if annotated, works in no union.
-                with contextlib.suppress(TypeError):  # Python 3.11 needs hashable metadata
-                    kind = Optional[kind]  # noqa: UP045 - not every annotation supports ``|``
-            self._conversions[each.name] = ArgumentConversion(
-                what, kind, is_plain=each.annotation is each.empty
+        self._signature = signature_of(function)
+        self._conversions = {
+            parameter.name: ArgumentConversion(
+                f"argument {parameter.name!r} of task {name!r}",
+                _argument_type(function, parameter),
+                is_plain=parameter.annotation is parameter.empty,
             )
+            for parameter in self._signature.parameters.values()
+        }
         annotation = self._signature.return_annotation
         returned = Parameter("result", Parameter.KEYWORD_ONLY, annotation=annotation)
         self.result = Conversion(f"the result of task {name!r}", _type_of(function, returned))
@@ -52,20 +47,22 @@ class Signature:
     def dump(self, args: Sequence[object], kwargs: Mapping[str, object]) -> Arguments:
         """Return the arguments of a call as they are stored."""
         bound = self._converted(args, kwargs, Conversion.convert)
-        kinds = {name: self._signature.parameters[name].kind for name in bound.arguments}
-        stored, named = list(bound.args), bound.kwargs
-        if Parameter.VAR_POSITIONAL not in kinds.values():
-            count = list(kinds.values()).count(Parameter.POSITIONAL_ONLY)
-            named.update(zip(list(kinds)[count:], stored[count:], strict=False))
-            del stored[count:]
+        names = list(bound.arguments)
+        kinds = [self._signature.parameters[name].kind for name in names]
+        unnamed = list(bound.args)
+        named = bound.kwargs
+        if Parameter.VAR_POSITIONAL not in kinds:  # values for ``*args`` fix all positions
+            count = kinds.count(Parameter.POSITIONAL_ONLY)
+            named.update(zip(names[count:], unnamed[count:], strict=False))
+            del unnamed[count:]
         # The names of the positional arguments come first, and then the keywords as written.
         order = [key for key in named if key not in kwargs] + list(kwargs)
         named = {key: named[key] for key in order}
-        if len(json.dumps([stored, named])) > MAX_JSON_BYTES:
-            for name, data in bound.arguments.items():
+        if len(json.dumps([unnamed, named])) > MAX_JSON_BYTES:
+            for name, data in bound.arguments.items():  # blame a single argument, if possible
                 checked_json(self._conversions[name].what, data)
-            checked_json(f"the arguments {list(kinds)} of task {self._name!r}", [stored, named])
-        return stored, named
+            checked_json(f"the arguments {names} of task {self._name!r}", [unnamed, named])
+        return unnamed, named
 
     def load(self, args: list[Any], kwargs: dict[str, Any]) -> inspect.BoundArguments:
         """Return the arguments of a stored call, or raise an error if they do not fit."""
@@ -74,20 +71,19 @@ class Signature:
     def call_of(self, record: Record) -> Arguments:
         """Like ``load``, but pass each argument by position or by name, as the caller did."""
         bound = self.load(record.args, record.kwargs)
-        args, kwargs = list(bound.args), bound.kwargs
+        args = list(bound.args)
+        kwargs = bound.kwargs
         if record.positional is None:
             return args, kwargs
-        # If this version has other parameters, only those in their former positions remain there.
-        names, count = list(bound.arguments)[: len(args)], len(record.args)
-        for name, stored in zip(names[count : record.positional], record.kwargs, strict=False):
-            if name != stored:
-                break
-            count += 1
+        names = list(bound.arguments)[: len(args)]
+        count = _positional_count(record, names)
         named = dict(zip(names[count:], args[count:], strict=False)) | kwargs
-        written = args[:count], {key: named[key] for key in record.kwargs if key in named}
-        if wrappers_accept(self._function, *written):
-            return written
-        return (args, kwargs) if wrappers_accept(self._function, args, kwargs) else written
+        as_written = (args[:count], {key: named[key] for key in record.kwargs if key in named})
+        if wrappers_accept(self._function, *as_written):
+            return as_written
+        if wrappers_accept(self._function, args, kwargs):  # as a decorator with only ``*args`` does
+            return args, kwargs
+        return as_written
 
     def _converted(
         self,
@@ -95,6 +91,7 @@ class Signature:
         kwargs: Mapping[str, object],
         convert: Callable[[Conversion, object], object],
     ) -> inspect.BoundArguments:
+        """Bind a call to the parameters, and apply ``convert`` to each argument."""
         try:
             bound = self._signature.bind(*args, **kwargs)
         except TypeError as error:
@@ -103,6 +100,33 @@ class Signature:
         for name, value in bound.arguments.items():
             bound.arguments[name] = convert(self._conversions[name], value)
         return bound
+
+
+def _positional_count(record: Record, names: list[str]) -> int:
+    """Return how many arguments to pass by position, given the names of the first parameters.
+
+    If this version has other parameters than the caller's, the count ends at the first difference.
+    """
+    count = len(record.args)
+    for name, stored_name in zip(names[count : record.positional], record.kwargs, strict=False):
+        if name != stored_name:
+            break
+        count += 1
+    return count
+
+
+def _argument_type(function: Function, parameter: Parameter) -> Any:
+    """Return the type of the value that a call binds to a parameter."""
+    kind = _type_of(function, parameter)
+    if parameter.kind is Parameter.VAR_POSITIONAL:
+        return tuple[kind, ...]  # type: ignore[valid-type]
+    if parameter.kind is Parameter.VAR_KEYWORD:
+        return dict[str, kind]  # type: ignore[valid-type]
+    is_raw = getattr(kind, "__origin__", kind) is Raw  # it works in no union, even if annotated
+    if parameter.default is None and not is_raw:  # as in ``name: str = None``
+        with contextlib.suppress(TypeError):  # Python 3.11 needs hashable metadata
+            return Optional[kind]  # noqa: UP045 - not every annotation supports ``|``
+    return kind
 
 
 def _type_of(function: Function, parameter: Parameter) -> Any:

@@ -41,7 +41,7 @@ class StoreCalls:
     async def done(self, call: Work[ValueT]) -> ValueT:
         """Return the result of a call of the store, or of one of its recipes."""
         if self.is_blocking:
-            return cast(ValueT, call)
+            return cast(ValueT, call)  # a blocking store has already returned the result
         if is_in_event_loop():
             return await call
         if self._loop is None or not self._loop.is_running():

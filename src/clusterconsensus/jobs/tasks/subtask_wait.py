@@ -34,10 +34,11 @@ class SubtaskWait:
         """The next check of each awaited result, so that repeated short waits count as one."""
 
     async def warn(self, records: Records, subtask: Record, result: object) -> None:
-        """Check a subtask until this is cancelled, in the event loop of the store."""
+        """Warn periodically while a subtask is ready but not started, until this is cancelled."""
         now = records.store.now
         while True:
-            await asyncio.sleep(self._check_at.setdefault(result, now() + FIRST_SECONDS) - now())
+            check_at = self._check_at.setdefault(result, now() + FIRST_SECONDS)
+            await asyncio.sleep(check_at - now())
             with contextlib.suppress(ConsensusError):  # an outage explains the wait
                 if now() >= self._quiet_until and await _is_ready(records, subtask):
                     self._log(subtask, now())
@@ -50,7 +51,11 @@ class SubtaskWait:
                 "task %s (%r) is waiting for task %s (%r), which no worker has started. If waiting "
                 "tasks occupy all threads or processes, queue %r stops: enqueue the next step from "
                 "the subtask instead of waiting, or give subtasks their own queue and worker",
-                *(self._caller.id, self._caller.path, subtask.id, subtask.path, subtask.queue_name),
+                self._caller.id,
+                self._caller.path,
+                subtask.id,
+                subtask.path,
+                subtask.queue_name,
             )
 
 
@@ -59,11 +64,14 @@ subtask_wait = ContextVar[SubtaskWait | None]("clusterconsensus.subtask_wait", d
 
 async def _is_ready(records: Records, task: Record) -> bool:
     """Return whether a task is in its queue, and neither running nor delayed."""
-    store, keys = records.store, QueueKeys(records.queue_name(task.queue_name).encode())
+    store = records.store
+    keys = QueueKeys(records.queue_name(task.queue_name).encode())
     name = (await records.entry_id(task.queue_name, task.id)).encode()
     entry, claim = await store.ask_all([Range(keys.entries + name), Range(keys.claims + name)])
-    if not claim.kvs or claim.kvs[0].lease:
-        return bool(entry.kvs) and not claim.kvs
+    if not claim.kvs:
+        return bool(entry.kvs)
+    if claim.kvs[0].lease:  # a worker holds it
+        return False
     # A delay keeps its claim after it has ended, until a consumer is free.
     end = keys.timer(store.internals.wall_clock(), b"")
     due = await store.ask(Range(keys.timers, end, MAX_TIMERS, keys_only=True))

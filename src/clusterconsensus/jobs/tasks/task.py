@@ -47,7 +47,9 @@ class Task(Registered, Generic[StoreT, Params, ValueT, ReturnT]):
         """The name under which its calls are stored."""
         self.internals = tasks
         self._definition = definition
-        self._delay, self._priority, self._unique = 0.0, 100, ""
+        self._delay = 0.0
+        self._priority = 100
+        self._unique = ""
 
     def __repr__(self) -> str:
         return f"<Task {self.name}>"
@@ -107,20 +109,27 @@ class Task(Registered, Generic[StoreT, Params, ValueT, ReturnT]):
         """
 
         async def enqueue(execution: TaskExecution) -> TaskResult[Any, Any]:
-            record, records = self._record(args, kwargs), execution.records
-            if not self._unique:
-                with naming_tasks([record]):
-                    entry_id = await records.add(record, self._delay)
-                return TaskResult(self.internals, record, entry_id=entry_id)
-            while True:
-                holder, unique, revisions = await execution.holder_of(record)
-                new = replace(record, unique=unique)
-                key = {records.key(unique, "unique"): new.id.encode()}
-                with naming_tasks([new]):
-                    if holder or await records.add_if(new, self._delay, revisions, key):
-                        return TaskResult(self.internals, holder or new)
+            record = self._record(args, kwargs)
+            if self._unique:
+                return TaskResult(self.internals, await self._add_unique(execution, record))
+            with naming_tasks([record]):
+                entry_id = await execution.records.add(record, self._delay)
+            return TaskResult(self.internals, record, entry_id=entry_id)
 
         return self.internals.call("enqueue", enqueue)
+
+    async def _add_unique(self, execution: TaskExecution, record: Record) -> Record:
+        """Add a task unless another holds its unique key, and return the one that holds it now."""
+        records = execution.records
+        while True:
+            holder, unique, revisions = await execution.holder_of(record)
+            if holder is not None:
+                return holder
+            new = replace(record, unique=unique)
+            puts = {records.key(unique, "unique"): new.id.encode()}
+            with naming_tasks([new]):
+                if await records.add_if(new, self._delay, revisions, puts):
+                    return new
 
     @overload
     def enqueue_many(
@@ -142,29 +151,41 @@ class Task(Registered, Generic[StoreT, Params, ValueT, ReturnT]):
             PartlyAddedError: the store failed after it had added calls, or may have. After any
                 other error, none was added.
         """
-
-        def checked() -> Iterator[Record]:
-            for args, kwargs in calls_of(arguments):
-                added.append(self._record(args, kwargs))
-                yield added[-1]
-
-        async def enqueue(execution: TaskExecution) -> list[TaskResult[Any, Any]]:
-            queue, priority = self._definition.queue, 100 - self._priority
-            with naming_tasks(added):
-                await execution.records.add_many(checked(), queue, priority, self._delay)
-            return [TaskResult(self.internals, each) for each in added]
-
         if self._unique:
             raise ValueError("enqueue_many cannot be used with unique; call enqueue for each key")
-        added: list[Record] = []
+        created: list[Record] = []
+
+        def create_records() -> Iterator[Record]:
+            for args, kwargs in calls_of(arguments):
+                record = self._record(args, kwargs)
+                created.append(record)
+                yield record
+
+        async def enqueue(execution: TaskExecution) -> list[TaskResult[Any, Any]]:
+            queue = self._definition.queue
+            priority = 100 - self._priority  # as in a record
+            with naming_tasks(created):
+                await execution.records.add_many(create_records(), queue, priority, self._delay)
+            return [TaskResult(self.internals, record) for record in created]
+
         return self.internals.call("enqueue_many", enqueue)
 
     def _record(self, args: Sequence[object], kwargs: Mapping[str, object]) -> Record:
-        known = self._definition
-        start = secrets.token_hex(16), known.name, known.queue, 100 - self._priority, None
-        call = *known.signature.dump(args, kwargs), datetime.now(UTC)
+        """Check the arguments of a call, and return its new record."""
+        definition = self._definition
+        stored_args, stored_kwargs = definition.signature.dump(args, kwargs)
         return Record(
-            *start, *call, unique=self._unique, result_ttl=known.result_ttl, positional=len(args)
+            id=secrets.token_hex(16),
+            path=definition.name,
+            queue_name=definition.queue,
+            priority=100 - self._priority,
+            run_after=None,
+            args=stored_args,
+            kwargs=stored_kwargs,
+            enqueued_at=datetime.now(UTC),
+            unique=self._unique,
+            result_ttl=definition.result_ttl,
+            positional=len(args),
         )
 
 
@@ -209,11 +230,13 @@ def naming_tasks(records: Sequence[Record]) -> Iterator[None]:
 
 def default_name(function: Function) -> str:
     """Return a function's module and name, which is the same in a script and in its worker."""
-    module, name = getattr(function, "__module__", ""), getattr(function, "__name__", None)
+    module = getattr(function, "__module__", "")
+    name = getattr(function, "__name__", None)
     if name is None:
         raise TypeError(f"a task without a __name__ needs name=, got {function!r:.80}")
     if module in ("__main__", "__mp_main__"):
         main = sys.modules[module]
-        spec, path = getattr(main, "__spec__", None), getattr(main, "__file__", module)
+        spec = getattr(main, "__spec__", None)
+        path = getattr(main, "__file__", module)
         module = spec.name if spec else Path(path).stem
     return f"{module}.{name}"

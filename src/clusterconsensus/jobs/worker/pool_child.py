@@ -48,7 +48,12 @@ class PoolConnection:
         self._claims = msgspec.json.decode(self._lines.readline(), type=list[JobReport])
         self._lock = threading.Lock()
         runs_schedules = role == pool_parent.SCHEDULES
-        self.job = ProcessJob(Permit(locks), runs_schedules, self.report, _has_descendants)
+        self.job = ProcessJob(
+            Permit(locks),
+            runs_schedules=runs_schedules,
+            report=self.report,
+            has_descendants=_has_descendants,
+        )
         threads_child.observe_jobs(self.job)
 
     @contextlib.asynccontextmanager
@@ -119,7 +124,7 @@ class PoolConnection:
             "claim": job.final_report or report_of(running_job),
             "ends_at": None if job.ends_at == math.inf else job.ends_at,
             "max_silence": threads_child.max_silence(running_job)
-            if job.stops
+            if job.has_stopping_limit
             else sys.float_info.max,
             "is_overdue": bool(running_job.loop.overdue or job.final_report),
         }
