@@ -75,7 +75,7 @@ def outcome_of(function, *arguments):
 
 def test_only_processes_outside_a_check_turn_a_command_into_the_parent(monkeypatch):
     assert join_parent(None, None, reloads=True) is None
-    command = outcome_of(join_parent, 3, 5, False)
+    command = outcome_of(lambda: join_parent(3, 5, reloads=False))
     assert command == [sys.executable, "-P", "-c", ANY, ANY, "3", *COMMAND]
     assert pool_parent.__file__.startswith(f"{command[4]}/clusterconsensus/jobs/")
     monkeypatch.setenv(reloading.CHECK_VARIABLE, "1")
@@ -87,9 +87,9 @@ def test_windows_refuses_processes_and_reloads_and_has_no_parent(monkeypatch):
         monkeypatch.setattr(module, "IS_WINDOWS", True)
     monkeypatch.delattr(pool_child, "pool_parent")
     monkeypatch.delattr(threads_child, "threads_parent")
-    for arguments, option in [((2, None, False), "--processes"), ((None, None, True), "--reload")]:
+    for processes, reloads, option in [(2, False, "--processes"), (None, True, "--reload")]:
         with pytest.raises(OptionError, match=f"{option} does not work on Windows"):
-            join_parent(*arguments)
+            join_parent(processes, None, reloads=reloads)
     assert serve(jobs_with(stops=True), join_parent(None, None, reloads=False), None) == 7
 
 

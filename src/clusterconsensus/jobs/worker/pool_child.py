@@ -20,7 +20,7 @@ import msgspec
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.jobs.orphaned_claims import JobReport, report_of
 from clusterconsensus.jobs.process_job import ProcessJob
-from clusterconsensus.jobs.runner import Runner
+from clusterconsensus.jobs.runner import Plan, Runner
 from clusterconsensus.jobs.running_job import RunningJob, logger
 from clusterconsensus.jobs.worker import threads_child
 from clusterconsensus.store.running.permit import Permit
@@ -61,26 +61,12 @@ class PoolConnection:
         self, jobs: Jobs[Any], on_stop: Callable[[], None], stop_seconds: float
     ) -> AsyncIterator[None]:
         """Run jobs during the block. ``on_stop`` is called for each stop signal of the parent."""
-
-        def on_start(runner: Runner) -> None:
-            self._runner, (queues, schedules) = runner, runner.counts()
-            self.report(
-                started={"queues": queues, "schedules": schedules, "stop_seconds": stop_seconds},
-                can_retire=True,
-                members=[os.fsencode(path).hex() for path in attach_paths],  # need not be UTF-8
-                max_lateness=runner.max_tick_wait(),  # infinity becomes null
-            )
-
-        def on_retired() -> None:
-            reason = "is not needed" if self.job.jobs_left > 0 else "has reached --max-jobs"
-            logger.info("process %d of the worker %s, and stops", os.getpid(), reason)
-            self.report(is_retiring=True)
-            assert plan.on_end is not None
-            plan.on_end(None)
-
-        self.job.permit.on_closed = on_retired
-        plan, listen = jobs.internals, partial(self._listen, on_stop)
-        plan.claims, plan.process_job, plan.on_start = self._claims, self.job, on_start
+        plan = jobs.internals
+        plan.claims = self._claims
+        plan.process_job = self.job
+        plan.on_start = partial(self._on_start, stop_seconds=stop_seconds)
+        self.job.permit.on_closed = partial(self._on_retired, plan)
+        listen = partial(self._listen, on_stop)
         threading.Thread(target=listen, name="clusterconsensus parent", daemon=True).start()
         self.report()
         beats = asyncio.create_task(self._beat())
@@ -93,7 +79,29 @@ class PoolConnection:
             self.job.withdraw()
             self.report(is_exiting=True)
 
+    def _on_start(self, runner: Runner, stop_seconds: float) -> None:
+        """Describe the program to the parent, which does not import it."""
+        self._runner = runner
+        queues, schedules = runner.counts()
+        self.report(
+            started=pool_parent.Program(
+                queues=queues, schedules=schedules, stop_seconds=stop_seconds
+            ),
+            can_retire=True,
+            members=[os.fsencode(path).hex() for path in attach_paths],  # need not be UTF-8
+            max_lateness=runner.max_tick_wait(),  # infinity becomes null
+        )
+
+    def _on_retired(self, plan: Plan) -> None:
+        """Stop this process after its last job, and tell the parent that this is planned."""
+        reason = "is not needed" if self.job.jobs_left > 0 else "has reached --max-jobs"
+        logger.info("process %d of the worker %s, and stops", os.getpid(), reason)
+        self.report(is_retiring=True)
+        assert plan.on_end is not None
+        plan.on_end(None)
+
     def _listen(self, on_stop: Callable[[], None]) -> None:
+        """Follow the parent's messages in a thread, and kill this process when the parent dies."""
         with contextlib.suppress(ConnectionError):
             for line in self._lines:
                 message = msgspec.json.decode(line, type=list[JobReport] | str | None)
@@ -106,6 +114,7 @@ class PoolConnection:
         os.kill(os.getpid(), signal.SIGKILL)
 
     async def _beat(self) -> None:
+        """Show the parent periodically that the running job does not block this process."""
         while True:
             await asyncio.sleep(pool_parent.BEAT_SECONDS)
             if self.job.running_job is not None:
@@ -118,26 +127,31 @@ class PoolConnection:
             run = None if running_job is None else self._describe(running_job)
             self._socket.sendall(msgspec.json.encode({"run": run, **fields}) + b"\n")
 
-    def _describe(self, running_job: RunningJob) -> dict[str, Any]:
+    def _describe(self, running_job: RunningJob) -> dict[str, object]:
+        """Return the fields of a ``pool_parent.JobState``."""
         job = self.job
+        max_silence = sys.float_info.max  # JSON has no infinity
+        if job.has_stopping_limit:
+            max_silence = threads_child.max_silence(running_job)
         return {
             "claim": job.final_report or report_of(running_job),
             "ends_at": None if job.ends_at == math.inf else job.ends_at,
-            "max_silence": threads_child.max_silence(running_job)
-            if job.has_stopping_limit
-            else sys.float_info.max,
+            "max_silence": max_silence,
             "is_overdue": bool(running_job.loop.overdue or job.final_report),
         }
 
 
 def _has_descendants() -> bool:
-    """Return whether the keeper has more than this process, because it also adopts orphans."""
+    """Return whether jobs have left processes. The search starts at the keeper, to find orphans."""
     return len(pool_keeper.JobTree(root=os.getppid()).scan()) > 1
 
 
 def find_pool() -> PoolConnection | None:
     """Connect to the parent, if ``start_pool`` has started this process."""
-    if IS_WINDOWS or not (value := os.environ.pop(pool_parent.VARIABLE, "")):
+    if IS_WINDOWS:
+        return None
+    value = os.environ.pop(pool_parent.VARIABLE, "")
+    if not value:
         return None
     pid, descriptor, locks, role = value.split(":")
     return PoolConnection(threads_child.connect(int(pid), int(descriptor)), int(locks), role)
@@ -145,6 +159,6 @@ def find_pool() -> PoolConnection | None:
 
 def start_pool(size: int) -> NoReturn:
     """Turn this process into the parent, which runs the same command line in each child."""
-    home = str(Path(__file__).parents[3])
-    parent = [sys.executable, "-P", "-c", _PARENT, home, str(size)]
+    import_path = str(Path(__file__).parents[3])
+    parent = [sys.executable, "-P", "-c", _PARENT, import_path, str(size)]
     threads_child.become([*parent, *threads_child.command_line()])

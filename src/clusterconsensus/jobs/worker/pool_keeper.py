@@ -58,19 +58,33 @@ def reap() -> dict[int, int]:
     """Collect the children that have exited, and return their exit statuses."""
     statuses = {}
     with contextlib.suppress(ChildProcessError):
-        while (exited := os.waitpid(-1, os.WNOHANG))[0]:
-            statuses[exited[0]] = os.waitstatus_to_exitcode(exited[1])
+        while True:
+            pid, wait_status = os.waitpid(-1, os.WNOHANG)
+            if not pid:
+                break
+            statuses[pid] = os.waitstatus_to_exitcode(wait_status)
     return statuses
 
 
 def keep(command: list[str], parent: socket.socket) -> None:
     """Run a child until it exits or the parent dies, and then end its descendants."""
-    signals, tree = signal_socket(), JobTree()
+    signals = signal_socket()
+    tree = JobTree()
     process_tree.prctl(process_tree.PR_SET_CHILD_SUBREAPER, 1)
     child = subprocess.Popen(command, close_fds=False)
     os.setsid()
-    while (status := reap().get(child.pid)) is None:
-        if signals in select.select([signals, parent], [], [])[0]:
+    status = _forward_signals(child.pid, tree, parent, signals)
+    tree.kill()
+    reap()
+    with contextlib.suppress(OSError):  # the parent has died
+        parent.sendall(b"%d" % status)
+
+
+def _forward_signals(pid: int, tree: JobTree, parent: socket.socket, signals: socket.socket) -> int:
+    """Send the parent's signals to the child until that exits, and return its exit status."""
+    while (status := reap().get(pid)) is None:
+        readable, _, _ = select.select([signals, parent], [], [])
+        if signals in readable:  # the keeper's own signals only wake it, as SIGCHLD must
             signals.recv(64)
             continue
         numbers = b""
@@ -78,12 +92,10 @@ def keep(command: list[str], parent: socket.socket) -> None:
             numbers = parent.recv(64)
         if not process_tree.IS_LINUX:
             tree.scan()  # while the descendants still have their ancestor
-        for number in numbers or [signal.SIGKILL]:
-            os.kill(child.pid, number)
-        if not numbers:
-            status = os.waitstatus_to_exitcode(os.waitpid(child.pid, 0)[1])
-            break
-    tree.kill()
-    reap()
-    with contextlib.suppress(OSError):  # the parent has died
-        parent.sendall(b"%d" % status)
+        if not numbers:  # the parent has died
+            os.kill(pid, signal.SIGKILL)
+            _, wait_status = os.waitpid(pid, 0)
+            return os.waitstatus_to_exitcode(wait_status)
+        for number in numbers:
+            os.kill(pid, number)
+    return status

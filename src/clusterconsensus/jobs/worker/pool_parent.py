@@ -19,10 +19,10 @@ import select
 import signal
 import socket
 import tempfile
-from typing import Any
+from typing import NoReturn, TypedDict
 
 from clusterconsensus.jobs.worker import pool_keeper, threads_parent
-from clusterconsensus.jobs.worker.threads_parent import log
+from clusterconsensus.jobs.worker.threads_parent import Claim, log
 from clusterconsensus.transport.unix_paths import call_with_path
 from clusterconsensus.util import process_tree
 from clusterconsensus.util.clock import steady_seconds
@@ -30,7 +30,8 @@ from clusterconsensus.util.clock import steady_seconds
 VARIABLE = "_CLUSTERCONSENSUS_POOL"
 """Has the keeper's process id, the descriptors of the socket and of the locks, and the role."""
 
-QUEUES, SCHEDULES = "queues", "schedules"
+QUEUES = "queues"
+SCHEDULES = "schedules"
 
 RETIRE = "retire"
 """Asks a child to exit. Unlike a stop, it sets no deadline for a job that has just begun."""
@@ -60,10 +61,44 @@ SILENT_SECONDS = 1.0
 STABLE_SECONDS = 5.0
 """An idle child that exits within this time after its start is replaced after a backoff."""
 
-BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.5, 30.0
+BACKOFF_SECONDS = 0.5
+MAX_BACKOFF_SECONDS = 30.0
 
 SETTLE_SECONDS = 5.0
 """A child that dies within this time after it got claims may not have settled them."""
+
+
+class Program(TypedDict):
+    """The numbers of a program's queues and schedules, and the time that its stop may take."""
+
+    queues: int
+    schedules: int
+    stop_seconds: float
+
+
+class JobState(TypedDict):
+    """A child's report of its running job."""
+
+    claim: Claim
+    ends_at: float | None
+    """When the child must be killed, in ``steady_seconds``; None without a time limit."""
+    max_silence: float
+    is_overdue: bool
+
+
+class _Message(TypedDict, total=False):
+    """One line from a child. A flag is either true or missing."""
+
+    run: JobState | None
+    started: Program
+    max_lateness: float | None
+    """The seconds for which any tick can wait without being skipped."""
+    members: list[str]
+    """The socket paths of the program's shared members, in hexadecimal."""
+    can_retire: bool
+    is_retiring: bool
+    is_exiting: bool
+    has_failed: bool
 
 
 class _Child:
@@ -71,23 +106,14 @@ class _Child:
 
     def __init__(self, role: str, command: list[str], locks: int, others: list[socket.socket]):
         self.role = role
-        self.socket, theirs = socket.socketpair()
-        self.keeper, control = socket.socketpair()
-        with theirs, control:
+        self.socket, child_end = socket.socketpair()
+        self.keeper, keeper_end = socket.socketpair()
+        with child_end, keeper_end:
             self.keeper_pid = os.fork()
             if not self.keeper_pid:
-                try:
-                    signal.set_wakeup_fd(-1)
-                    for each in (*others, self.socket, self.keeper):
-                        each.close()
-                    theirs.set_inheritable(True)
-                    os.environ[VARIABLE] = f"{os.getpid()}:{theirs.fileno()}:{locks}:{role}"
-                    pool_keeper.keep(command, control)
-                except OSError as error:
-                    log(f"failed to start a worker process: {error}")
-                    control.sendall(b"1")
-                finally:
-                    os._exit(0)
+                variable = f"{os.getpid()}:{child_end.fileno()}:{locks}:{role}"
+                unused = [*others, self.socket, self.keeper]
+                _become_keeper(command, variable, child_end, keeper_end, unused)
         self.is_ready = False
         """Whether it has loaded the program."""
         self.is_exiting = False
@@ -96,9 +122,10 @@ class _Child:
         """Whether it knows ``RETIRE``, unlike a child of 0.9.0 after a rollback."""
         self.signals: set[int] = set()
         """The forwarded signals that wait for the program's handlers."""
-        self.created_at, self.started_at = steady_seconds(), math.inf
+        self.created_at = steady_seconds()
+        self.started_at = math.inf
         self.is_stopping = False
-        self.run: dict[str, Any] | None = None
+        self.run: JobState | None = None
         self.busy_since = math.inf
         self.overload = 0.0
         """The seconds by which its recent jobs have exceeded ``CROWDED_SHARE``."""
@@ -111,7 +138,7 @@ class _Child:
         """The title of the job for which it was killed."""
         self.reason = ""
         """The error of that job, if it was killed only for blocking."""
-        self.handed: dict[float, list[Any]] = {}
+        self.handed: dict[float, list[Claim]] = {}
         """The claims that it got while it could start jobs, by time."""
         self._silence = 0.0
         self._unread = b""
@@ -123,10 +150,16 @@ class _Child:
 
     @property
     def is_idle(self) -> bool:
+        """Whether it runs the program, has no job, and is not about to exit."""
         is_leaving = self.is_stopping or self.is_exiting or self.is_retiring
-        return self.started_at < math.inf and self.run is None and not is_leaving
+        return self.has_started and self.run is None and not is_leaving
 
-    def unsettled(self) -> dict[float, list[Any]]:
+    @property
+    def has_started(self) -> bool:
+        """Whether it has opened its store."""
+        return self.started_at < math.inf
+
+    def unsettled(self) -> dict[float, list[Claim]]:
         """Return the items of ``handed`` that it may not have settled yet."""
         oldest = steady_seconds() - SETTLE_SECONDS
         return {time: claims for time, claims in self.handed.items() if time > oldest}
@@ -136,28 +169,34 @@ class _Child:
             self.socket.sendall(json.dumps(message).encode() + b"\n")
 
     def send_signal(self, number: int) -> None:
+        """Have the keeper send a signal to the child."""
         with contextlib.suppress(OSError):
             self.keeper.sendall(bytes([number]))
 
     def stop(self, number: int = signal.SIGTERM) -> None:
-        """Pass a stop on. It is no signal, because the child may have got that with its group."""
+        """Ask the child to stop. Only one that cannot read messages yet gets the signal.
+
+        Another may have got the signal with its process group, and would count two stops.
+        """
         self.is_stopping = True
         self.send(None)
         if not self.is_ready:
             self.send_signal(number)
 
-    def receive(self) -> dict[str, Any]:
-        """Read the messages that have arrived, and return their fields."""
-        fields: dict[str, Any] = {}
-        with contextlib.suppress(OSError):
+    def receive(self) -> _Message:
+        """Read the messages that have arrived, and return them merged into one."""
+        with contextlib.suppress(OSError):  # nothing more has arrived
             while data := self.socket.recv(1 << 16, socket.MSG_DONTWAIT):
                 self._unread += data
         *lines, self._unread = self._unread.split(b"\n")
-        for message in map(json.loads, lines):
-            fields |= message
-            self.is_ready, self._silence, self.run = True, 0.0, message["run"]
+        merged: _Message = {}
+        for line in lines:
+            merged |= json.loads(line)
+            self.is_ready = True
+            self._silence = 0.0
+            self.run = merged["run"]
             self.busy_since = min(self.busy_since, steady_seconds()) if self.run else math.inf
-        return fields
+        return merged
 
     def update_overload(self, elapsed: float) -> None:
         """Account for the seconds since the last call, in which ``run`` has not changed."""
@@ -181,31 +220,57 @@ class _Child:
     def check(self, elapsed: float) -> None:
         """End the child if its job is overdue, or is about to lose its claim."""
         self._silence += elapsed
-        run, now = self.run, steady_seconds()
+        now = steady_seconds()
         if now >= self.kill_at:
-            self.was_killed, self.kill_at = True, math.inf
+            self.was_killed = True
+            self.kill_at = math.inf
             self.send_signal(signal.SIGKILL)
+        run = self.run
         if run is None or run["ends_at"] is None or self.was_killed:
             return
+        is_overdue = now >= run["ends_at"]
         is_blocked = self._silence >= SILENT_SECONDS
-        if now >= run["ends_at"] or (is_blocked and self._silence >= run["max_silence"]):
-            self.was_killed, self.kill_at, self.culprit = True, now, run["claim"]["title"]
-            if now < run["ends_at"]:
-                self.reason = (
-                    f"the job blocked its process for {self._silence:.0f} s; "
-                    "a longer block needs a higher ttl"
-                )
-            if is_blocked:
-                log(f"{self.culprit} has blocked its process for {self._silence:.0f} s; ending it")
-                self.send_signal(threads_parent.DUMP_SIGNAL)
-                self.kill_at += BEAT_SECONDS
+        endangers_claim = is_blocked and self._silence >= run["max_silence"]
+        if not (is_overdue or endangers_claim):
+            return
+        self.was_killed = True
+        self.kill_at = now  # the next check sends the signal
+        self.culprit = run["claim"]["title"]
+        if not is_overdue:
+            self.reason = (
+                f"the job blocked its process for {self._silence:.0f} s; "
+                "a longer block needs a higher ttl"
+            )
+        if is_blocked:
+            log(f"{self.culprit} has blocked its process for {self._silence:.0f} s; ending it")
+            self.send_signal(threads_parent.DUMP_SIGNAL)
+            self.kill_at += BEAT_SECONDS  # the time for the dump
+
+    def orphaned_claims(self, status: int) -> list[Claim]:
+        """Return the claims that another child must settle after this one's exit, and log why."""
+        claims = [
+            claim | {"is_logged": True} for each in self.unsettled().values() for claim in each
+        ]
+        if self.run is None:
+            return claims
+        claim = self.run["claim"]
+        # The culprit may have ended just before the kill. The next job then uses no try.
+        claim["is_alone"] = self.culprit in ("", claim["title"])
+        claim["reason"] = self.reason or claim["reason"]
+        if self.was_killed:
+            log(f"{claim['title']} was ended: its process {_describe(status)}")
+        elif not self.run["is_overdue"]:
+            claim["crash"] = f"its process {_explain(status)}"
+            log(f"{claim['title']} has crashed: {claim['crash']}")
+        return [*claims, claim]
 
 
 class _Pool:
     """The children of one worker, from the first start until the last exit."""
 
     def __init__(self, size: int, command: list[str]) -> None:
-        self._size, self._command = size, command
+        self._size = size
+        self._command = command
         self._signals = pool_keeper.signal_socket()
         threads_parent.catch_signals()
         process_tree.prctl(process_tree.PR_SET_CHILD_SUBREAPER, 1)
@@ -213,36 +278,41 @@ class _Pool:
         """The processes that the command had started before it became this program."""
         self._locks = _anonymous_file()
         self._children: list[_Child] = []
-        self._program: dict[str, Any] | None = None
+        self._program: Program | None = None
         """The latest child's ``started``. Until the first has sent it, there are no others."""
-        self._claims: list[Any] = []
+        self._claims: list[Claim] = []
         self._member_paths: set[str] = set()
         self._member_sockets: list[socket.socket] = []
         self._stops: list[int] = []
+        """The stop signals so far. The second interrupts the jobs, and the third kills."""
         self._forwarded: set[int] = set()
         self._undelivered: set[int] = set()
         """The forwarded signals that no child has got yet. New children inherit them."""
         self._status: int | None = None
         """The exit status so far, once the worker is stopping."""
-        self._start_at, self._backoff = 0.0, BACKOFF_SECONDS
+        self._start_at = 0.0
+        self._backoff = BACKOFF_SECONDS
         self._occupied_at: dict[int, float] = {}
         """For each number of processes, when ticks last occupied that many at once."""
         self._tick_patience = math.inf
         """How long each tick may delay the others, if all are due and none may be skipped."""
         self._was_complete = False
         """Whether all children have once had the program loaded together."""
-        self._most_ready = self._failed_rounds = 0
+        self._most_ready = 0
+        self._failed_rounds = 0
 
     def run(self) -> int:
         """Run the children until a stop, and return the exit status, or minus a signal."""
         self._start(QUEUES)
         checked_at = steady_seconds()
         while self._children or self._status is None:
-            readable = select.select(self._sockets(), [], [], BEAT_SECONDS)[0]
-            for number in self._signals.recv(64) if self._signals in readable else b"":
-                self._on_signal(number)
+            readable, _, _ = select.select(self._sockets(), [], [], BEAT_SECONDS)
+            if self._signals in readable:
+                for number in self._signals.recv(64):
+                    self._on_signal(number)
             # Time during which this process was paused is no silence of its children.
-            elapsed, checked_at = min(steady_seconds() - checked_at, BEAT_SECONDS), steady_seconds()
+            elapsed = min(steady_seconds() - checked_at, BEAT_SECONDS)
+            checked_at = steady_seconds()
             for child in list(self._children):
                 child.update_overload(elapsed)
                 if child.socket in readable or child.keeper in readable:
@@ -257,7 +327,9 @@ class _Pool:
                 self._hand_over()
                 self._keep_members()
                 self._resize()
-        return -self._stops[2] if len(self._stops) > 2 else self._status
+        if len(self._stops) > 2:  # the third stop signal kills the parent too
+            return -self._stops[2]
+        return self._status
 
     def _sockets(self) -> list[socket.socket]:
         return [
@@ -272,22 +344,31 @@ class _Pool:
             self._stops.append(number)
             self._stop(0, number)
         else:
-            for each in (self._forwarded, self._undelivered, *(x.signals for x in self._children)):
-                each.add(number)
+            self._forwarded.add(number)
+            self._undelivered.add(number)
+            for child in self._children:
+                child.signals.add(number)
 
     def _forward(self, child: _Child) -> None:
-        """Send a child its signals. Only the first child, like any worker, gets them early."""
-        while child.signals and (child.is_serving or self._program is None):
-            child.send_signal(number := child.signals.pop())
+        """Send a child its pending signals, once the program's handlers are in place."""
+        is_first = self._program is None  # it gets them at once, as a worker without a parent does
+        while child.signals and (child.is_serving or is_first):
+            number = child.signals.pop()
+            child.send_signal(number)
             self._undelivered.discard(number)
 
     def _stop(self, status: int, number: int | None = None) -> None:
-        """Stop all children. Only a signal ends the grace period of a stop that has begun."""
+        """Stop all children, because of the signal ``number`` if one is given.
+
+        The first status other than 0 becomes the worker's exit status.
+        """
         self._status = self._status or status
+        must_kill = len(self._stops) > 2
+        ends_grace = number is not None and len(self._stops) > 1
         for child in self._children:
-            if len(self._stops) > 2:
+            if must_kill:
                 child.kill_at = 0
-            elif not child.is_stopping or (number and len(self._stops) > 1):
+            elif ends_grace or not child.is_stopping:
                 child.stop(number or signal.SIGTERM)
             if self._program is not None:
                 child.kill_at = min(child.kill_at, steady_seconds() + self._program["stop_seconds"])
@@ -295,11 +376,16 @@ class _Pool:
     def _on_messages(self, child: _Child) -> None:
         fields = child.receive()
         if "started" in fields:
-            self._program, child.started_at = fields["started"], steady_seconds()
-            if lateness := fields.get("max_lateness"):
-                share = lateness / max(1, fields["started"][SCHEDULES])
-                self._tick_patience = share - (child.started_at - child.created_at)
-        self._member_paths |= {os.fsdecode(bytes.fromhex(x)) for x in fields.get("members", ())}
+            self._program = fields["started"]
+            child.started_at = steady_seconds()
+            max_wait = fields.get("max_lateness")
+            if max_wait:
+                # A tick may wait for each other schedule, and for the start of a process for it.
+                wait_per_schedule = max_wait / max(1, self._program["schedules"])
+                start_seconds = child.started_at - child.created_at
+                self._tick_patience = wait_per_schedule - start_seconds
+        for path in fields.get("members", ()):
+            self._member_paths.add(os.fsdecode(bytes.fromhex(path)))
         child.is_exiting |= "is_exiting" in fields
         child.is_retiring |= "is_retiring" in fields
         child.can_retire |= "can_retire" in fields
@@ -307,41 +393,39 @@ class _Pool:
             self._stop(1)
 
     def _on_exit(self, child: _Child) -> None:
-        status, now = None, steady_seconds()
-        with child.socket, child.keeper, contextlib.suppress(OSError, ValueError):
-            status = int(child.keeper.recv(64))
-        self._children.remove(child)
-        if status is None:  # the keeper was killed, so this process has adopted its tree
-            status = -signal.SIGKILL
-            keepers = [each.keeper_pid for each in self._children]
-            pool_keeper.JobTree(excluded=keepers + self._inherited).kill()
-        for claims in child.unsettled().values():
-            self._claims += [each | {"is_logged": True} for each in claims]
-        if child.run is not None:
-            claim = child.run["claim"]
-            # The culprit may have ended just before the kill. The next job then uses no try.
-            claim["is_alone"] = child.culprit in ("", claim["title"])
-            claim["reason"] = child.reason or claim["reason"]
-            if child.was_killed:
-                log(f"{claim['title']} was ended: its process {_describe(status)}")
-            elif not child.run["is_overdue"]:
-                claim["crash"] = f"its process {_explain(status)}"
-                log(f"{claim['title']} has crashed: {claim['crash']}")
-            self._claims.append(claim)
+        """Take over the claims of a child that has exited, and decide whether the pool goes on."""
+        was_stable = steady_seconds() - child.started_at >= STABLE_SECONDS
+        status = self._remove(child)
+        self._claims += child.orphaned_claims(status)
         if child.is_lingering:
             return
-        if self._program is None or (child.is_serving and -status in self._forwarded):
-            self._stop(status)
-        elif self._status is not None:
-            is_excused = child.culprit or not child.is_ready or -status in self._forwarded
+        is_first = self._program is None
+        died_of_users_signal = -status in self._forwarded
+        was_planned = child.is_stopping or (child.is_retiring and status == 0)
+        if is_first or (child.is_serving and died_of_users_signal):
+            self._stop(status)  # as a worker without a parent would end
+        elif self._status is not None:  # the worker is stopping
+            is_excused = child.culprit or not child.is_ready or died_of_users_signal
             self._stop(1 if status and not is_excused else 0)
-        elif not (child.is_ready or self._was_complete or -status in self._forwarded):
+        elif not (child.is_ready or self._was_complete or died_of_users_signal):
             self._on_failed_start(status)
-        elif child.run is None and not child.is_stopping and (status or not child.is_retiring):
-            self._on_idle_exit(status, now - child.started_at >= STABLE_SECONDS)
+        elif child.run is None and not was_planned:
+            self._on_idle_exit(status, was_stable=was_stable)
+
+    def _remove(self, child: _Child) -> int:
+        """Close the sockets of a child that has exited, and return its exit status."""
+        self._children.remove(child)
+        with child.socket, child.keeper, contextlib.suppress(OSError, ValueError):
+            return int(child.keeper.recv(64))
+        # The keeper was killed, so this process has adopted its tree.
+        keepers = [each.keeper_pid for each in self._children]
+        pool_keeper.JobTree(excluded=keepers + self._inherited).kill()
+        return -signal.SIGKILL
 
     def _on_failed_start(self, status: int) -> None:
-        self._failed_rounds += steady_seconds() >= self._start_at
+        """Retry a child that did not load the program, or give up after ``START_ROUNDS``."""
+        if steady_seconds() >= self._start_at:  # children that fail together count once
+            self._failed_rounds += 1
         if self._failed_rounds < START_ROUNDS:
             self._on_idle_exit(status, was_stable=False)
             return
@@ -352,9 +436,11 @@ class _Pool:
         )
         self._stop(1)
 
-    def _on_idle_exit(self, status: int, was_stable: bool) -> None:
+    def _on_idle_exit(self, status: int, *, was_stable: bool) -> None:
+        """Delay the next start if a child without a job has exited soon after its own."""
         now = steady_seconds()
-        if now - self._start_at > MAX_BACKOFF_SECONDS + STABLE_SECONDS or was_stable:
+        is_last_failure_old = now - self._start_at > MAX_BACKOFF_SECONDS + STABLE_SECONDS
+        if was_stable or is_last_failure_old:
             self._backoff = BACKOFF_SECONDS
         if now >= self._start_at and not was_stable:  # children that fail together count once
             self._start_at = now + self._backoff
@@ -373,13 +459,14 @@ class _Pool:
 
     def _keep_members(self) -> None:
         """Stay connected to the shared members while no child is, or they would soon stop."""
-        if any(each.started_at < math.inf and not each.is_exiting for each in self._children):
+        if any(each.has_started and not each.is_exiting for each in self._children):
             while self._member_sockets:
                 self._member_sockets.pop().close()
         elif not self._member_sockets:
             for path in self._member_paths:
                 with contextlib.suppress(OSError):  # the next child starts the member again
-                    self._member_sockets.append(connection := socket.socket(socket.AF_UNIX))
+                    connection = socket.socket(socket.AF_UNIX)
+                    self._member_sockets.append(connection)
                     connection.setblocking(False)
                     call_with_path(connection.connect, path)
 
@@ -387,27 +474,25 @@ class _Pool:
         """Start the missing children, and end those that are no longer needed."""
         if self._program is None:
             return
-        now, total, ready = steady_seconds(), 0, 0
+        now = steady_seconds()
+        total = 0
+        ready = 0
         for role in (QUEUES, SCHEDULES):
             children = [each for each in self._children if each.role == role]
             if role == SCHEDULES:
-                wanted = min(self._program[role], self._recently_occupied(children) + 1)
+                wanted = min(self._program["schedules"], self._recently_occupied(children) + 1)
             else:
-                wanted = self._size if self._program[role] else 0
-            for _ in range(wanted - len(children) if now >= self._start_at else 0):
-                self._start(role)
-            surplus = sum(not each.is_retiring for each in children) - wanted
-            for child in [each for each in children if each.is_idle][: max(0, surplus)]:
-                if child.can_retire:
-                    child.is_retiring = True
-                    child.send(RETIRE)
-                elif not wanted:
-                    child.stop()
+                wanted = self._size if self._program["queues"] else 0
+            if now >= self._start_at:
+                for _ in range(wanted - len(children)):
+                    self._start(role)
+            _retire_surplus(children, wanted)
             total += wanted
             ready += min(wanted, sum(each.is_ready for each in children))
         self._was_complete |= ready == total
-        if ready > self._most_ready:
-            self._most_ready, self._failed_rounds = ready, 0
+        if ready > self._most_ready:  # the starts make progress
+            self._most_ready = ready
+            self._failed_rounds = 0
 
     def _recently_occupied(self, children: list[_Child]) -> int:
         """Return the most processes that ticks have recently occupied at once.
@@ -426,6 +511,7 @@ class _Pool:
         return max(count for count, time in self._occupied_at.items() if now - time < SPARE_SECONDS)
 
     def _start(self, role: str) -> None:
+        """Start a child, which inherits the unsettled claims and the undelivered signals."""
         try:
             child = _Child(role, self._command, self._locks, self._sockets() + self._member_sockets)
         except OSError as error:
@@ -436,7 +522,43 @@ class _Pool:
         else:
             self._children.append(child)
             child.send(self._claims)
-            child.signals, self._claims = set(self._undelivered), []
+            child.signals = set(self._undelivered)
+            self._claims = []
+
+
+def _retire_surplus(children: list[_Child], wanted: int) -> None:
+    """End idle children of one role, as long as there are more than ``wanted``."""
+    staying = sum(not each.is_retiring for each in children)
+    surplus = max(0, staying - wanted)
+    idle = [each for each in children if each.is_idle]
+    for child in idle[:surplus]:
+        if child.can_retire:
+            child.is_retiring = True
+            child.send(RETIRE)
+        elif wanted == 0:  # its role has no jobs, so a stop cannot cut one short
+            child.stop()
+
+
+def _become_keeper(
+    command: list[str],
+    variable: str,
+    child_end: socket.socket,
+    keeper_end: socket.socket,
+    unused: list[socket.socket],
+) -> NoReturn:
+    """Run a keeper in a fork of the parent. ``variable`` is the child's value of ``VARIABLE``."""
+    try:
+        signal.set_wakeup_fd(-1)
+        for each in unused:
+            each.close()
+        child_end.set_inheritable(True)
+        os.environ[VARIABLE] = variable
+        pool_keeper.keep(command, keeper_end)
+    except OSError as error:
+        log(f"failed to start a worker process: {error}")
+        keeper_end.sendall(b"1")  # the exit status
+    finally:
+        os._exit(0)
 
 
 def _anonymous_file() -> int:
@@ -463,4 +585,6 @@ def _explain(status: int) -> str:
 
 def main(arguments: list[str]) -> int:
     """Run a worker, given its number of processes and its command line."""
-    return threads_parent.end_with(_Pool(int(arguments[0]), arguments[1:]).run())
+    size, *command = arguments
+    status = _Pool(int(size), command).run()
+    return threads_parent.end_with(status)

@@ -24,6 +24,7 @@ from clusterconsensus.jobs.worker.threads_child import ThreadsConnection, start_
 from clusterconsensus.runtime.exit_deadline import ExitDeadline
 from clusterconsensus.store.recipes.queue import EXIT_SECONDS
 from clusterconsensus.store.running.executor import Executor
+from clusterconsensus.store.running.loops import JobLoop
 from clusterconsensus.sync.threads import uses_gevent
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.util.clock import steady_seconds
@@ -51,13 +52,16 @@ _GEVENT_REMEDY = "skip patch_all() in the worker, or call patch_all(thread=False
 _log = logging.getLogger("clusterconsensus.jobs")
 
 
+ParentConnection = PoolConnection | ThreadsConnection
+
+
 class OptionError(Exception):
     """An option of the worker cannot work on this system, or with this store or program."""
 
 
 def join_parent(
-    processes: int | None, max_jobs: int | None, reloads: bool
-) -> ThreadsConnection | PoolConnection | None:
+    processes: int | None, max_jobs: int | None, *, reloads: bool
+) -> ParentConnection | None:
     """Connect to the parent process, if there is one. With ``processes``, become the parent.
 
     Raises:
@@ -86,10 +90,11 @@ def check_shareable(jobs: Jobs[Any]) -> None:
         )
 
 
-def _check_gevent(jobs: Jobs[Any], parent: ThreadsConnection | PoolConnection | None) -> None:
+def _check_gevent(jobs: Jobs[Any], parent: ParentConnection | None) -> None:
     """Refuse greenlets that would call a blocking store, or wait on a parent's unpatched socket."""
     is_blocking = jobs.internals.is_blocking
-    if uses_gevent() and (is_blocking or (parent is not None and not _BEGAN_UNDER_GEVENT)):
+    has_unpatched_socket = parent is not None and not _BEGAN_UNDER_GEVENT
+    if uses_gevent() and (is_blocking or has_unpatched_socket):
         raise OptionError(f"gevent has replaced the threads that a worker needs: {_GEVENT_REMEDY}")
     if is_blocking and queue.SimpleQueue.__module__.startswith("gevent"):
         _log.warning("gevent has patched 'queue', so a stop can time out: %s", _GEVENT_REMEDY)
@@ -97,7 +102,7 @@ def _check_gevent(jobs: Jobs[Any], parent: ThreadsConnection | PoolConnection | 
 
 def serve(
     jobs: Jobs[Any],
-    parent: ThreadsConnection | PoolConnection | None,
+    parent: ParentConnection | None,
     reloader: Reloader | None,
     later: Sequence[Jobs[Any]] = (),
 ) -> int:
@@ -116,22 +121,27 @@ def serve(
         if jobs.internals.is_blocking:
             jobs.store.close()  # the import may have started it
         start_parent()
-    # After the import, so that the program's own configuration takes precedence.
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
-    enable_loggers()
-    Executor.flushes_output = True  # a killed process loses its buffers
-    if isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.closed:
-        sys.stdout.reconfigure(line_buffering=True)
-    with contextlib.suppress(AttributeError, OSError, RuntimeError):  # stderr may not be a file
-        if not faulthandler.is_enabled():
-            faulthandler.enable()  # a job that crashes the process leaves its traceback
+    _configure_output()
     worker = _Worker(jobs, parent, reloader, later)
     status = asyncio.run(worker.serve())
     if worker.must_restart:
         if parent is None:
             threads_child.become(threads_child.command_line())
-        parent.report(replace_in=CLOSE_SECONDS)
+        else:
+            parent.report(replace_in=CLOSE_SECONDS)
     return status
+
+
+def _configure_output() -> None:
+    """Set up logging, unless the program has, and keep a kill or a crash from losing output."""
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
+    enable_loggers()
+    Executor.flushes_output = True
+    if isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.closed:
+        sys.stdout.reconfigure(line_buffering=True)
+    with contextlib.suppress(AttributeError, OSError, RuntimeError):  # stderr may not be a file
+        if not faulthandler.is_enabled():
+            faulthandler.enable()  # a job that crashes the process leaves its traceback
 
 
 class _Worker:
@@ -140,7 +150,7 @@ class _Worker:
     def __init__(
         self,
         jobs: Jobs[Any],
-        parent: ThreadsConnection | PoolConnection | None,
+        parent: ParentConnection | None,
         reloader: Reloader | None,
         later: Sequence[Jobs[Any]],
     ) -> None:
@@ -157,25 +167,14 @@ class _Worker:
     @property
     def must_restart(self) -> bool:
         """Whether a change of the code has stopped the worker, and no signal has come since."""
-        return bool(self._reloader and self._reloader.has_changed) and not any(
-            self._signals.values()
-        )
+        has_changed = self._reloader is not None and self._reloader.has_changed
+        return has_changed and not any(self._signals.values())
 
     async def serve(self) -> int:
+        """Run the jobs until a stop, and return the exit status."""
         self._loop = asyncio.get_running_loop()
         self._plan.on_end = self._on_end
-        for number in SIGNALS:
-            if uses_gevent() and not IS_WINDOWS:  # a handler in its hub could start no thread
-                self._loop.add_signal_handler(number, self._on_signal, "own")
-                continue
-            # The first makes a signal wake the event loop. The second acts even if a job blocks it.
-            if not IS_WINDOWS:
-                self._loop.add_signal_handler(number, lambda: None)
-            signal.signal(number, partial(self._on_signal, "own"))
-        if IS_WINDOWS:
-            self._keep_awake()
-        else:
-            os.register_at_fork(after_in_child=_reset_signals)
+        self._install_signal_handlers()
         async with self._serving():
             if self._reloader is not None:
                 self._reloader.start(self._stop)
@@ -187,10 +186,26 @@ class _Worker:
             _log.info("the worker has stopped")
         if self._reloader is not None and self._reloader.has_changed:
             deadline.cancel()
-            check = self._reloader.is_loadable
-            while self.must_restart and not await asyncio.to_thread(check):  # noqa: ASYNC110 - polls files
-                await asyncio.sleep(reloading.POLL_SECONDS)  # an error was saved during the stop
+            # A file may have been saved with an error during the stop. Wait until it is corrected.
+            is_loadable = self._reloader.is_loadable
+            while self.must_restart and not await asyncio.to_thread(is_loadable):  # noqa: ASYNC110
+                await asyncio.sleep(reloading.POLL_SECONDS)
         return self._status
+
+    def _install_signal_handlers(self) -> None:
+        handler = partial(self._on_signal, "own")
+        for number in SIGNALS:
+            if IS_WINDOWS:
+                signal.signal(number, handler)
+            elif uses_gevent():  # a plain handler runs in its hub, and could start no thread
+                self._loop.add_signal_handler(number, handler)
+            else:
+                self._loop.add_signal_handler(number, lambda: None)  # wakes the event loop
+                signal.signal(number, handler)  # acts even if a job blocks the event loop
+        if IS_WINDOWS:
+            self._keep_awake()
+        else:
+            os.register_at_fork(after_in_child=_reset_signals)
 
     def _keep_awake(self) -> None:
         """Let signal handlers run in Windows' selector loop, which psycopg's users must choose."""
@@ -226,19 +241,23 @@ class _Worker:
         while not is_replaced:
             hangs = parent.hangs()
             for runner in self._runners():
-                (runner.suspend if hangs else runner.resume)()
-            if is_replaced := self._must_be_replaced(hangs):
+                if hangs:
+                    runner.suspend()
+                else:
+                    runner.resume()
+            is_replaced = self._must_be_replaced(hangs)
+            if is_replaced:
                 parent.request_successor(REPLACE_SECONDS)
             else:
                 parent.report()
             await asyncio.sleep(BEAT_SECONDS)  # before an exit, the parent notes the subprocesses
         self._stop()
-        while True:
+        while True:  # until the end of the jobs cancels this task
             self._interrupt()
             parent.report()
             await asyncio.sleep(BEAT_SECONDS)
 
-    def _must_be_replaced(self, hangs: Mapping[object, float]) -> bool:
+    def _must_be_replaced(self, hangs: Mapping[JobLoop, float]) -> bool:
         """Return whether a job hangs, and the other jobs have ended or had their grace period."""
         if not hangs:
             return False
@@ -247,6 +266,7 @@ class _Worker:
         return not has_others or steady_seconds() >= min(hangs.values()) + self._plan.grace
 
     def _on_signal(self, source: str, *details: object) -> None:
+        """Stop at the first signal from a source, and interrupt running jobs at its second."""
         self._signals[source] += 1
         if self._signals[source] == 1:
             self._limit_exit(self._plan.grace)
@@ -266,6 +286,7 @@ class _Worker:
             runner.interrupt()
 
     def _on_end(self, error: Exception | None) -> None:
+        """Stop the process because one of its loops has ended."""
         if error is not None:
             self._status = FAILED
             if isinstance(self._parent, PoolConnection):
@@ -277,6 +298,7 @@ class _Worker:
             self._loop.call_soon_threadsafe(self._stopping.set)
 
     def _limit_exit(self, grace: float) -> ExitDeadline:
+        """Start a timer that ends the process if the grace period and the close take too long."""
         deadline = ExitDeadline(
             grace + CLOSE_SECONDS, FAILED, "a job or one of its threads may hang"
         )

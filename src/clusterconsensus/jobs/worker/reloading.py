@@ -5,7 +5,6 @@ The worker stops as after a signal, so running jobs finish. Django's reloader wo
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 import logging
 import os
@@ -65,19 +64,25 @@ class Reloader:
         """Check the program if a file has changed, and return whether it can be loaded."""
         with self._lock:
             paths = {*map(str, self._files()), *self._suspects}
-            if changed := [each for each in paths if self._is_newer(each)]:
+            changed = [each for each in paths if self._is_newer(each)]
+            if changed:
                 self._check(changed[0])
             return not self._is_broken
 
     def _is_newer(self, path: str) -> bool:
-        with contextlib.suppress(OSError):
-            before, self._times[path] = self._times.get(path), os.stat(path).st_mtime
-            if before is None:
-                return _BEGAN < self._times[path] <= time.time()
-            return before != self._times[path]
-        return False
+        """Return whether a file has changed since the last call, or else since the start."""
+        try:
+            modified = os.stat(path).st_mtime
+        except OSError:
+            return False
+        previous = self._times.get(path)
+        self._times[path] = modified
+        if previous is None:
+            return _BEGAN < modified <= time.time()
+        return modified != previous
 
     def _check(self, path: str) -> None:
+        """Load the program in another process after a file has changed, and log the result."""
         check = subprocess.run(
             threads_child.command_line(),
             cwd=threads_child.DIRECTORY,
@@ -87,7 +92,8 @@ class Reloader:
             check=False,
         )
         errors = check.stderr.decode(errors="replace")
-        self._is_broken, self._suspects = check.returncode != 0, re.findall('File "(.+?)"', errors)
+        self._is_broken = check.returncode != 0
+        self._suspects = re.findall('File "(.+?)"', errors)
         if self._is_broken:
             logger.error(
                 "%s has changed, but failed to load: keeping the old code\n%s", path, errors

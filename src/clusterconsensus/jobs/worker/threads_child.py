@@ -10,12 +10,13 @@ import socket
 import sys
 import threading
 from collections.abc import Callable, Iterable
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import msgspec
 
 from clusterconsensus.jobs.orphaned_claims import JobReport, report_of
 from clusterconsensus.jobs.running_job import STAY_SECONDS, Observer, RunningJob
+from clusterconsensus.store.running.loops import JobLoop
 from clusterconsensus.util.platforms import IS_WINDOWS
 
 if not IS_WINDOWS:
@@ -62,9 +63,10 @@ class ThreadsConnection:
     def on_change(self, running_job: RunningJob) -> None:
         """Report the start of a job or of its limit, or their end."""
         with self._lock:
-            (self._running_jobs.add if running_job.is_running else self._running_jobs.discard)(
-                running_job
-            )
+            if running_job.is_running:
+                self._running_jobs.add(running_job)
+            else:
+                self._running_jobs.discard(running_job)
             self._send([running_job])
 
     def report(self, **fields: float) -> None:
@@ -87,13 +89,14 @@ class ThreadsConnection:
                 each.is_running = False
             self._send(self._running_jobs)
 
-    def hangs(self) -> dict[object, float]:
+    def hangs(self) -> dict[JobLoop, float]:
         """Return the loops whose jobs hang, and since when, in ``steady_seconds``."""
         with self._lock:
             limits = {each.loop: each.deadline for each in self._running_jobs if each.hangs}
         return {loop: end + STAY_SECONDS for loop, end in limits.items() if end is not None}
 
     def _send(self, running_jobs: Iterable[RunningJob], **fields: float) -> None:
+        """Send the state of some jobs, and the ticks to repeat. The caller must hold the lock."""
         runs = {
             str(id(each)): _describe(each) if each.is_running else None for each in running_jobs
         }
@@ -111,12 +114,13 @@ def observe_jobs(observer: Observer) -> None:
 
 def max_silence(running_job: RunningJob) -> float:
     """Return the seconds for which a job that stops at its limit may block the process."""
-    return BLOCKED_SHARE * (
-        running_job.ttl if running_job.may_be_retried else max(running_job.ttl, TICK_TTL)
-    )
+    is_tick = not running_job.may_be_retried
+    ttl = max(running_job.ttl, TICK_TTL) if is_tick else running_job.ttl
+    return BLOCKED_SHARE * ttl
 
 
-def _describe(running_job: RunningJob) -> dict[str, Any]:
+def _describe(running_job: RunningJob) -> dict[str, object]:
+    """Return the fields of a ``threads_parent.JobState``."""
     deadline = running_job.deadline
     return {
         "threads": running_job.threads,
@@ -137,7 +141,7 @@ def find_parent() -> ThreadsConnection | None:
 
 
 def connect(pid: int, descriptor: int) -> socket.socket:
-    """Return the socket to a parent, which can then dump this process's stacks. Die with it."""
+    """Return the socket to a parent. Also die with that parent, and dump stacks at its signals."""
     process_tree.prctl(process_tree.PR_SET_PDEATHSIG, signal.SIGKILL)  # needs no interpreter lock
     if pid != os.getppid():
         raise SystemExit("clusterconsensus: the worker command has ended during its start")
@@ -157,7 +161,8 @@ def start_parent() -> NoReturn:
 
 def command_line() -> list[str]:
     """Return the command that runs this worker again, in ``DIRECTORY``."""
-    arguments, script = sys.orig_argv[1:], sys.argv[0]
+    arguments = sys.orig_argv[1:]
+    script = sys.argv[0]
     if script in arguments and not os.path.exists(os.path.join(DIRECTORY, script)):
         # ``manage.py`` has changed directory
         arguments[arguments.index(script)] = getattr(sys.modules["__main__"], "__file__", script)

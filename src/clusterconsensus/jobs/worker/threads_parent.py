@@ -25,7 +25,7 @@ import sys
 import time
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 VARIABLE = "_CLUSTERCONSENSUS_PARENT"
 """Has the parent's process id, and the child's descriptor of the socket."""
@@ -45,10 +45,34 @@ STOPS = (signal.SIGTERM, signal.SIGINT)
 FORWARDED = (signal.SIGHUP, signal.SIGQUIT, signal.SIGABRT, signal.SIGUSR1, signal.SIGUSR2)
 
 
+class Claim(TypedDict, total=False):
+    """The fields of a ``JobReport`` that a parent reads or sets. It passes the others on."""
+
+    title: str
+    reason: str
+    crash: str
+    has_failed: bool
+    is_suspect: bool
+    is_alone: bool
+    is_logged: bool
+
+
+class JobState(TypedDict):
+    """The child's report of one running job."""
+
+    claim: Claim
+    threads: list[int]
+    hangs_at: float | None
+    """When the job counts as hanging, on the monotonic clock; None unless a limit stops it."""
+    max_silence: float
+    grace: float
+    is_overdue: bool
+
+
 class _Child:
     """One worker process. ``claims`` are those that its predecessor has left."""
 
-    def __init__(self, command: list[str], claims: list[Any]) -> None:
+    def __init__(self, command: list[str], claims: list[Claim]) -> None:
         self.socket, theirs = socket.socketpair()
         with theirs:
             theirs.set_inheritable(True)
@@ -61,14 +85,18 @@ class _Child:
         self.was_killed = False
         self.descendants: set[int] = set()
         """Its descendants, if it is being replaced. They must not outlive it."""
-        self._runs: dict[str, Any] = {}
-        self._ticks: list[Any] = []
+        self._runs: dict[str, JobState] = {}
+        self._ticks: list[Claim] = []
         self._unread = b""
         self._silence = 0.0
         self._spinning: set[int] | None = None
         """The threads that were on a CPU, or waiting for one, at each look during the silence."""
-        self._suspects: list[Any] = []
+        self._suspects: list[JobState] = []
         self.send(json.dumps(claims).encode() + b"\n")
+
+    @property
+    def is_being_replaced(self) -> bool:
+        return self.kill_at != math.inf
 
     def send(self, data: bytes) -> None:
         with contextlib.suppress(OSError):  # it has exited
@@ -81,11 +109,14 @@ class _Child:
             data = self.socket.recv(1 << 20)
         *lines, self._unread = (self._unread + data).split(b"\n")
         for message in map(json.loads, lines):
-            self.is_ready, self._silence, self._spinning = True, 0.0, None
+            self.is_ready = True
+            self._silence = 0.0
+            self._spinning = None
             for key, run in message["runs"].items():
-                self._runs[key] = run
-                if run is None:
-                    del self._runs[key]
+                if run is None:  # the job has ended
+                    self._runs.pop(key, None)
+                else:
+                    self._runs[key] = run
             self._ticks = message["ticks"]
             self.kill_at = min(self.kill_at, _now() + message.get("replace_in", math.inf))
         return bool(data)
@@ -98,48 +129,60 @@ class _Child:
         self._silence += BEAT_SECONDS  # not the clock, which runs while both processes are stopped
         if self._silence <= BEAT_SECONDS or not self._runs or self.was_killed:
             return
+        # Suspect the jobs whose threads have been running throughout the silence, or else all.
         running = {thread for thread, state in states.items() if state == b"R"}
         self._spinning = running if self._spinning is None else self._spinning & running
         runs = list(self._runs.values())
         suspects = [run for run in runs if self._spinning.intersection(run["threads"])] or runs
-        due = [run for run in runs if self._is_due(run, run in suspects)]
-        if due and self._silence >= BLOCKED_SECONDS:
-            titles = " or ".join(run["claim"]["title"] for run in suspects[:10])
-            log(f"{titles} has blocked the worker for {self._silence:g} s; replacing the worker")
-            self._suspects, self.was_killed, self.kill_at = suspects, True, _now() + 1
-            self.scan_descendants()
-            with contextlib.suppress(ProcessLookupError):
-                if len(self._spinning) == 1:
-                    os.kill(min(self._spinning), THREAD_SIGNAL)
-                else:
-                    self.process.send_signal(DUMP_SIGNAL)
+        is_due = any(self._is_due(run, is_suspect=run in suspects) for run in runs)
+        if is_due and self._silence >= BLOCKED_SECONDS:
+            self._end_blocked(suspects, self._spinning)
+
+    def _end_blocked(self, suspects: list[JobState], spinning: set[int]) -> None:
+        """Blame some jobs, and give the child a second to print where it is blocked and die."""
+        titles = " or ".join(run["claim"]["title"] for run in suspects[:10])
+        log(f"{titles} has blocked the worker for {self._silence:g} s; replacing the worker")
+        self._suspects = suspects
+        self.was_killed = True
+        self.kill_at = _now() + 1
+        self.scan_descendants()
+        with contextlib.suppress(ProcessLookupError):
+            if len(spinning) == 1:
+                [thread] = spinning
+                os.kill(thread, THREAD_SIGNAL)
+            else:
+                self.process.send_signal(DUMP_SIGNAL)
 
     def scan_descendants(self) -> None:
         """Update ``descendants``, and keep those that have become orphans since the last scan."""
-        pending, alive = {self.process.pid, *self.descendants}, set[int]()
-        while pending := pending - alive:
-            for thread in _thread_states(pid := pending.pop()):
+        pending = {self.process.pid, *self.descendants}
+        alive: set[int] = set()
+        while pending:
+            pid = pending.pop()
+            for thread in _thread_states(pid):  # a process that has ended has none
                 alive.add(pid)
                 with contextlib.suppress(OSError):
                     children = Path(f"/proc/{pid}/task/{thread}/children").read_bytes()
                     pending.update(map(int, children.split()))
+            pending -= alive
         self.descendants = alive - {self.process.pid}
 
-    def _is_due(self, run: dict[str, Any], is_suspect: bool) -> bool:
+    def _is_due(self, run: JobState, *, is_suspect: bool) -> bool:
+        """Return whether the time limit of a job justifies killing the blocked child now."""
         if run["hangs_at"] is None:
             return False
         if is_suspect:
-            return bool(_now() >= run["hangs_at"] or self._silence >= run["max_silence"])
-        return bool(_now() >= run["hangs_at"] + run["grace"])
+            return _now() >= run["hangs_at"] or self._silence >= run["max_silence"]
+        return _now() >= run["hangs_at"] + run["grace"]
 
-    def claims(self) -> list[Any]:
+    def claims(self) -> list[Claim]:
         """Return the claims to settle, with the verdict on each."""
         found = {claim["title"]: claim for claim in self._ticks}
         for run in self._runs.values():
             is_guilty = self._suspects == [run] and run["hangs_at"] is not None
             has_failed = is_guilty or run["is_overdue"]
             is_suspect = run in self._suspects and not has_failed
-            verdict = {"has_failed": has_failed, "is_suspect": is_suspect}
+            verdict: Claim = {"has_failed": has_failed, "is_suspect": is_suspect}
             found[run["claim"]["title"]] = run["claim"] | verdict
         return list(found.values())
 
@@ -158,7 +201,9 @@ def _thread_states(pid: int) -> dict[int, bytes]:
     with contextlib.suppress(OSError):
         for thread in Path(f"/proc/{pid}/task").iterdir():
             with contextlib.suppress(OSError):
-                found[int(thread.name)] = (thread / "stat").read_bytes().rpartition(b") ")[2][:1]
+                stat = (thread / "stat").read_bytes()  # "PID (NAME) STATE ..."
+                _, _, after_name = stat.rpartition(b") ")
+                found[int(thread.name)] = after_name[:1]
     return found
 
 
@@ -171,29 +216,37 @@ def _watch(child: _Child, signals: socket.socket, stops: list[int]) -> None:
     sources = [child.socket, signals]
     while True:
         has_exited = child.process.poll() is not None
-        readable = select.select(sources, [], [], 0 if has_exited else BEAT_SECONDS)[0]
+        readable, _, _ = select.select(sources, [], [], 0 if has_exited else BEAT_SECONDS)
         if has_exited and not readable:
-            for pid in child.descendants:  # they would run beside the retries
-                with contextlib.suppress(OSError):
-                    os.kill(pid, signal.SIGKILL)
-            return child.socket.close()
+            break
         if child.socket in readable and not child.receive():
             sources.remove(child.socket)
-        for number in signals.recv(64) if signals in readable else b"":
-            stops += [number] if number in STOPS else []
-            if len(stops) > 2:
-                child.process.kill()
-            elif number in STOPS and child.is_ready:
-                child.send(b".")  # the child may have received the signal too, with its group
-            elif number != signal.SIGCHLD:
-                child.process.send_signal(number)
+        if signals in readable:
+            for number in signals.recv(64):
+                _on_signal(child, number, stops)
         if not readable:
             child.check()
-        if child.kill_at != math.inf:
+        if child.is_being_replaced:
             child.scan_descendants()
         if _now() >= child.kill_at:
             child.was_killed = True
             child.process.kill()
+    for pid in child.descendants:  # they would run beside the retries
+        with contextlib.suppress(OSError):
+            os.kill(pid, signal.SIGKILL)
+    child.socket.close()
+
+
+def _on_signal(child: _Child, number: int, stops: list[int]) -> None:
+    """Pass a signal on to the child. The third stop kills it."""
+    if number in STOPS:
+        stops.append(number)
+    if len(stops) > 2:
+        child.process.kill()
+    elif number in STOPS and child.is_ready:
+        child.send(b".")  # the child may have received the signal too, with its group
+    elif number != signal.SIGCHLD:
+        child.process.send_signal(number)
 
 
 def catch_signals() -> None:
@@ -210,9 +263,10 @@ def main(command: list[str]) -> int:
     signal.set_wakeup_fd(wakeup.fileno())
     catch_signals()
     stops: list[int] = []
-    child = first = _Child(command, [])
+    first = _Child(command, claims=[])
+    child = first
     _watch(child, signals, stops)
-    while child.kill_at != math.inf and not stops:
+    while child.is_being_replaced and not stops:
         child = _Child(command, child.claims())
         _watch(child, signals, stops)
     if len(stops) > 2:
