@@ -206,3 +206,14 @@ def test_thread_beyond_its_grace_gets_its_try_back_without_an_error(caplog):
             assert began.wait(PATIENCE)
         until(lambda: parse_deliveries(*store.range(wrapped(job.queue).tries).kvs).tries == 0)
     assert [each.message for each in caplog.records if each.levelname == "ERROR"] == []
+
+
+@at_levels(9)
+async def test_async_task_whose_context_suppresses_its_error_succeeds_without_a_value(cluster):
+    async def broken():
+        raise KeyError
+
+    jobs, task = app(cluster, broken)
+    jobs.context = lambda: contextlib.suppress(KeyError)
+    async with jobs:
+        assert await (await task.enqueue()).wait() is None

@@ -284,8 +284,7 @@ class TaskExecution(Execution[_Call]):
 
         async def invoke_async(_: object) -> None:
             nonlocal value
-            value = function(*args, **kwargs)
-            value = await value
+            value = await function(*args, **kwargs)
 
         job = functions.in_context(
             invoke_async if is_async else invoke, self.tasks.context_of, is_async=is_async
