@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import billiard
 import pytest
 from celery import chord, exceptions, signals, states, uuid
 from celery.app.task import Context
@@ -222,7 +223,7 @@ def test_error_handler_and_its_threads_read_every_part(workers):
     assert seen == [[states.FAILURE, states.SUCCESS]] * 2
 
 
-@pytest.mark.parametrize("place", ["main thread", "pool thread"])
+@pytest.mark.parametrize("place", ["command", "embedded"])
 @pytest.mark.parametrize("is_applied", [False, True])
 @pytest.mark.parametrize("method", ["put_if", "transaction", "lock", "range"])
 def test_callback_survives_a_kill_although_the_worker_deduplicates(
@@ -239,12 +240,12 @@ def test_callback_survives_a_kill_although_the_worker_deduplicates(
     def deliver(*, redelivered):
         request = workers.request(0)
         request.update(id=id, delivery_info={"redelivered": redelivered})
-        if place == "pool thread":
+        if place == "embedded":
             signals.task_received.send(sender=Mock(hub=None, pool=BasePool), request=request)
         build_tracer(part.name, part, app=app)(id, (), {}, vars(request))
 
     id = uuid()
-    app.use_fast_trace_task = place == "main thread"
+    app.use_fast_trace_task = place == "command"
     workers.start(1)
     fail_next(monkeypatch, method, Killed(), is_applied=is_applied)
     with pytest.raises(Killed):
@@ -429,4 +430,46 @@ def test_delay_in_an_outage_raises_the_brokers_error_at_once(workers, store, mon
     with pytest.raises(exceptions.OperationalError, match="no master") as raised:
         chord([workers.app.signature("part")], workers.callback, app=workers.app).delay()
     assert isinstance(raised.value, exceptions.BackendStoreError)
+    store.delete_range("celery/chords/")
+
+
+@pytest.mark.parametrize(
+    ("is_prefork", "redelivered"), [(True, False), (False, True), (False, False)]
+)
+@pytest.mark.parametrize("is_embedded", [False, True])
+def test_uncounted_success_is_hidden_only_from_threads_of_a_worker_that_may_skip_it(
+    workers, store, is_prefork, redelivered, is_embedded
+):
+    def receive():
+        consumer = Mock(hub=None, pool=Mock(uses_semaphore=is_prefork))
+        signals.task_received.send(sender=consumer, request=request)
+
+    def is_hidden():
+        return not workers.app.AsyncResult(request.id).ready()
+
+    request = Context(id=uuid(), group="g", delivery_info={"redelivered": redelivered})
+    workers.start(2)
+    workers.app.backend.mark_as_done(request.id, 1, request)
+    may_skip = is_prefork or redelivered
+    with ThreadPoolExecutor(1) as thread:
+        if is_embedded:
+            thread.submit(receive).result()
+        else:
+            receive()
+        assert thread.submit(is_hidden).result() == may_skip
+    assert is_hidden() == (may_skip and not is_embedded)
+    store.delete_range("celery/chords/")
+
+
+def test_pool_process_sees_everything_but_an_uncounted_success(workers, store, monkeypatch):
+    monkeypatch.setattr(billiard.current_process(), "index", 0, raising=False)
+    backend = workers.app.backend
+    workers.start(2)
+    backend.mark_as_done("uncounted", 1, Context(group="g"))
+    backend.mark_as_failure("failed", KeyError(), request=Context(group="g"))
+    backend.mark_as_done("alone", 1)
+    backend.set("chords/other", "not a record")
+    seen = [backend.get_state(id) for id in ("uncounted", "failed", "alone")]
+    assert seen == [states.PENDING, states.FAILURE, states.SUCCESS]
+    assert backend.get("chords/other") == b"not a record"
     store.delete_range("celery/chords/")

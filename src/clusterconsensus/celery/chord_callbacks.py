@@ -57,7 +57,8 @@ def _callback_argument(backend: Backend, header: Header) -> list[object]:
             raise ChordError(f"Dependency {task_id} raised {cause!r}") from cause
         results[task_id] = result
         positions[task_id] = math.inf if index is None else index
-    return _arrange(results, header.shape or sorted(results, key=positions.__getitem__))
+    ordered_ids = sorted(results, key=positions.__getitem__)
+    return _arrange(results, header.shape or ordered_ids)
 
 
 def _arrange(results: dict[str, object], shape: Shape) -> list[object]:

@@ -8,27 +8,44 @@ the chord still needs that report. Celery has no hook for them, but they happen 
 
 import os
 import threading
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from celery import Celery, current_task, signals
+from celery.utils.log import current_process_index
 
-_checked_in_threads: WeakValueDictionary[tuple[int, str], Any] = WeakValueDictionary()
-"""The requests that a pool may check outside the main thread, by process id and task id."""
+
+class _Check(NamedTuple):
+    """A read that a worker may make. If it is embedded, the main thread is not the worker's."""
+
+    task_id: str
+    process_id: int
+    is_in_main_thread: bool
+
+
+_expected_checks: WeakValueDictionary[_Check, Any] = WeakValueDictionary()
+"""The request of each check, which removes the entry when Celery drops it."""
 
 
 def may_skip_task(app: Celery, task_id: str) -> bool:
     """Return whether the caller is a worker itself, which may skip this task if it succeeded."""
     if current_task:
         return False
-    is_worker_process = app.use_fast_trace_task  # set by ``celery worker``, also for its pool
-    if is_worker_process and threading.current_thread() is threading.main_thread():
+    is_worker_command = app.use_fast_trace_task  # which only ``celery worker`` sets
+    is_pool_process = current_process_index() is not None
+    if (is_worker_command or is_pool_process) and _is_in_main_thread():
         return True
-    return (os.getpid(), task_id) in _checked_in_threads
+    return _Check(task_id, os.getpid(), _is_in_main_thread()) in _expected_checks
 
 
 @signals.task_received.connect  # type: ignore[untyped-decorator]  # Celery has no annotations
-def _remember_request(sender: Any, request: Any, **_: object) -> None:
+def _expect_checks(sender: Any, request: Any, **_: object) -> None:
+    """Expect checks in the consumer's thread, and in the threads of its pool."""
     has_pool_processes = sender.pool.uses_semaphore  # true only of ``prefork``
     if has_pool_processes or request.delivery_info.get("redelivered"):
-        _checked_in_threads[os.getpid(), request.id] = request
+        _expected_checks[_Check(request.id, os.getpid(), _is_in_main_thread())] = request
+        _expected_checks[_Check(request.id, os.getpid(), is_in_main_thread=False)] = request
+
+
+def _is_in_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
