@@ -39,9 +39,9 @@ x-client: &client
   stop_grace_period: 90s
 
 services:
-  a: {<<: *member, hostname: a, volumes: ["a:/data"]}
-  b: {<<: *member, hostname: b, volumes: ["b:/data"]}
-  c: {<<: *member, hostname: c, volumes: ["c:/data"]}
+  a: {<<: *member, hostname: a, volumes: ["data-a:/data"]}
+  b: {<<: *member, hostname: b, volumes: ["data-b:/data"]}
+  c: {<<: *member, hostname: c, volumes: ["data-c:/data"]}
 
   web:
     <<: *client
@@ -65,6 +65,6 @@ networks:
   store: {internal: true}
 
 volumes:
-  a:
-  b:
-  c:
+  data-a:
+  data-b:
+  data-c:
