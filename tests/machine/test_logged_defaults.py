@@ -97,10 +97,17 @@ KEPT = {
     "generic base": record("dataclass", "Line", TRIES)
     + record("dataclass", "Page(Generic[T])", "lines: list[T]")
     + record("dataclass", "Order(Page[Line])", "name: str"),
+    "union of models": record("model", "Other", "name: str")
+    + nested("model", "list[Retry | Other] = made(lambda: [Retry(tries=<3¦5>)])"),
+    "secret": order("model", "key: pydantic.SecretStr = pydantic.SecretStr('<a¦>')"),
+    "nested excluded": nested(
+        "model", FACTORY, "tries: int = 1", "a: int = Field(<1¦2>, exclude=True)"
+    ),
     "widened": order("dataclass", "fee: <int = 3¦float = 3.5>"),
 }
 REFUSED = {
     "retyped": order("dataclass", "tags: <list | None = None¦list = made(list)>"),
+    "nested loss": nested("model", "Retry = Retry(a=1, b=<1¦2>)", "<a¦c>: int = 0", "b: int = 0"),
     "hook notices": hooked(FEE, "self.name += str(self.fee)"),
     "parent reorders": LINE + hooked("lines: list[Line]", "self.lines.reverse()"),
 }
@@ -133,6 +140,13 @@ def test_value_that_cannot_be_restored_is_refused(edit):
 def test_text_becomes_the_equal_member_of_an_enum():
     before, after = replayed(order("dataclass", "size: <str = 's'¦Size = Size.L>"))
     assert after[0].size == before[0].size
+
+
+def test_field_of_a_default_record_can_be_renamed_with_its_factory():
+    _, after = replayed(
+        nested("model", "Retry = made(lambda: Retry(<a¦b>=1))", "<a¦b>: int = 0", "c: int = 0")
+    )
+    assert after[0].retry.b == 1
 
 
 def test_restored_values_are_not_shared():

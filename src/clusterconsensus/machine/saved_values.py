@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from clusterconsensus.codec.models import convert, decode_as, encode
-from clusterconsensus.codec.nesting import TEXTS
-from clusterconsensus.codec.records import is_record, is_root_model, values_of
+from clusterconsensus.codec.nesting import SIMPLE, TEXTS
+from clusterconsensus.codec.records import is_model, is_record, is_root_model, values_of
 from clusterconsensus.machine.calls.sameness import encode_value
 from clusterconsensus.machine.fields import Field, types_in
 from clusterconsensus.machine.snapshots.corrections import (
     Correction,
+    Path,
     apply_corrections,
+    children,
     find_corrections,
 )
 
 Adapt = Callable[[object, Any], object]
 """Takes plain data and its annotation, and gives its records the fields of this version."""
+
+_MODEL_FIELD = "(model)"
+"""The ``type_name`` for an annotation that only pydantic understands, such as a union of models."""
 
 _decode = msgspec.msgpack.Decoder().decode
 _decode_corrections = msgspec.msgpack.Decoder(list[Correction]).decode
@@ -45,6 +50,8 @@ class SavedValue(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
             value = decode_as(self.data, kind)
         else:
             value = convert(adapt(_decode(self.data), kind), kind)
+        if self.type_name == _MODEL_FIELD:
+            value = value.root
         if not self.corrections:
             return value
         return apply_corrections(value, _decode_corrections(self.corrections), {})
@@ -58,11 +65,11 @@ class SavedValue(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
 
 def save(value: object, annotation: Any) -> SavedValue | None:
     """Save a value, or return None if it could not be restored exactly."""
-    for type_name in ("", type(value).__name__, "Any"):
+    for type_name in ("", _MODEL_FIELD, type(value).__name__, "Any"):
         with suppress(Exception):  # validators may raise anything
             data = encode_value(value)
-            decoded = decode_as(data, _type_named(type_name, annotation))
-            corrections = list(find_corrections(value, decoded))
+            decoded = SavedValue(data, type_name=type_name).load(annotation)
+            corrections = [*find_corrections(value, decoded), *_excluded_fields(value)]
             return SavedValue(data, encode(corrections) if corrections else b"", type_name)
     return None
 
@@ -86,13 +93,31 @@ class Saver:
 
 
 def _type_named(name: str, annotation: Any) -> Any:
-    """Look up a ``type_name``. Saved data must never cause an import."""
+    """Look up a ``type_name``. Saved data must never choose what is imported."""
     if not name:
         return annotation
+    if name == _MODEL_FIELD and any(map(_is_from_pydantic, types_in(annotation))):
+        from pydantic import RootModel
+
+        return RootModel[annotation]
     for kind in (*types_in(annotation), *TEXTS, Any):
         if getattr(kind, "__name__", "") == name:
             return kind
     raise TypeError(f"the annotation lacks the type {name!r}")
+
+
+def _is_from_pydantic(kind: object) -> bool:
+    return is_model(kind) or str(getattr(kind, "__module__", "")).startswith("pydantic.")
+
+
+def _excluded_fields(value: object, path: Path = ()) -> Iterator[Correction]:
+    """Yield the simple fields that models do not encode, whose own defaults may change."""
+    fields = getattr(type(value), "__pydantic_fields__", {})
+    for step, part in children(value):
+        if type(part) not in SIMPLE:
+            yield from _excluded_fields(part, (*path, step))
+        elif step in fields and fields[step].exclude:
+            yield Correction((*path, step), "value", part)
 
 
 def _resembles(plain: object, value: object) -> bool:

@@ -427,9 +427,18 @@ class Method:
         if lost:
             self.bind_as(Caller(written, lost), None, args, named)
 
-    def value_adapter(self, caller: Caller) -> Adapter:
-        """Return an adapter for the complete values that another version has saved."""
-        return Adapter(self._writer_for(caller), *self.annotations.values(), history=caller.history)
+    def adapt_default(self, caller: Caller, data: object, annotation: Any) -> object:
+        """Give the records in a default of another version the fields of this one.
+
+        Raises:
+            TypeError: the data of a field would be lost.
+        """
+        writer = self._writer_for(caller)
+        adapter = Adapter(writer, *self.annotations.values(), history=caller.history)
+        adapted = adapter.adapt(data, annotation)
+        if adapter.has_lost_data:
+            adapter.check()
+        return adapted
 
     def _adapter_for(self, caller: Caller) -> CallAdapter:
         return CallAdapter(

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -106,8 +107,9 @@ class AttachedCall:
             for path in omitted.paths
             for key, saved in omitted.values.items()
         ]
-        self._adapt = None if caller is None else method.value_adapter(caller).adapt
+        self._adapt = None if caller is None else partial(method.adapt_default, caller)
         self._saver = Saver()
+        self._adapted: dict[tuple[int, SavedValue], SavedValue | None] = {}
 
     def bind(self) -> Arguments:
         """Convert the arguments.
@@ -225,10 +227,15 @@ class AttachedCall:
 
     def _is_current(self, saved: SavedValue, field: Field, value: object) -> bool:
         own = self._saver.save(field, value)
-        if own is not None and self._adapt is not None:  # its records may have other fields now
-            with suppress(Exception):
-                return own == self._saver.save(field, saved.load(field.annotation, self._adapt))
-        return own == saved
+        if own is None or self._adapt is None:
+            return own == saved
+        key = (id(field), saved)
+        if key not in self._adapted:  # its records may have other fields now
+            self._adapted[key] = saved
+            with suppress(Exception):  # validators may raise anything
+                loaded = saved.load(field.annotation, self._adapt)
+                self._adapted[key] = save(loaded, field.annotation)
+        return own == self._adapted[key]
 
     def _replace(self, converted: _Converted, changes: Changes) -> None:
         for logged, field in changes:

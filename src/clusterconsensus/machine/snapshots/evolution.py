@@ -43,6 +43,7 @@ class Adapter:
         self.has_built_records = False
         """Whether the adapted data holds records with values that encoding would change."""
         self._added = AddedFields(writer, history or DefaultHistory(), *annotations)
+        self.has_lost_data = False
         self._history = history
         self._adapted_ids: set[int] = set()
         """The earlier defaults in the records that are being adapted. They are not the writer's."""
@@ -193,6 +194,7 @@ class Adapter:
             is_field = not is_typeddict(record.kind)  # which can hold undeclared keys
             is_lost = is_field and bool(value)
         if is_lost and not is_disposable:
+            self.has_lost_data = True
             self._note(
                 f"{record.name} has no field {key!r}, so its value would be lost (to discard it, "
                 f'declare the machine class with retired=["{record.name}.{key}"])'
