@@ -166,10 +166,10 @@ def test_refused_change_gets_the_error_of_http(store, change, error):
 def test_change_that_needs_an_unconfirmed_level_continues_over_http(store, http, monkeypatch):
     encode, refusals = ChangeEncoder.encode, [LevelTooLowError(ConsensusError("too low"))]
 
-    def refuse_once(*arguments):
+    def refuse_once(*arguments, **options):
         if refusals:
             raise refusals.pop()
-        return encode(*arguments)
+        return encode(*arguments, **options)
 
     monkeypatch.setattr(ChangeEncoder, "encode", refuse_once)
     assert (store.counter("n").add(), http[-1]) == (1, "submit")
