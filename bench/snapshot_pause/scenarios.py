@@ -35,8 +35,9 @@ def _longest_calls(system: str, directory: Path, records: int) -> list[float]:
             child = Child(f"{system}-{index}", module, arguments, directory / f"{index}.log")
             members.append(stack.enter_context(child))
         _master(members).do(Command("fill", count=records // FILL_STEP), PATIENCE_SECONDS)
-        for member in members:  # so that no automatic snapshot is due
-            member.do(Command("snapshot"), PATIENCE_SECONDS)
+        if system != "pysyncobj":  # the fill has made a snapshot due on each of our members
+            for member in members:
+                member.do(Command("snapshot"), PATIENCE_SECONDS)
         return [
             _master(members).call(Command("snapshot"), float, PATIENCE_SECONDS)
             for _ in range(SNAPSHOTS)

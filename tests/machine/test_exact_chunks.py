@@ -46,7 +46,7 @@ class Doubling(Plain):
 class Computed(Plain):
     @property
     def number(self):
-        return vars(self)["number"]
+        return vars(self).get("number")
 
     @number.setter
     def number(self, value):

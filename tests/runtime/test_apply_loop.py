@@ -40,3 +40,25 @@ def test_entries_that_commit_in_one_iteration_share_one_time_slice(seconds, at_o
         assert not apply_loop.busy
 
     run(main())
+
+
+@pytest.mark.parametrize(
+    ("ids", "is_busy", "trials"), [([], False, 1), ([1], False, 0), ([], True, 0)]
+)
+def test_trial_snapshot_is_skipped_if_a_real_one_came_first(ids, is_busy, trials):
+    async def main():
+        member = Member()
+        member.recorder.snapshot = MagicMock(return_value=b"")
+        member.feed(session(1), changes(2, group(1, 1, request(1))))
+        host = MagicMock(clock=member.clock)
+        host.parts.configure_mock(settings=Settings(), applier=member.applier)
+        host.parts.replica.local.configure_mock(quarantined=False, apply_asked=2)
+        host.parts.store.ids = []
+        others = MagicMock(seq=math.inf)
+        others.snapshotter.is_busy = is_busy
+        apply_loop = ApplyLoop(host, *[others] * 9)
+        host.parts.store.ids = ids
+        apply_loop.take_slice()
+        assert member.recorder.snapshot.call_count == trials
+
+    run(main())
