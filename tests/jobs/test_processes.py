@@ -844,3 +844,32 @@ def orphans(_):
     until(lambda: site.lines("reaped"))
     os.kill(int(Path(f"/proc/{worker.pid}/task/{worker.pid}/children").read_text()), signal.SIGTERM)
     assert worker.wait(PATIENCE) == 0
+
+
+@slow
+@pytest.mark.parametrize("option", ["--processes", "--threads"])
+def test_parent_of_the_last_release_replaces_its_child_with_this_version(
+    site, tmp_path_factory, option
+):
+    installed = site.directory / "installed"
+    installed.symlink_to(unpacked(ALL_RELEASES[-1].commit, tmp_path_factory))
+    site.environment["PYTHONPATH"] += f":{installed}"
+    more = f"""
+source = os.path.realpath(__import__("clusterconsensus").__file__)
+
+@jobs.queue("upgrade", backoff=0, ttl=600, **STOP)
+def upgrade(_, entry):
+    note("versions", entry.tries, int(source.startswith({str(SOURCE.resolve())!r})))
+    if entry.tries == 1:
+        time.sleep(1000)
+"""
+    worker = start(site, 1, more=more, option=option)
+    site.first.put("first")
+    until(lambda: site.lines("quick"))
+    installed.unlink()
+    installed.symlink_to(SOURCE)
+    (queue := site.store.queue("upgrade")).put(b"")
+    until(lambda: not queue.size())
+    assert [each[:2] for each in noted(site, "versions")] == [(1, 0), (2, 1)]
+    worker.terminate()
+    assert worker.wait(PATIENCE) == 0
