@@ -27,6 +27,7 @@ NOON = datetime(2030, 1, 1, 12, 0, 0, 999_999, UTC)
 @dataclasses.dataclass
 class Plain:
     number: int | None = 5
+    note: str = ""
 
 
 @dataclasses.dataclass(slots=True)
@@ -141,7 +142,7 @@ STRAYS = [
     *((1,), ("a", 1), (1, "a", 2), [1, "a"], {1}, frozenset({"a"}), frozenset({True})),
     *({"number": 1}, {1: [1]}, {"a": (1,)}, OrderedDict(), defaultdict(list), deque(maxlen=1)),
     *(Plain("1"), Derived(), with_extra(Plain()), Plain(msgspec.UNSET), Cat(1), Tree([None])),
-    *(without_number(Plain()), without_number(Slotted())),
+    *(without_number(Plain()), without_number(Slotted()), with_extra(without_number(Plain()))),
     *(Doubling(1), Computed(1), Intercepting(1), Bounded(-1), Model.model_construct(number=-1)),
 ]
 
@@ -169,6 +170,7 @@ def compare_paths(value, annotation):
     quick, few = encoded(value, annotation)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Shape, "match", lambda *_: None)
+        patch.setattr(encoder, "is_passive_record", lambda _: False)
         verified, many = encoded(value, annotation)
     assert quick == verified, annotation
     return many - few

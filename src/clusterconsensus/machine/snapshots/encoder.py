@@ -13,13 +13,13 @@ from __future__ import annotations
 import heapq
 import math
 from bisect import bisect_left
-from collections import OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, is_dataclass
 from datetime import datetime
 from functools import reduce
-from itertools import chain, islice, pairwise, repeat
-from operator import attrgetter, iconcat
+from itertools import chain, islice, repeat
+from operator import attrgetter, iconcat, itemgetter
 from types import GenericAlias, NoneType, UnionType
 from typing import Any, Union, get_args, get_origin
 
@@ -38,7 +38,7 @@ from clusterconsensus.machine.snapshots.corrections import (
     find_corrections,
     undeclared,
 )
-from clusterconsensus.machine.snapshots.shapes import Shape
+from clusterconsensus.machine.snapshots.shapes import Shape, is_passive_record
 
 STEP_OBJECTS = 4_000
 """The number of objects in one step."""
@@ -48,6 +48,8 @@ MAX_SPLIT_DEPTH = 16
 OBJECTS_PER_FACTORY = 16
 """The cost of saving the factory of a ``defaultdict`` that is not a class."""
 ADDRESS_RANGE_BYTES = 1024 * 1024
+MAX_RANGE_OBJECTS = ADDRESS_RANGE_BYTES // 16
+"""No more distinct objects fit into one range of addresses."""
 
 _Items = dict[Any, Any] | list[Any]
 """Consecutive items of a container."""
@@ -133,8 +135,10 @@ class Columns:
             self.objects += 8 * len(column)  # models are slower to encode
             self.content.append([(each.model_fields_set, undeclared(each)) for each in column])
         elif hasattr(column[0], "__dict__"):
+            attributes = [each.__dict__ for each in column]
+            if is_passive_record(kind) and (parts := _field_columns(fields, attributes)):
+                return parts
             names = {field.name for field in fields}
-            attributes = list(map(vars, column))
             has_undeclared = len(names.union(*attributes)) > len(names)
             if has_undeclared:
                 self.content.append(list(map(undeclared, column)))
@@ -146,6 +150,21 @@ class Columns:
         except AttributeError:
             self.is_exact = False
             return [column_of(field.name, column) for field in fields]
+
+
+def _field_columns(
+    fields: tuple[Field, ...], attributes: list[dict[str, Any]]
+) -> list[Iterable[Any]]:
+    """Return the values of each field quickly, or [] unless records have exactly those fields."""
+    width = len(fields)
+    if width < 2 or sum(map(len, attributes)) != width * len(attributes):
+        return []
+    row_of = itemgetter(*(field.name for field in fields))  # a tuple only from two names on
+    try:
+        values: list[Any] = reduce(iconcat, map(row_of, attributes), [])
+    except KeyError:
+        return []
+    return [values[index::width] for index in range(width)]
 
 
 def _by_type(column: list[Any], types: list[type]) -> list[tuple[type, list[Any]]]:
@@ -180,8 +199,8 @@ class Encoder:
         """Encoded lists of corrections. The caller replaces it for each attribute."""
         self.decode: Callable[[bytes, Any], Any] = decode_as
         """Decodes a chunk for its verification."""
-        self._seen: defaultdict[int, set[int]] = defaultdict(set)
-        """Ids of mutable objects, by address range: growing one large set would cause a pause."""
+        self._seen: defaultdict[int, list[int]] = defaultdict(list)
+        """Ids of mutable objects, by address range: building one large set would cause a pause."""
         self._shared: set[int] = set()
         self._numbers: dict[int, int] = {}
 
@@ -294,26 +313,31 @@ class Encoder:
         return data
 
     def _note(self, ids: list[int]) -> None:
-        """Record the ids of mutable objects, and find those that occur more than once."""
+        """Record the ids of mutable objects."""
         ids = sorted(ids)
         start = 0
         while start < len(ids):
             address_range = ids[start] // ADDRESS_RANGE_BYTES
             end = bisect_left(ids, (address_range + 1) * ADDRESS_RANGE_BYTES, start)
-            neighbours = ids[start:end]
-            seen = self._seen[address_range]
-            distinct = set(neighbours)
-            self._shared |= seen & distinct
-            seen |= distinct
-            if len(distinct) < len(neighbours):
-                self._shared.update(one for one, other in pairwise(neighbours) if one == other)
+            self._seen[address_range] += ids[start:end]
             start = end
+
+    def _find_shared(self) -> Iterator[None]:
+        """Consume the recorded ids, and keep those that occur more than once."""
+        while self._seen:
+            _, ids = self._seen.popitem()
+            if len(ids) > MAX_RANGE_OBJECTS or len(set(ids)) < len(ids):
+                counts: Counter[int] = Counter()
+                while ids:
+                    counts.update(ids[-STEP_OBJECTS:])
+                    del ids[-STEP_OBJECTS:]
+                    yield
+                self._shared.update(each for each, count in counts.items() if count > 1)
+            yield
 
     def add_references(self, value: Any) -> Iterator[None]:
         """Record where a value refers to shared objects. All values must have been added."""
-        while self._seen:
-            self._seen.popitem()
-            yield
+        yield from self._find_shared()
         objects = _walk(value, ()) if self._shared else iter(())
         while batch := list(islice(objects, STEP_OBJECTS // 4)):
             corrections = [

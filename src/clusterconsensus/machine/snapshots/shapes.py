@@ -103,7 +103,7 @@ class Shape:
     def _rule_for_class(self, kind: type, arguments: tuple[Any, ...]) -> _Rule | None:
         if kind in (dict, list, tuple, *SETS):
             return self._container_rule(kind, arguments)
-        if not self._is_in_key and _is_passive_record(kind):
+        if not self._is_in_key and is_passive_record(kind):
             return _Rule([self._part(field.annotation) for field in record_fields(kind) or ()])
         return _scalar_rule(kind)
 
@@ -174,7 +174,7 @@ def _are_scalar_sets(member: Shape, column: Column) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _is_passive_record(kind: Any) -> bool:
+def is_passive_record(kind: Any) -> bool:
     """Return whether a class is a Struct or a dataclass that only stores its fields."""
     if issubclass(kind, msgspec.Struct):
         is_supported = not (is_array_like(kind) and omits_defaults(kind))
