@@ -44,6 +44,7 @@ TESTS = [
     "tests/celery_adapter/test_beat.py",
     "tests/celery_adapter/test_chords.py",
     "tests/celery_adapter/test_broker_outages.py",
+    "tests/celery_adapter/test_broker_selection.py",
     "tests/celery_adapter/test_channel_methods.py",
     "tests/celery_adapter/test_deliveries.py",
     "tests/celery_adapter/test_transport.py",

@@ -228,7 +228,7 @@ def test_close_completes_the_acknowledgements_of_a_hub(app, store, read, monkeyp
 
 
 @at_levels(9)
-@pytest.mark.parametrize("acknowledges", [True])
+@pytest.mark.parametrize("acknowledges", [False, True])
 async def test_close_returns_a_message_whose_claim_is_in_flight(cluster, acknowledges):
     store = cluster.process()
     channel = new_prefetch()

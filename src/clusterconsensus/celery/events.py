@@ -16,6 +16,9 @@ from clusterconsensus.store.recipes.lease_guard import close_notice
 
 BATCH_BYTES = 256 * 1024
 
+FIRST_BATCH_SECONDS = 0.05
+"""The pause before an idle process's write, which then has all the events of a short task."""
+
 BATCH_SECONDS = 0.5
 """The pause in which a busy process collects the events for its next write."""
 
@@ -48,9 +51,10 @@ class _Sender:
     async def _run(self) -> None:
         try:
             with contextlib.suppress(ConsensusError):  # the events would be stale after an outage
+                await self._pause(FIRST_BATCH_SECONDS)
                 while self._unsent:
                     await self._send_unsent()
-                    await self._pause()
+                    await self._pause(BATCH_SECONDS)
         finally:
             self._store.internals.singleton(_Senders).pop((self._access, self._exchange), None)
             self._confirm_flushes(len(self._flushes))
@@ -68,7 +72,7 @@ class _Sender:
             flush.set_result(None)
         del self._flushes[:count]
 
-    async def _pause(self) -> None:
+    async def _pause(self, seconds: float) -> None:
         """Collect events, unless a channel or the store is closing."""
         if self._store.internals.keeper.is_closing:
             return
@@ -76,7 +80,7 @@ class _Sender:
         closing.on_lost(self._flush_requested.set)
         try:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(BATCH_SECONDS):
+                async with asyncio.timeout(seconds):
                     await self._flush_requested.wait()
         finally:
             closing.stop()

@@ -177,10 +177,18 @@ class HeldEntry:
 async def claim_entry(
     store: KeyStore, queue: str, *, ttl: int, timeout: float | None
 ) -> tuple[HeldEntry, bytes]:
-    """Claim a queue's next entry, and return it with its value, or raise ``TimeoutError``."""
+    """Claim a queue's next entry, and return it with its value, or raise ``TimeoutError``.
+
+    A cancelled call ends only after it has returned an entry whose claim was in flight.
+    """
     name = queue.encode()
     consumer = Consumer.resume(store, Terms(name, queue, ttl, MAX_COUNT))
-    lease, claim = await consumer.take(Deadline(timeout))
+    try:
+        lease, claim = await consumer.take(Deadline(timeout))
+    except asyncio.CancelledError:
+        if consumer.latest_lease is not None:
+            await asyncio.wait([consumer.latest_lease.end_soon()])
+        raise
     return HeldEntry(store, name, consumer, lease, claim), claim.value
 
 
