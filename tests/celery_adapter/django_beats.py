@@ -94,6 +94,15 @@ def test_one_off_task_is_sent_once_each_time_it_is_enabled(project, edit):
         edit("a", enabled=True, **once(25))
 
 
+def test_one_off_task_with_a_counted_run_is_disabled_and_not_sent(project):
+    save("a", total_run_count=1, start_time=at(10), **once(20))
+    beat = project.start()
+    for seconds, is_enabled in [(9, True), (10, False), (20, False)]:
+        assert project.run(seconds, beat) == []
+        assert rows.get().enabled == is_enabled
+    assert rows.get().total_run_count == 0
+
+
 @pytest.mark.parametrize("reset", [{}, {"total_run_count": 0}])
 def test_resumed_row_is_sent_at_its_new_start_time(project, reset):
     save("a", start_time=at(0), **every(30 * DAY))
