@@ -143,6 +143,6 @@ def test_call_in_another_thread_is_checked_in_full(overdrawn):
 
 def test_virtual_clock_owes_no_rest():
     pacer = CheckPacer(lambda: 0.0)
-    with pacer.checking():
+    with pacer:
         pacer.charge(CHECK_SECONDS)
     assert not pacer.rest_seconds()

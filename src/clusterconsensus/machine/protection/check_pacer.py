@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
 NEGLIGIBLE_SECONDS = 0.01
 """A shorter rest is not taken yet, so reads of a small state do not wait."""
@@ -24,6 +23,7 @@ class CheckPacer:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._rested_at = -math.inf
+        self._began_at = 0.0
         self._worked_seconds = 0.0
 
     def rest_seconds(self) -> float:
@@ -35,18 +35,16 @@ class CheckPacer:
         """Return whether one more check without a rest would block the loop for too long."""
         return self.rest_seconds() >= OVERDRAFT_SECONDS
 
-    @contextmanager
-    def checking(self) -> Iterator[None]:
-        """Enclose one check. Its duration does not count as rest."""
-        began = self._clock()
-        owed = max(0.0, self._rested_at - began)
+    def __enter__(self) -> None:
+        """Begin one check. Its duration does not count as rest."""
+        self._began_at = self._clock()
         self._worked_seconds = 0.0
-        try:
-            yield
-        finally:
-            now = self._clock()
-            owed += min(self._worked_seconds, now - began)
-            self._rested_at = now + min(owed, MAX_REST_SECONDS)
+
+    def __exit__(self, *_: object) -> None:
+        now = self._clock()
+        owed = max(0.0, self._rested_at - self._began_at)
+        owed += min(self._worked_seconds, now - self._began_at)
+        self._rested_at = now + min(owed, MAX_REST_SECONDS)
 
     def charge(self, cpu_seconds: float) -> None:
         """Add work to the current check."""

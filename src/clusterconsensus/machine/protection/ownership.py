@@ -146,7 +146,7 @@ class Ownership(WriteAccess):
             if self.wait_for_head(check):
                 if id(key) not in self._caught:
                     _remember(self._postponed if is_brief else self._passed, key)
-                with self._pacer.checking():
+                with self._pacer:
                     return self._run_checked(check, call, machine, is_brief=is_brief)
         finally:
             self.queue.remove(check)
