@@ -100,6 +100,16 @@ def test_store_that_is_too_slow_for_a_probe_gets_a_full_timeout_later(app, outag
     assert outage.timeouts == 2
 
 
+def test_task_waits_for_the_store_on_a_connection_that_has_just_failed(app, outage, monkeypatch):
+    monkeypatch.setattr("clusterconsensus.store.caller.waiting.OUTAGE_RETRY_SECONDS", 0)
+    outage.failures_left = 3
+    with app.connection() as connection:
+        with pytest.raises(OperationalError):
+            connection.ensure_connection(max_retries=0)
+        monkeypatch.setattr(type(app), "current_worker_task", object())
+        assert connection.ensure_connection(max_retries=0).connected
+
+
 def test_delay_raises_after_one_timeout(sender, store, outage):
     outage.failures_left = 100
     with pytest.raises(OperationalError, match="no master"):

@@ -206,6 +206,17 @@ async def test_slow_reader_gets_one_message_for_each_read(cluster):
     assert len(cluster.changes) == 8
 
 
+@at_levels(9)
+async def test_message_that_arrives_for_an_absent_reader_returns_at_once(cluster):
+    store = cluster.process()
+    channel = new_prefetch(is_waiting=False, is_present=False, wants_message=False)
+    await channel.add_feed(store, deliveries.QueueFeed("a"))
+    await channel.resume(store)
+    await store.queue("celery:a").put(TASK)
+    await asyncio.sleep(prefetch.ABSENCE_SECONDS / 2)
+    assert (channel.deliveries.held, len(cluster.state.leases)) == ({}, 0)
+
+
 # -- closing
 
 

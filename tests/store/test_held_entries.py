@@ -7,7 +7,12 @@ import pytest
 from clusterconsensus import OutcomeUnknownError
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import RevokeLease
-from clusterconsensus.store.recipes.held_entries import VALUES_PER_PAGE, claim_entry, read_values
+from clusterconsensus.store.recipes.held_entries import (
+    VALUES_PER_PAGE,
+    claim_entry,
+    new_entry_key,
+    read_values,
+)
 from tests.store.virtual import at_levels
 
 
@@ -93,3 +98,25 @@ async def test_former_holder_leaves_the_id_key_of_a_moved_entry(cluster):
     await current.requeue(0)
     await former.remove()
     assert await store.get("id") == (await claim(store)).id
+
+
+@at_levels(9)
+@pytest.mark.parametrize("kind", ["foreign id", "expiring", "lost claim"])
+async def test_entry_that_cannot_move_returns_to_its_position(cluster, kind):
+    store = cluster.process()
+    key = b"queue/q/entries/foreign" if kind == "foreign id" else new_entry_key("q", 0)
+    await store.put(key, b"a", ttl=100 if kind == "expiring" else None)
+    entry = await claim(store)
+    if kind == "lost claim":
+        await cluster.apply(RevokeLease(*cluster.state.leases))
+    await entry.requeue(0)
+    assert (await claim(store)).id == entry.id
+
+
+@at_levels(9)
+async def test_reading_the_values_of_a_growing_queue_ends(cluster):
+    store = cluster.process()
+    await store.queue("q").put_many([b"old"] * (2 * VALUES_PER_PAGE + 1))
+    async for value in read_values(store, "q"):
+        assert value == b"old"
+        await store.queue("q").put(b"new")
