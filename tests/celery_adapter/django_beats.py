@@ -10,6 +10,7 @@ from unittest.mock import Mock, patch
 import msgspec
 import pytest
 from django import db
+from django.db.models import Value
 from django.db.models.signals import post_save
 from django.test import override_settings
 from freezegun import freeze_time
@@ -189,6 +190,60 @@ def test_restart_of_the_database_sends_each_task_once(project, schedule, is_appl
         assert project.run(70, *beats) == []
     assert project.run(80, *beats[::order]) == ["a", "b", "c"]
     assert project.run(90, *beats, project.start()) == []
+
+
+@pytest.mark.parametrize("schedule", [once, every])
+def test_claimed_run_waits_for_a_store_that_returns_after_the_database(project, schedule):
+    def in_outage_of_store():
+        assert project.sent == []
+        assert rows.values().get() == unsent
+
+    save("a", **schedule(60))
+    unsent = rows.values().get()
+    project.app.conf.broker_url = "clusterconsensus://"
+    beat = project.start()
+    with beat.connection:
+        with failing("UPDATE"):
+            project.run(60, beat)
+        project.move_to(70)
+        project.tick_with_outage(beat, "read", in_outage_of_store)
+        assert project.run(80, beat) == ["a"]
+
+
+@pytest.mark.parametrize("schedule", [once, every])
+def test_database_that_stores_whole_seconds_gets_each_run_once(project, schedule):
+    def truncate(execute, sql, values, *arguments):
+        if sql.startswith(("INSERT", "UPDATE")):
+            values = [each[:19] if str(each).startswith("2030-") else each for each in values]
+        return execute(sql, values, *arguments)
+
+    with db.connection.execute_wrapper(truncate):
+        project.move_to(0.5)
+        save("a", **schedule(60))
+        beats = project.start(), project.start()
+        assert rows.get().date_changed == at(0)
+        assert project.run(60.7, *beats) == ["a"]
+        assert project.run(70, *beats, project.start()) == []
+
+
+def test_subclass_can_filter_annotate_and_change_its_entries(project):
+    class Custom(type(project.start())):
+        def enabled_models_qs(self):
+            return super().enabled_models_qs().filter(queue=None).annotate(site=Value("east"))
+
+        def all_as_schedule(self):
+            entries = super().all_as_schedule()
+            for entry in entries.values():
+                entry.task += f"@{entry.model.site}"
+            return entries
+
+    for name in "ab":
+        save(name, **every(60))
+    beat = project.start(Custom)
+    assert project.run(60, beat) == ["a@east", "b@east"]
+    project.move_to(120)
+    project.tick_with_outage(beat, "claim", lambda: save("a", queue="west"))
+    assert project.run(120, beat) == ["b@east"]
 
 
 def test_one_off_task_is_sent_although_its_beat_died_after_the_claim(project):

@@ -41,6 +41,9 @@ After that, a row that is still enabled was not sent, and another beat can claim
 _MAX_SKEW = timedelta(seconds=MAX_SKEW_SECONDS)
 _DATABASE_OUTAGES = (db.OperationalError, db.InterfaceError)
 
+_LOADERS = ("all_as_schedule", "enabled_models", "enabled_models_qs")
+"""The methods in which a project's subclass can select and change its entries."""
+
 
 @dataclass
 class _Claim:
@@ -67,12 +70,13 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         """Send the due rows, and return the seconds to sleep. Without the database, send none."""
         if not self._has_reached_store:
             # This starts the host's member and reports wrong settings, even if no row is due.
-            self.last_runs.read(self.last_runs.key_of(""))
+            self._wait_for_store()
             self._has_reached_store = True
         try:
             if self._open_claim is not None:
                 claim = self._open_claim
                 with self.logging_errors_of(claim.entry):
+                    self._wait_for_store()  # it may be the broker, and have failed since the claim
                     self._finish_claim(claim)
             return super().tick()
         except _DATABASE_OUTAGES as error:
@@ -80,6 +84,9 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
             db.close_old_connections()
             self._must_reload = True  # the base class does not repeat a reload that has failed
             return DATABASE_RETRY_SECONDS
+
+    def _wait_for_store(self) -> None:
+        self.last_runs.read(self.last_runs.key_of(""))
 
     def affects_all_entries(self, error: Exception) -> bool:
         """Return whether an error must end the tick."""
@@ -229,10 +236,20 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         is_due, _ = self._is_due_without_saving(entry)
         if not is_due:
             return None
+        entry_to_send = self.schedule.get(entry.name) if self._has_custom_loader() else entry
+        if entry_to_send is None:
+            return None
         update = beat_rows.update_for_run(entry.model, self._now(), entry.total_run_count + 1)
-        claim.entry = entry
+        claim.entry = entry_to_send
         claim.attempted_update = update
         return update if update.apply() else None
+
+    def _has_custom_loader(self) -> bool:
+        """Return whether the entries in ``schedule``, which follows edits, may differ from rows."""
+        return any(
+            getattr(type(self), name, None) is not getattr(DatabaseScheduler, name, None)
+            for name in _LOADERS
+        )
 
     def _announce(self, update: RowUpdate) -> None:
         """Notify the project of an update, and the other beats of a disabled row."""
