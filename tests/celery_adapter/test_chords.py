@@ -265,10 +265,11 @@ def test_worker_sees_the_success_of_a_part_that_its_chord_has_counted(workers):
 
 
 @pytest.mark.parametrize(("first_group", "sent"), [("g", [["first"]]), ("another", [])])
-def test_redelivered_part_that_fails_counts_with_its_earlier_success(workers, first_group, sent):
+@pytest.mark.parametrize("repeat", [{"delivery_info": {"redelivered": True}}, {"retries": 1}])
+def test_repeated_part_that_fails_counts_with_its_first_success(workers, repeat, first_group, sent):
     workers.start(1)
     workers.app.backend.mark_as_done("part0", "first", Context(group=first_group))
-    request = Context(vars(workers.request(0)), delivery_info={"redelivered": True})
+    request = Context(vars(workers.request(0)), **repeat)
     workers.app.backend.mark_as_failure("part0", KeyError(), request=request)
     assert workers.sent == sent
 

@@ -335,7 +335,8 @@ class Backend(KeyValueStoreBackend):
         """
         if not (request.id and request.group):
             return
-        if request.delivery_info and request.delivery_info.get("redelivered"):
+        is_redelivered = request.delivery_info and request.delivery_info.get("redelivered")
+        if is_redelivered or request.retries:  # ``retry_on_worker_lost`` sends a new message
             # An earlier run may have died just before this point, and its success is final.
             success = self._stored_success(request.id)
             if success is not None and success.get("group_id") == request.group:
