@@ -96,9 +96,17 @@ def test_deduplicating_worker_sends_the_callback_of_a_killed_one(tmp_path, pool)
         site.wait_for("end-1")
 
 
-def test_quiet_worker_refuses_an_invalid_expiry_at_its_start(tmp_path):
-    with Site(tmp_path, result_backend="clusterconsensus://", result_expires="1 day") as site:
-        worker = site.start("-q", "worker", "-P", "solo")
+@pytest.mark.parametrize(
+    ("broker", "imports"), [("clusterconsensus://", []), ("memory://", ["clusterconsensus.celery"])]
+)
+def test_quiet_worker_refuses_an_invalid_expiry_at_its_start(tmp_path, broker, imports):
+    (tmp_path / "plain.py").write_text(
+        "from celery import Celery\n"
+        f"app = Celery(broker={broker!r}, backend='clusterconsensus://')\n"
+        f"app.conf.update(imports={imports!r}, result_expires='1 day')\n"
+    )
+    with Site(tmp_path) as site:
+        worker = site.start("-A", "plain", "-q", "worker", "-P", "solo")
         site.until(lambda: worker.poll() is not None)
         assert worker.poll() == 1
         assert "result_expires is '1 day'" in site.log()
