@@ -16,7 +16,7 @@ import pytest
 
 from clusterconsensus.codec.models import decode_as
 from clusterconsensus.machine.snapshots import encoder
-from clusterconsensus.machine.snapshots.shapes import Shape
+from clusterconsensus.machine.snapshots.shapes import Shape, is_passive_record
 from tests.machine.helpers import Colour, holding, restarted
 
 Size = enum.Enum("Size", "SMALL LARGE")
@@ -118,6 +118,7 @@ SCALARS = [
 EXACT = [
     *SCALARS,
     (Plain, [Plain()]),
+    (list[int] | None, [[1], None]),
     (Slotted, [Slotted(None)]),
     (Tree, [Tree([Tree([])])]),
     (Cat | Dog, [Cat(), Cat(1.0), Dog(1)]),
@@ -179,6 +180,7 @@ def compare_paths(value, annotation):
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch):
     monkeypatch.setattr(encoder, "STEP_OBJECTS", 17)
+    is_passive_record.cache_clear()
 
 
 @pytest.mark.parametrize(("annotation", "values"), EXACT)
@@ -196,6 +198,19 @@ def test_every_chunk_of_another_type_is_decoded(annotation, values):
 def test_stray_value_in_a_later_chunk_has_the_same_outcome(annotation, values):
     for stray in STRAYS:
         compare_paths([*values[:1] * 16, stray], list[annotation])
+
+
+@pytest.mark.parametrize("method", ["__new__", "__setattr__", "__getattr__"])
+def test_record_with_code_of_its_own_is_not_passive(method):
+    assert is_passive_record(type("Record", (Plain,), {}))
+    assert not is_passive_record(type("Record", (Plain,), {method: lambda *_: None}))
+
+
+def test_records_that_would_merge_as_keys_are_refused():
+    key = dataclasses.make_dataclass("Key", [("number", int)], unsafe_hash=True)
+    tables = [{key(1): 1, key(2): 2} for _ in range(20)]
+    next(iter(tables[-1])).number = 2
+    assert "would lose items" in encoded(tables, list[dict[key, int]])[0]
 
 
 def test_unsupported_annotation_is_refused_although_all_values_match():
