@@ -103,6 +103,14 @@ KEPT = {
     "nested excluded": nested(
         "model", FACTORY, "tries: int = 1", "a: int = Field(<1¦2>, exclude=True)"
     ),
+    "new default is invalid if given": hooked(
+        "fee: float = made(lambda: setting(<3¦None>))", "pass"
+    ),
+    "validator consumes its input": order(
+        "model",
+        FEE,
+        "fix = model_validator(mode='before')(lambda cls, d: {'name': d.pop('name'), **d})",
+    ),
     "widened": order("dataclass", "fee: <int = 3¦float = 3.5>"),
 }
 REFUSED = {
@@ -147,6 +155,32 @@ def test_field_of_a_default_record_can_be_renamed_with_its_factory():
         nested("model", "Retry = made(lambda: Retry(<a¦b>=1))", "<a¦b>: int = 0", "c: int = 0")
     )
     assert after[0].retry.b == 1
+
+
+def test_unchanged_default_keeps_its_identity_when_its_record_gains_a_field():
+    source = nested("frozen", "Retry = Retry()", "tries: int = 3", GAINED)
+    _, (first, second) = replayed(source)
+    assert first.retry is second.retry
+
+
+@pytest.mark.parametrize("parameter", [", sizes=SIZES", "<, sizes=SIZES¦>"])
+def test_parameter_with_a_logged_default_can_stay_or_be_removed(parameter):
+    more = f"    def note(self{parameter}): self.orders = [vars().get('sizes', SIZES) is SIZES]"
+    assert replayed("SIZES = (1, 2)\n" + order("struct"), ["note", [], {}], more) == [[True]] * 2
+
+
+def test_record_with_a_logged_default_can_become_a_dict():
+    _, after = replayed(LINE + order("struct", "lines: list[<Line¦dict>]"))
+    assert after[0].lines == [{"size": 2}, {"size": 1}]
+
+
+def test_record_that_refers_to_itself_keeps_its_default():
+    source = order(
+        "dataclass", "fee: float = 0", "me: Any = None", "def __post_init__(self): self.me = self"
+    )
+    _, after = replayed(source)
+    assert after[0].me is after[0]
+    assert after[0].fee == 0
 
 
 def test_restored_values_are_not_shared():
