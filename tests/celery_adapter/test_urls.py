@@ -199,14 +199,16 @@ def test_two_applications_of_one_process_use_two_stores(tmp_path):
 
 
 A_DIRECTORY_FOR_EACH_TEST = """
-import os, sys
+import gc, os, sys, weakref
 from celery import Celery
+from clusterconsensus.celery.stores import access_for
 from clusterconsensus.sync import Store
 
 def create():
     return Celery(broker="clusterconsensus://", backend="clusterconsensus://")
 
 of_module = create()
+used = weakref.WeakSet()
 for directory in sys.argv[1:]:
     os.environ["CLUSTERCONSENSUS_DIRECTORY"] = directory
     for id, app in enumerate([create(), of_module]):
@@ -215,6 +217,9 @@ for directory in sys.argv[1:]:
         app.send_task("a")
     with Store.from_env() as store:
         print(store.queue("celery:celery").size())
+    used.add(access_for(None).store)
+gc.collect()
+assert len(used) == 1, "an earlier store is open, and keeps its member process"
 """
 
 

@@ -14,7 +14,13 @@ from functools import partial
 from celery import current_app
 from kombu.exceptions import OperationalError
 
-from clusterconsensus.celery.outages import ResultT, UnavailableError, call_in_loop, call_store
+from clusterconsensus.celery.outages import (
+    BlockingStore,
+    ResultT,
+    UnavailableError,
+    call_in_loop,
+    call_store,
+)
 from clusterconsensus.celery.stores import StoreAccess
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.store.api import BaseStore
@@ -49,8 +55,17 @@ class StoreLink:
 
     def __init__(self, access: StoreAccess, failures: Failures) -> None:
         self.access = access
-        self.store = access.store
+        self._held_store: BlockingStore | None = access.store
         self._failures = failures
+
+    @property
+    def store(self) -> BlockingStore:
+        """The connection's store, or after ``release`` the one that the URL selects now."""
+        return self.access.store if self._held_store is None else self._held_store
+
+    def release(self) -> None:
+        """Let a replaced store close and its member stop, although Kombu keeps closed channels."""
+        self._held_store = None
 
     def check_available(self) -> None:
         """Raise ``UnavailableError`` unless a majority responds. The store may be full."""

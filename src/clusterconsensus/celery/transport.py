@@ -65,6 +65,7 @@ class Transport(virtual.Transport):
     def close_connection(self, connection: Self) -> None:
         super().close_connection(connection)
         self.reader.close()
+        self.link.release()
 
     def drain_events(self, connection: Self, timeout: float | None = None) -> None:
         self.reader.read(timeout)
