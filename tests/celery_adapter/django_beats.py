@@ -246,6 +246,30 @@ def test_subclass_can_filter_annotate_and_change_its_entries(project):
     assert project.run(120, beat) == ["b@east"]
 
 
+@pytest.mark.parametrize("edit", EDITS)
+def test_edit_whose_lock_delays_the_update_is_obeyed(project, edit):
+    def edit_first(execute, sql, *arguments):
+        if sql.startswith("UPDATE") and edits:
+            edits.pop()()
+        return execute(sql, *arguments)
+
+    edits = [EDITS[edit]]
+    save("a", **once(60))
+    with db.connection.execute_wrapper(edit_first):
+        assert project.run(60, project.start()) == []
+
+
+def test_late_undo_of_a_claim_keeps_a_newer_run(project, store):
+    save("a", **every(60))
+    late, other = project.start(), project.start()
+    with failing("UPDATE"):
+        project.run(60, late)
+    assert project.run(120, other) == ["a"]
+    newer_run = store.get("celery/beat/a")
+    assert project.run(121, late) == []
+    assert store.get("celery/beat/a") == newer_run
+
+
 def test_one_off_task_is_sent_although_its_beat_died_after_the_claim(project):
     save("a", **once(60))
     with failing("UPDATE"):
@@ -467,6 +491,15 @@ def test_old_beat_leaves_a_claimed_row_to_the_new_one(project, old_scheduler, sc
         project.run(60, new)
     assert project.run(61, old) == []
     assert project.run(62, new, old) == ["a"]
+
+
+def test_beat_that_loses_its_claim_to_an_old_one_sends_nothing(project, old_scheduler):
+    save("a", **every(60))
+    old, new = project.start(old_scheduler), project.start()
+    old.sync = Mock()
+    project.move_to(60)
+    project.tick_with_outage(new, "claim", old.tick)
+    assert project.run(61, new, old) == ["a"]
 
 
 def test_one_off_task_that_an_old_beat_has_sent_is_only_disabled(project, old_scheduler):

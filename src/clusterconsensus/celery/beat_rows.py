@@ -19,8 +19,14 @@ from clusterconsensus.celery.last_runs import LastRun, in_utc
 
 _SCHEDULE_FIELDS = ("interval", "crontab", "solar", "clocked")
 
-_COMPARED_FIELDS = ("pk", "version", "enabled", "one_off", "total_run_count", *_SCHEDULE_FIELDS)
-"""``QuerySet.update`` changes a row without changing its version."""
+_TIME_TEXTS = {
+    f"{field}_text": Cast(field, TextField())
+    for field in ("date_changed", "start_time", "expires", "last_run_at")
+}
+"""Times are compared as text, because one without a zone is ambiguous when summer time ends."""
+
+_COMPARED_FIELDS = ("pk", "enabled", "one_off", "total_run_count", *_SCHEDULE_FIELDS, *_TIME_TEXTS)
+"""All that decide whether a row is due, because ``QuerySet.update`` keeps ``date_changed``."""
 
 
 def read_row(model: type[PeriodicTask], pk: object) -> PeriodicTask | None:
@@ -30,9 +36,7 @@ def read_row(model: type[PeriodicTask], pk: object) -> PeriodicTask | None:
 
 def _rows(model: type[PeriodicTask]) -> QuerySet:
     """Return the rows of the primary database, because a replica can lag."""
-    # As a datetime without a zone, the version would be ambiguous when summer time ends.
-    version = Cast("date_changed", TextField())
-    return model.objects.using(router.db_for_write(model)).annotate(version=version)
+    return model.objects.using(router.db_for_write(model)).annotate(**_TIME_TEXTS)
 
 
 @dataclass(frozen=True)
