@@ -93,7 +93,7 @@ def test_random_url_is_parsed_or_refused():
     assert 100 < accepted < 2900
 
 
-@pytest.mark.parametrize("host", ["localhost:6379", "guest:secret@rabbit", f"a;{URL}b"])
+@pytest.mark.parametrize("host", ["localhost:6379", "guest:secret@rabbit", "a,b", f"a;{URL}b"])
 @pytest.mark.parametrize("variable", ["CLUSTERCONSENSUS_ADDRESS", "CLUSTERCONSENSUS_DIRECTORY"])
 def test_variables_win_over_the_url_with_one_warning(host, variable, monkeypatch, caplog):
     monkeypatch.setenv(variable, "/nowhere")

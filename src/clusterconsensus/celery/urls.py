@@ -38,6 +38,10 @@ class StoreUrl:
         """Raise ``ImproperlyConfigured`` unless a client can use ``addresses``."""
         if self.has_alternates:
             raise _alternates_error()
+        if "," in self.host:  # Celery parses the port for its reports
+            raise ImproperlyConfigured(
+                f"the URL's host {self.host!r:.200} is a list: {_SEVERAL_MEMBERS}"
+            )
         if self.host:
             _check_address(self.host, part="host")
 
@@ -69,9 +73,6 @@ def parse_url(url: str | None) -> StoreUrl:
     location, _, query = first.partition("://")[2].partition("?")
     authority, _, path = location.partition("/")
     host = unquote(authority.rpartition("@")[2])
-    if "," in host:  # Celery parses the port for its reports
-        raise ImproperlyConfigured(f"the URL's host {host!r:.200} is a list: {_SEVERAL_MEMBERS}")
-
     parameters = parse_qs(query, keep_blank_values=True)
     return StoreUrl(
         host=host,
