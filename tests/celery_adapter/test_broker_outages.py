@@ -1,6 +1,7 @@
 """Connecting and sending while the store does not respond."""
 
 import asyncio
+import random
 import signal
 from unittest.mock import Mock
 
@@ -136,6 +137,34 @@ def test_control_command_raises_after_one_timeout(app, outage, command):
     with pytest.raises(OperationalError, match="no master"):
         getattr(app.control, command)(["a"])
     assert outage.timeouts == 1
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_control_commands_raise_with_any_state_of_the_pool(sender, store, outage, seed):
+    def ping(name):
+        sender.control.ping([name])
+
+    calls = [sender.control.revoke, sender.send_task, ping]
+    for call in [calls[seed], *random.Random(seed).choices(calls, k=10)]:
+        outage.failures_left = 100
+        outage.timeouts = 0
+        with pytest.raises(OperationalError, match="no master"):
+            call("a")
+        assert outage.timeouts <= 1
+    outage.failures_left = 0
+    sender.control.revoke("b")
+    assert store.entry("celery/revoked/b")
+
+
+def test_connection_check_fails_after_a_failed_send_and_after_a_close(app, outage):
+    outage.failures_left = 100
+    with app.connection() as connection:
+        with pytest.raises(OperationalError):
+            app.send_task("a", connection=connection)
+        for _ in range(2):
+            with pytest.raises(OperationalError):
+                connection.ensure_connection(max_retries=1)
+            connection.close()
 
 
 def test_only_the_same_task_resumes_an_unknown_outcome(app, store, monkeypatch):

@@ -1,4 +1,4 @@
-"""Kombu's channel. Only this module uses Kombu's underscored hooks."""
+"""Kombu's channel. Only this module and ``transport`` use Kombu's underscored hooks."""
 
 import contextlib
 import os

@@ -39,6 +39,9 @@ class Failures:
 
     probe_until: float = -math.inf
     reason: str = ""
+    has_failed_to_connect: bool = False
+    """Whether the latest timeout was that of connecting, and no reconnect has followed it."""
+    skips_next_check: bool = False
     unconfirmed_task: object = None
     """A task that the store may have received."""
     unknown_outcome: OutcomeUnknownError | None = None
@@ -48,6 +51,15 @@ class Failures:
         """Begin to probe, because a request has failed in an outage."""
         self.probe_until = time.monotonic() + PROBING_SECONDS
         self.reason = str(error)
+
+    def note_reconnect(self) -> None:
+        """Let one reconnect succeed if Kombu repeats a call that has not reached a channel yet.
+
+        The call then reports the outage itself. Only the channel can recognise a control command,
+        for which Kombu would otherwise reconnect without a limit.
+        """
+        self.skips_next_check = self.has_failed_to_connect
+        self.has_failed_to_connect = False
 
 
 class StoreLink:
@@ -69,7 +81,17 @@ class StoreLink:
 
     def check_available(self) -> None:
         """Raise ``UnavailableError`` unless a majority responds. The store may be full."""
-        self.call_async(self._read_any_key)
+        failures = self._failures
+        if failures.skips_next_check:
+            failures.skips_next_check = False
+            return
+        self.probe_after_failure()
+        try:
+            self.call_async(self._read_any_key)
+        except UnavailableError:
+            failures.has_failed_to_connect = True
+            raise
+        failures.has_failed_to_connect = False
 
     def probe_after_failure(self) -> None:
         """Raise ``UnavailableError`` quickly if a request has just failed, and the outage lasts."""

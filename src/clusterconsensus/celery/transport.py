@@ -67,6 +67,13 @@ class Transport(virtual.Transport):
         self.reader.close()
         self.link.release()
 
+    def _collect(self, connection: Self | None) -> None:
+        """Kombu calls this after an error, before it reconnects with a new transport."""
+        if connection is None:
+            _failures_of(self.client).note_reconnect()
+        else:
+            self.close_connection(connection)
+
     def drain_events(self, connection: Self, timeout: float | None = None) -> None:
         self.reader.read(timeout)
 
