@@ -235,4 +235,5 @@ async def test_purge_keeps_the_delay_key_of_a_task_that_is_requeued_during_its_s
     operator = cluster.process()
     operator.range = read_and_requeue
     await purging.remove_stray_delay_keys(operator, ACCESS)
-    assert await store.get(delay_key)
+    await asyncio.sleep(1)
+    assert not (await channel.fetch(store, "a"))["is_revoked"]

@@ -89,15 +89,27 @@ async def test_former_holder_does_not_move_the_entry_of_another(cluster, is_duri
 @at_levels(9)
 async def test_former_holder_leaves_the_id_key_of_a_moved_entry(cluster):
     store = cluster.process()
-    await store.queue("q").put(b"a", id_key="id")
+    await store.queue("q").put(b"names id", id_key="id")
     former = await claim(store)
     await cluster.apply(RevokeLease(*cluster.state.leases))
     current = await claim(cluster.process())
     for entry in (former, current):
         entry.id_key = b"id"
-    await current.requeue(0)
+    await current.requeue(0, new_id_key=b"new")
     await former.remove()
-    assert await store.get("id") == (await claim(store)).id
+    assert await store.get("new") == (await claim(store)).id
+    assert await values(store) == [b"names new"]
+
+
+@at_levels(9)
+@pytest.mark.parametrize(("value", "new_id_key"), [(b"names id", b"id"), (b"other", b"new")])
+async def test_entry_stays_if_its_id_key_cannot_be_renamed(cluster, value, new_id_key):
+    store = cluster.process()
+    await store.queue("q").put(value, id_key="id")
+    entry = await claim(store)
+    entry.id_key = b"id"
+    await entry.requeue(0, new_id_key=new_id_key)
+    assert await store.get("id") == (await claim(store)).id == entry.id
 
 
 @at_levels(9)

@@ -13,6 +13,7 @@ from clusterconsensus.celery import messages
 from clusterconsensus.celery.messages import Payload
 from clusterconsensus.celery.outages import logger, retry_during_outage
 from clusterconsensus.celery.reader import Feed
+from clusterconsensus.celery.revocations import next_delay_key
 from clusterconsensus.celery.stores import StoreAccess
 from clusterconsensus.store.api import BaseStore
 from clusterconsensus.store.recipes.dead_letters import describe
@@ -155,7 +156,9 @@ class Deliveries:
             return self.release(delivery)
         index = min(delivery.entry.deliveries, len(REQUEUE_PAUSES_SECONDS)) - 1
         pause_seconds = REQUEUE_PAUSES_SECONDS[index]
-        return self._settle(delivery, partial(delivery.entry.requeue, pause_seconds))
+        delay_key = next_delay_key(delivery.entry.id_key)
+        attempt = partial(delivery.entry.requeue, pause_seconds, new_id_key=delay_key)
+        return self._settle(delivery, attempt)
 
     def release(self, delivery: Delivery) -> Settlement:
         """Begin to return a message to its position in the queue."""

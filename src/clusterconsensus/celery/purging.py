@@ -16,9 +16,8 @@ from clusterconsensus.celery.link import StoreLink
 from clusterconsensus.celery.revocations import delay_key_prefix, queue_of_delay_key
 from clusterconsensus.celery.stores import StoreAccess
 from clusterconsensus.store.api import BaseStore
-from clusterconsensus.store.model.layout import written_in
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
-from clusterconsensus.store.model.operations import Delete, KeyValue, Range, Transaction
+from clusterconsensus.store.model.operations import Delete, KeyValue, Range
 from clusterconsensus.store.recipes.held_entries import entries_exist, read_values
 
 COMMAND_GAP_SECONDS = 5.0
@@ -91,8 +90,6 @@ async def _remove_if_stray(store: BaseStore, delay_keys: Sequence[KeyValue]) -> 
     removals = []
     for kv, has_entry in zip(delay_keys, await entries_exist(store, entries), strict=True):
         if not has_entry:
-            # A requeue gives the entry a new id, and deleting its key would revoke the task.
-            is_unchanged = written_in(kv.key, kv.mod_revision)
-            removals.append(Transaction((is_unchanged,), (Delete(kv.key),)))
+            removals.append(Delete(kv.key))
     if removals:
         await store.transaction([], removals)

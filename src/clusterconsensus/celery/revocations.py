@@ -5,6 +5,7 @@ task deletes that key, which holds for any delay. For other tasks, a record of t
 as long as a worker would remember it, and workers read these records when they connect.
 """
 
+import re
 from typing import Any
 from urllib.parse import quote, unquote
 
@@ -15,6 +16,9 @@ from clusterconsensus.store.api import BaseStore
 from clusterconsensus.store.model.layout import end_of_directory
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
 from clusterconsensus.store.model.operations import Delete, GrantLease, Put
+
+_UNIQUE_PART = re.compile(rb"(?<=/)[0-9a-f]+(?=/[^/]*$)")
+"""The random part of a delay key, between its task and its queue."""
 
 
 def worker_state() -> Any:
@@ -32,6 +36,19 @@ def delay_key_prefix(access: StoreAccess) -> str:
 def queue_of_delay_key(key: bytes) -> str:
     """Return the store's name of the queue that has the key's task."""
     return unquote(key.rpartition(b"/")[2])
+
+
+def next_delay_key(key: bytes) -> bytes:
+    """Return the delay key for a task that is requeued. The message keeps its size.
+
+    A purge or a former holder that misses the task's old entry deletes the old key.
+    """
+
+    def new_digits(old: re.Match[bytes]) -> bytes:
+        count = len(old[0])
+        return b"%0*x" % (count, BaseStore.chance.getrandbits(4 * count))
+
+    return _UNIQUE_PART.sub(new_digits, key)
 
 
 class Revocations:

@@ -107,9 +107,7 @@ class HeldEntry:
         keys = self._keys_of(self.id)
         if self.id_key:
             keys.append(self.id_key)
-        # If a later holder has requeued the entry, the ``id_key`` belongs to its new id.
-        is_in_place = _exists(self._keys.entries + self.id)
-        await self._store.transaction([is_in_place], [Delete(key) for key in keys])
+        await self._store.transaction([], [Delete(key) for key in keys])
         self._lease.end_soon()
 
     async def release(self) -> None:
@@ -120,20 +118,23 @@ class HeldEntry:
         """Return the entry to its position, and do not count this delivery."""
         await self._end_lease(self._settlement(Verdict.UNSEEN))
 
-    async def requeue(self, pause_seconds: float) -> None:
+    async def requeue(self, pause_seconds: float, *, new_id_key: bytes = b"") -> None:
         """Move the entry after the others of its priority, and return it after a pause.
 
         If the store refuses the move, the entry keeps its position, and only pauses.
+
+        An entry with an ``id_key`` needs a ``new_id_key``. The move renames that key, also within
+        the entry's value, so that whoever cleans up after the old id cannot delete it.
         """
         with contextlib.suppress(ConsensusError):
-            while await self._move_to_end() is False:
+            while await self._move_to_end(new_id_key) is False:
                 continue
         # Without an id, this settles the lease's entry whether or not the move was applied.
         await self._end_lease(
             Settle(self._queue, b"", self._lease.id, Verdict.FAILED, pause_seconds)
         )
 
-    async def _move_to_end(self) -> bool | None:
+    async def _move_to_end(self, new_id_key: bytes) -> bool | None:
         """Rename the entry with its claim. Return False after a conflict, None if it must stay."""
         old_keys = self._keys_of(self.id)
         found = await self._store.ask_all([Range(key) for key in old_keys])
@@ -152,10 +153,14 @@ class HeldEntry:
             written_in(self._keys.entries + new_id, 0),
         ]
         writes: list[Delete | Put | Transaction] = [Delete(key) for key in old_keys]
+        if self.id_key:
+            if new_id_key == self.id_key or self.id_key not in entry.value:
+                return None
+            entry = replace(entry, value=entry.value.replace(self.id_key, new_id_key))
+            rename = (Delete(self.id_key), Put(new_id_key, new_id))
+            writes.append(Transaction((_exists(self.id_key),), rename))
         for key, old in zip(self._keys_of(new_id), (entry, claim, tries), strict=True):
             writes.append(Put(key, old.value, old.lease))
-        if self.id_key:
-            writes.append(Transaction((_exists(self.id_key),), (Put(self.id_key, new_id),)))
         return (await self._store.transaction(conditions, writes)).succeeded
 
     async def make_dead_letter(self, reason: str) -> None:
