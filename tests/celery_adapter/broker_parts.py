@@ -13,6 +13,6 @@ REVOCATIONS = Revocations(ACCESS)
 
 def new_prefetch(**state_of_reader):
     """Return the prefetch of a channel whose reader, by default, waits for a message."""
-    reader = Mock(is_waiting=True, is_present=True, is_slow=False, wants_message=True)
+    reader = Mock(hub=None, is_waiting=True, is_present=True, is_slow=False, wants_message=True)
     reader.configure_mock(**state_of_reader)
     return Prefetch(Deliveries(ACCESS, reader.fail), reader)

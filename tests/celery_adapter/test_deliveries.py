@@ -74,6 +74,21 @@ def test_requeue_and_purge_do_not_change_whether_a_task_is_revoked(app, store, r
     assert keys(store, "queue/") == keys(store, "celery/delayed/") == []
 
 
+def test_deleting_the_former_delay_key_does_not_revoke_a_requeued_task(app, store, read):
+    result = app.send_task("a", countdown=-1)
+    reader = read()
+    for _ in range(2):
+        [former_key] = keys(store, "celery/delayed/")
+        reader.next().requeue()
+        store.delete(former_key)  # as a purge does that has read it, and then missed its entry
+    message = reader.next()
+    assert result.id not in state.revoked
+    result.revoke()
+    message.requeue()
+    reader.finish(1)
+    assert result.id in state.revoked
+
+
 @pytest.mark.usefixtures("present_readers")
 @pytest.mark.parametrize("protocol", [1, 2])
 def test_each_delivery_from_the_tenth_is_logged(app, read, monkeypatch, caplog, protocol):
@@ -252,6 +267,23 @@ async def test_close_returns_a_message_whose_claim_is_in_flight(cluster, acknowl
         store.spawn(channel.acknowledge(store, *channel.deliveries.held))
     await asyncio.sleep(0.5)
     await channel.close(store)
+    assert len(cluster.state.leases) == 0
+
+
+@at_levels(9)
+@pytest.mark.parametrize("cancels_first", [False, True])
+async def test_close_directly_after_an_acknowledgement_holds_no_message(cluster, cancels_first):
+    store = cluster.process()
+    channel = new_prefetch()
+    feed = deliveries.QueueFeed("a")
+    await store.queue("celery:a").put_many([TASK] * 2)
+    await channel.set_limit(store, 1)
+    await channel.add_feed(store, feed)
+    await asyncio.sleep(1)
+    store.spawn(channel.acknowledge(store, *channel.deliveries.held))
+    if cancels_first:
+        await store.spawn(channel.remove_feed(store, feed))
+    await store.spawn(channel.close(store))
     assert len(cluster.state.leases) == 0
 
 

@@ -53,7 +53,7 @@ class Prefetch:
 
     async def remove_feed(self, store: BaseStore, feed: QueueFeed) -> None:
         """Stop a feed, and return the messages that Kombu has not seen."""
-        self._cancel_takers(feed)
+        await self._cancel_takers([feed])
         settlements = self._release_unseen(feed)
         self._use_room(store)
         await confirm(*settlements)
@@ -64,16 +64,19 @@ class Prefetch:
 
     async def close(self, store: BaseStore) -> None:
         """Return all messages, and wait for all settlements, including earlier ones."""
-        for feed in list(self._takers):
-            self._cancel_takers(feed)
+        feeds = list(self._takers)
+        await self._cancel_takers(feeds)
+        for feed in feeds:
             self._release_unseen(feed)
         await self.release_all(store)
 
-    def _cancel_takers(self, feed: QueueFeed) -> None:
-        for taker in self._takers.pop(feed, ()):
-            taker.cancel()
-            self._cancelled_takers.add(taker)
-            taker.add_done_callback(self._cancelled_takers.discard)
+    async def _cancel_takers(self, feeds: list[QueueFeed]) -> None:
+        await asyncio.sleep(0)  # a taker must have begun, to return what was claimed ahead for it
+        for feed in feeds:
+            for taker in self._takers.pop(feed, ()):
+                taker.cancel()
+                self._cancelled_takers.add(taker)
+                taker.add_done_callback(self._cancelled_takers.discard)
 
     # -- settling, which makes room
 
@@ -89,7 +92,8 @@ class Prefetch:
             self._refill_soon(store)
         else:
             self._use_room(store)
-        await confirm(settlement)
+        if self._reader.hub is None:  # a hub does not wait, so spare it a timer for each task
+            await confirm(settlement)
 
     async def settle(
         self, store: BaseStore, tag: str, action: Callable[[Delivery], Settlement]
