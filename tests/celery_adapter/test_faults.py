@@ -1,4 +1,4 @@
-"""Three members, two workers and two beats are killed and frozen under load."""
+"""Three members, two workers and two beats are killed and frozen under load, in both layouts."""
 
 import contextlib
 import itertools
@@ -8,14 +8,18 @@ import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import pytest
 from celery import chord
 from celery.exceptions import BackendError
 from kombu.exceptions import OperationalError
 
+from clusterconsensus import sync
 from tests.celery_adapter.broker_site import BACKEND, Site
-from tests.searches import how_many
+from tests.harness.members import member_pid, stop_member
+from tests.harness.ports import Ports
+from tests.searches import IS_FULL, how_many
 
 LEASE_SECONDS, TICK_SECONDS = 4, 0.5
 SETTINGS = BACKEND | {
@@ -23,6 +27,65 @@ SETTINGS = BACKEND | {
     "beat_scheduler": "tests.celery_adapter.broker_app:NotingScheduler",
     "beat_schedule": {"tick": {"task": "tick", "schedule": TICK_SECONDS}},
 }
+
+
+class ClientsOfServe(Site):
+    """Workers and beats are clients of three ``serve`` members, and know them only from the URL."""
+
+    def use_host(self, name):
+        """Let the next process prefer this member."""
+        others = dict(self.served.clients)
+        first = others.pop(name)
+        url = f"clusterconsensus://{first}?address={','.join(others.values())}"
+        self.environment.pop("CLUSTERCONSENSUS_ADDRESS", None)
+        self.environment |= {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": url}
+
+    @contextlib.contextmanager
+    def killed_member(self, name):
+        self.served.kill(name)
+        yield
+        self.served.start(name)
+
+
+class SharedMembers(Site):
+    """Workers and beats share their host's member. Only the test's sender is a client."""
+
+    def start_members(self, names, options):
+        ports = self.enter_context(Ports())
+        members = ",".join(f"{name}={ports.take()}" for name in names)
+        self._addresses = [ports.take() for _ in names]
+        self._variables = {}
+        for name, address in zip(names, self._addresses, strict=True):
+            self._variables[name] = {
+                "CLUSTERCONSENSUS_NAME": name,
+                "CLUSTERCONSENSUS_MEMBERS": members,
+                "CLUSTERCONSENSUS_DIRECTORY": str(self.home / name),
+                "CLUSTERCONSENSUS_CLIENT": address,
+            }
+            self.callback(stop_member, self.home / name)
+            with patch.dict(os.environ, self._variables[name]):
+                self.enter_context(sync.Store.from_env())  # like an idle web process
+        return os.environ | {"CLUSTERCONSENSUS_ADDRESS": ",".join(self._addresses)}
+
+    def use_host(self, name):
+        """Let the next process share this member."""
+        self.environment.pop("CLUSTERCONSENSUS_ADDRESS", None)
+        self.environment |= self._variables[name]
+
+    def master(self):
+        with sync.Client(self._addresses, "store") as client:
+            return (client.status()["master"] or {}).get("id")
+
+    @contextlib.contextmanager
+    def killed_member(self, name):
+        killed = member_pid(self.home / name)
+        os.kill(killed, signal.SIGKILL)
+        yield
+        self.until(lambda: member_pid(self.home / name) not in (None, killed))
+
+
+LAYOUTS = [ClientsOfServe, SharedMembers] if IS_FULL else [ClientsOfServe]
+HOSTS = {"worker": "ab", "beat": "bc"}
 
 
 def send_load(site, expected, stop):
@@ -41,14 +104,23 @@ def send_load(site, expected, stop):
 @pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.timeout(900)
-def test_no_task_is_lost_every_chord_ends_and_no_tick_is_sent_twice(tmp_path):
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_no_task_is_lost_every_chord_ends_and_no_tick_is_sent_twice(tmp_path, layout):
     chance = random.Random(int(os.environ.get("CELERY_FAULT_SEED", 1)))
     faults = [*itertools.product(["member", "worker", "beat"], ["kill", "freeze"])] * how_many(1, 2)
     chance.shuffle(faults)
-    with Site(tmp_path, "abc", LEASE_SECONDS, **SETTINGS) as site, ThreadPoolExecutor(1) as thread:
+    with (
+        layout(tmp_path, "abc", LEASE_SECONDS, **SETTINGS) as site,
+        ThreadPoolExecutor(1) as thread,
+    ):
         began, expected, stop = time.monotonic(), [], threading.Event()
-        start = {"worker": lambda: site.worker(pool="prefork"), "beat": lambda: site.start("beat")}
-        running = {kind: [start[kind](), start[kind]()] for kind in start}
+        hosts = {kind: itertools.cycle(names) for kind, names in HOSTS.items()}
+
+        def start(kind):
+            site.use_host(next(hosts[kind]))
+            return site.worker(pool="prefork") if kind == "worker" else site.start("beat")
+
+        running = {kind: [start(kind), start(kind)] for kind in HOSTS}
 
         def ticks():
             return [note for note in site.notes() if note.startswith("tick-")]
@@ -61,13 +133,13 @@ def test_no_task_is_lost_every_chord_ends_and_no_tick_is_sent_twice(tmp_path):
         def disturb_master(action):
             name = site.until(site.master)
             if action == "kill":
-                site.served.kill(name)
-                wait_for_progress(1)
-                site.served.start(name)
+                with site.killed_member(name):
+                    wait_for_progress(1)
             else:
-                site.served.processes[name].send_signal(signal.SIGSTOP)
+                pid = member_pid(tmp_path / name)
+                os.kill(pid, signal.SIGSTOP)
                 wait_for_progress(1)
-                site.served.processes[name].send_signal(signal.SIGCONT)
+                os.kill(pid, signal.SIGCONT)
 
         load = thread.submit(send_load, site, expected, stop)
         try:
@@ -77,7 +149,7 @@ def test_no_task_is_lost_every_chord_ends_and_no_tick_is_sent_twice(tmp_path):
                     disturb_master(action)
                 elif action == "kill":
                     running[kind].pop(0).end()
-                    running[kind].append(start[kind]())
+                    running[kind].append(start(kind))
                 else:
                     os.killpg(running[kind][0].pid, signal.SIGSTOP)
                     wait_for_progress(LEASE_SECONDS + 1)
