@@ -7,10 +7,11 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from clusterconsensus import ApplyError, ReplayError
+from clusterconsensus import ApplyError, ReplayError, Settings
 from clusterconsensus.machine import screen
 from clusterconsensus.machine.calls.guard import Guard
 from clusterconsensus.participant.change_encoder import ChangeEncoder
+from clusterconsensus.verification.deploys import process
 from tests.machine.defaults import CODEC, sent
 from tests.machine.helpers import NOW
 from tests.machine.shops import Shops, leaves, order, record, shop
@@ -266,3 +267,23 @@ def test_each_way_to_submit_logs_the_default_and_callers_cannot_attach_one():
 
     source = nested("model", FACTORY)
     Shops("abc", shop(source, 1)).run(scenario)
+
+
+@pytest.mark.parametrize("field", [FEE, TRIES], ids=["attached", "recorded"])
+def test_burst_of_small_calls_leaves_room_for_their_defaults(field, monkeypatch):
+    async def submit(member):
+        calls = [["place", [[{"name": str(number)}]], {}] for number in range(150)]
+        await asyncio.gather(*map(member.submit, calls))
+
+    async def scenario(shops):
+        await shops.on("a", submit)
+        await shops.check("a")
+        await shops.restart("a", shop(order("dataclass", field), 2))
+        await shops.check("a")
+
+    monkeypatch.setattr(
+        process,
+        "SETTINGS",
+        Settings(segment_bytes=65536, max_change_bytes=2048, max_batch_bytes=2048),
+    )
+    Shops("a", shop(order("dataclass", field), 1)).run(scenario)

@@ -75,10 +75,15 @@ class SubmitQueue:
     Arguments:
         host: The running member.
         window: Limits the bytes in flight.
+        is_signed: Whether a group needs room for the signatures and defaults of a ``Machine``.
     """
 
-    def __init__(self, host: Host, window: SendWindow) -> None:
+    def __init__(self, host: Host, window: SendWindow, *, is_signed: bool = False) -> None:
         settings = self._settings = host.settings
+        self._max_group_bytes = settings.max_batch_bytes
+        if is_signed:
+            signed_bytes = max(settings.max_batch_bytes, settings.max_change_bytes)
+            self._max_group_bytes = min(self._max_group_bytes, signed_bytes // 2)
         clock = self._clock = host.clock
         self._host = host
         self._wake = host.wake
@@ -238,7 +243,7 @@ class SubmitQueue:
         self._session_used_at = now
         queue, self._queue = self._queue, []
         acked_below = self._acked_below()
-        limit = self._settings.max_batch_bytes
+        limit = self._max_group_bytes
         requests: list[Request] = []
         first = size = 0
         pending = self._pending
