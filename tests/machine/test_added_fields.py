@@ -2,19 +2,23 @@
 
 import asyncio
 from copy import deepcopy
+from operator import methodcaller
 from random import Random
 
 import pytest
 
-from clusterconsensus import Participant, ReplayError
+from clusterconsensus import Member, Participant, ReplayError
 from clusterconsensus.runtime.versions.replay import recorder, records
+from clusterconsensus.simulation.world.disk import PowerFailure
+from clusterconsensus.storage.disaster_recovery import recover
+from clusterconsensus.storage.identity import DEFAULTS
 from tests.machine.declared import treat_as_large
 from tests.machine.shops import Shops, order, record, shop
 from tests.searches import how_many
 
 CURRENCY = "<pass¦currency: str = 'EUR'¦currency: str = 'USD'¦currency: str = 'GBP'>"
 ORDER = order("dataclass", CURRENCY)
-HISTORY = f"/data/{records.DEFAULTS}"
+HISTORY = f"/data/{DEFAULTS}"
 
 
 @pytest.fixture(autouse=True)
@@ -61,6 +65,9 @@ EDITS = {
     "converted": order("struct", added("fee: float = {}", 0, 1)),
     "bounded": order("dataclass", added("last: deque = made(lambda: deque(maxlen={}))", 1, 2)),
     "factory": RETRY + order("model", added("retry: Retry = made(lambda: Retry(tries={}))", 3, 5)),
+    "omitted": record("omitting", "Retry", "tries: int = <1¦1¦2>")
+    + record("dataclass", "Plan", "retries: dict[str, list[Retry]]")
+    + order("struct", added("plan: Plan = made(lambda: Plan(dict(a=[Retry()])))", "", "")),
     "hook": order("dataclass", "label: str = ''", added("size: int = {}", 1, 2), DERIVES),
     "validator": order("model", added("code: str = '{}'", "a", "b"), SHOUTS),
     "required": order("dataclass", added("size: int{}", " = 1", "")),
@@ -110,24 +117,116 @@ class Paid(Generic[T]):
 class Order(Paid[Payer]):
     name: str
 """
+UNRECORDABLE = {
+    "random": order("struct", added("id: UUID = made({})", "uuid4", "uuid4")),
+    "derived": order("model", added("code: str = made(lambda data: data['name'] * {})", 1, 2)),
+    "generic base": record("struct", "Payer", "id: int = 0", CURRENCY) + GENERIC,
+}
 
 
-@pytest.mark.parametrize(
-    "source",
-    [
-        order("struct", added("id: UUID = made({})", "uuid4", "uuid4")),
-        record("struct", "Payer", "id: int = 0", CURRENCY) + GENERIC,
-    ],
-    ids=["random", "generic base"],
-)
-def test_added_value_that_no_history_can_give_is_saved_by_a_snapshot(source):
+@pytest.mark.parametrize("edit", UNRECORDABLE)
+def test_only_voter_saves_a_value_that_no_history_can_give_before_its_start_returns(edit):
+    def fail_in_snapshot(operation, path):
+        if operation == "create" and "snap" in path:
+            raise PowerFailure
+
     async def scenario(shops):
-        await reach_second_version(shops, source, payer={})
-        await asyncio.sleep(1)
+        await shops.place("a", payer={})
+        await shops.on("a", Participant.snapshot)
+        killed = shops.processes["a"] = shops.processes["a"].successor(shop(source, 2))
+        shops.disks["a"].before = fail_in_snapshot
+        await shops.on("a", Participant.start)
+        assert killed.ended.done()
+        await shops.restart("a", shop(source, 2))
+        await shops.check("a")
+        files = shops.disks["a"].list_directory("/data")
         await shops.restart("a", shop(source, 3))
         await shops.check("a")
+        assert shops.disks["a"].list_directory("/data") == files
 
+    source = UNRECORDABLE[edit]
     Shops("a", shop(source, 1)).run(scenario)
+
+
+def test_peers_restore_a_field_behind_a_type_variable_in_calls_of_an_older_member():
+    async def scenario(shops):
+        for number in (2, 3):
+            for name in "abc":
+                await shops.place("c", payer={})
+                await shops.restart(name, shop(source, number))
+                await shops.check(name)
+                await asyncio.sleep(3)
+
+    source = UNRECORDABLE["generic base"]
+    Shops("abc", shop(source, 1)).run(scenario)
+
+
+def test_recovered_directory_keeps_the_values():
+    async def scenario(shops):
+        await reach_second_version(shops, ORDER)
+        await shops.restart("a", shop(ORDER, 3))
+        shops.processes["a"].crash()
+        disk = shops.disks["a"]
+        for source, target, digit in (("/data", "/new", "1"), ("/new", "/data", "2")):
+            ids = {"cluster": "deploys", "cluster_id": digit * 32, "disk_id": digit * 32}
+            recover(disk, source, target, member=Member("a", "a"), segment_bytes=65536, **ids)
+            for name in disk.list_directory(source):
+                disk.remove(f"{source}/{name}")
+        await shops.restart("a", shop(ORDER, 3))
+        await shops.check("a")
+
+    Shops("a", shop(ORDER, 1)).run(scenario)
+
+
+@pytest.mark.parametrize("has_snapshot", [True, False])
+def test_replaced_members_get_the_values_of_the_others(has_snapshot):
+    async def scenario(shops):
+        for _ in range(8):
+            await shops.place("a")
+        if has_snapshot:
+            for name in "abc":
+                await shops.on(name, Participant.snapshot)
+        for number in (2, 3):
+            for name in "abc":
+                await shops.restart(name, shop(ORDER, number))
+                await shops.check(name)
+        for name, other in ("ab", "bc", "ca"):
+            shops.processes[name].crash()
+            shops.disks[name].wipe()
+            await shops.restart(name, shop(ORDER, 3))
+            await asyncio.sleep(5)
+            await shops.on(other, methodcaller("replace_participant", Member(name, name)))
+            await shops.check(name)
+
+    Shops("abc", shop(ORDER, 1)).run(scenario)
+
+
+SELL = """
+    def sell(self<¦, unit: str = 'kg'¦, unit: str = 'lb'>) -> None:
+        self.orders[0].name = <'kg'¦unit¦unit>
+"""
+
+
+@pytest.mark.parametrize("is_rollback", [True, False])
+def test_defaults_that_a_release_without_the_file_has_added_are_kept(is_rollback):
+    async def scenario(shops):
+        disk = shops.disks["a"]
+        first = records.read(disk, HISTORY, object)
+        await shops.place("a", payer={})
+        await shops.on("a", lambda member: member.submit(["sell", [], {}]))
+        await shops.restart("a", shop(source, 2, more=SELL))
+        await shops.check("a")
+        disk.remove(HISTORY)
+        disk.sync_directory("/data")
+        if is_rollback:
+            records.write(disk, "/data", DEFAULTS, first, sync=True)
+        await shops.restart("a", shop(source, 3, more=SELL))
+        await shops.check("a")
+
+    source = record("struct", "Payer", CURRENCY) + order(
+        "struct", "payer: Payer", CURRENCY, added("tags: list[int] = made(lambda: [{}])", 1, 2)
+    )
+    Shops("a", shop(source, 1, more=SELL)).run(scenario)
 
 
 def test_added_parameter_keeps_its_first_default():
@@ -171,7 +270,7 @@ def test_rollback_forgets_the_default_of_the_added_field():
 def test_corrupt_history_refuses_each_start_and_a_missing_one_uses_the_signatures():
     async def scenario(shops):
         await reach_second_version(shops, ORDER)
-        records.write(shops.disks["a"], "/data", records.DEFAULTS, "corrupt", sync=True)
+        records.write(shops.disks["a"], "/data", DEFAULTS, "corrupt", sync=True)
         for number in (2, 3):
             with pytest.raises(ReplayError, match=f"{HISTORY} is corrupt"):
                 await shops.restart("a", shop(ORDER, number))

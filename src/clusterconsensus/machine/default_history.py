@@ -20,7 +20,7 @@ import msgspec
 
 from clusterconsensus.machine.calls.recorded_defaults import constant_of
 from clusterconsensus.machine.calls.sameness import encode_value, varies
-from clusterconsensus.machine.fields import Field, is_sentinel
+from clusterconsensus.machine.fields import Field, is_sentinel, record_fields
 from clusterconsensus.machine.saved_values import SavedValue, save
 
 _NO_TYPE = "?"
@@ -53,6 +53,8 @@ class FieldHistory(msgspec.Struct, array_like=True):
     value: SavedValue | None = None
     """The latest default, or None if no data has needed the result of its factory."""
     earlier: list[Period] = []
+    added_seq: int = 0
+    """The end of the log when the field was added; 0 if it is as old as its owner's history."""
 
 
 Histories = dict[str, dict[str, FieldHistory]]
@@ -65,6 +67,7 @@ class Start:
 
     base_seq: int
     """The log begins after this sequence."""
+    snapshot_seq: int
     last_seq: int
     is_next_version: bool
     """Whether this class, or the version just before it, was the last to run on the member."""
@@ -110,10 +113,25 @@ class DefaultHistory:
                     history = _continued(previous[key], owner, field, start)
                 else:
                     history = FieldHistory(generation, start.is_next_version)
+                    history.added_seq = start.last_seq if previous else 0
                     if previous or _is_constant(field):  # a factory may have side effects
                         history.value = _saved_default(owner, field)
                 self.histories[name][key] = history
                 self._fields[owner, key] = history
+                if history.value == _UNKNOWN:
+                    self.needs_snapshot |= _is_newer_than_snapshot(history, start)
+
+    def protect_undescribed(self, kind: type, start: Start) -> None:
+        """Protect the added fields of a record type that calls and snapshots do not describe.
+
+        Its older data always gets today's defaults. So a snapshot must save that data, and another
+        copy must confirm it after a default has changed.
+        """
+        for field in record_fields(kind) or ():
+            history = self._fields[kind, field.key]
+            self.needs_snapshot |= _is_newer_than_snapshot(history, start)
+            has_changed = any(start.snapshot_seq < each.last_seq for each in history.earlier)
+            self.has_guessed |= has_changed and history.added_seq > 0
 
     def generation(self, owner: Owner, key: str) -> int:
         """Return a number that is higher for a field that was added later, or 0 if none exists."""
@@ -193,7 +211,11 @@ def _continued(old: FieldHistory, owner: Owner, field: Field, start: Start) -> F
     if old.value is not None and old.value not in (value, _REQUIRED):
         earlier.append(Period(start.last_seq, old.value))
     is_complete = old.is_complete and old.value is not None
-    return FieldHistory(old.generation, is_complete, value, earlier)
+    return FieldHistory(old.generation, is_complete, value, earlier, old.added_seq)
+
+
+def _is_newer_than_snapshot(history: FieldHistory, start: Start) -> bool:
+    return history.added_seq > 0 and history.added_seq >= start.snapshot_seq
 
 
 def _is_constant(field: Field) -> bool:

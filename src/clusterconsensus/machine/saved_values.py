@@ -9,10 +9,18 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.codec.models import convert, decode_as, encode
-from clusterconsensus.codec.nesting import SIMPLE, TEXTS
-from clusterconsensus.codec.records import is_model, is_record, is_root_model, values_of
+from clusterconsensus.codec.nesting import SIMPLE, TEXTS, kinds_in
+from clusterconsensus.codec.records import (
+    is_array_like,
+    is_model,
+    is_record,
+    is_root_model,
+    omits_defaults,
+    tag_of,
+    values_of,
+)
 from clusterconsensus.machine.calls.sameness import encode_value
-from clusterconsensus.machine.fields import Field, types_in
+from clusterconsensus.machine.fields import Field, record_fields, types_in
 from clusterconsensus.machine.snapshots.corrections import (
     Correction,
     Path,
@@ -67,7 +75,7 @@ def save(value: object, annotation: Any) -> SavedValue | None:
     """Save a value, or return None if it could not be restored exactly."""
     for type_name in ("", _MODEL_FIELD, type(value).__name__, "Any"):
         with suppress(Exception):  # validators may raise anything
-            data = encode_value(value)
+            data = encode_value(_with_omitted_fields(value))
             decoded = SavedValue(data, type_name=type_name).load(annotation)
             corrections = [*find_corrections(value, decoded), *_excluded_fields(value)]
             return SavedValue(data, encode(corrections) if corrections else b"", type_name)
@@ -90,6 +98,25 @@ class Saver:
         saved = save(value, field.annotation)
         self._latest[id(field)] = (value, saved)
         return saved
+
+
+def _with_omitted_fields(value: object) -> object:
+    """Replace each Struct that has ``omit_defaults`` by plain data with all of its fields."""
+    kind: type = type(value)
+    if kind in SIMPLE or is_model(kind) or not any(map(omits_defaults, kinds_in(value))):
+        return value
+    if isinstance(value, dict):
+        return {key: _with_omitted_fields(part) for key, part in value.items()}
+    if isinstance(value, list | tuple):
+        return list(map(_with_omitted_fields, value))
+    if not is_record(kind):
+        return value
+    data = dict(tag_of(kind))
+    for field in record_fields(kind) or ():
+        part = getattr(value, field.name)
+        if part is not msgspec.UNSET:
+            data[field.key] = _with_omitted_fields(part)
+    return list(data.values()) if is_array_like(kind) else data
 
 
 def _type_named(name: str, annotation: Any) -> Any:

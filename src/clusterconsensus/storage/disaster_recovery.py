@@ -59,6 +59,7 @@ from clusterconsensus.storage.files import (
     shortage,
 )
 from clusterconsensus.storage.identity import (
+    DEFAULTS,
     LOCK,
     Identity,
     holder_of,
@@ -414,6 +415,7 @@ def _build(
             member_id=new.member.id,
         )
         SnapshotStore(files, directory).write(head, sessions, state)
+    _copy_defaults(files, history.source, directory)
     _check(files, directory, history, last)
     identity = Identity(
         cluster=new.cluster,
@@ -426,6 +428,18 @@ def _build(
     )
     write_identity(files, directory, identity)
     return Position(last.ballot, last.seq)
+
+
+def _copy_defaults(files: Files, source: str, directory: str) -> None:
+    """Copy the defaults that a ``Machine`` has given to old data, if the source has them."""
+    try:
+        data = files.read(f"{source}/{DEFAULTS}")
+    except OSError:  # a backup has none, and a failing disk must not prevent the recovery
+        return
+    with contextlib.closing(files.create(f"{directory}/{DEFAULTS}")) as file:
+        file.pwrite(data, 0)
+        file.datasync()
+    files.sync_directory(directory)
 
 
 def _batches(entries: Iterator[Entry]) -> Iterator[tuple[Entry, ...]]:

@@ -50,6 +50,8 @@ RETIRED = "identity.given-up"
 """The name of the identity file after ``recover`` has retired the directory (M9)."""
 SUPERSEDED = "superseded"
 """Marks a cluster that was bootstrapped by mistake, and holds the reason (I7)."""
+DEFAULTS = "defaults"
+"""Holds the defaults that a ``Machine`` has given to data which is older than a field."""
 LOCK = "lock"
 COME_BACK = (
     "Start this member on an empty directory, then readmit it: `clusterconsensus member replace "

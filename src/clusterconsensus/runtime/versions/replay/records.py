@@ -19,7 +19,6 @@ from clusterconsensus.util.checksum import crc32
 
 PROGRAM = "replay-program"
 CHECKPOINTS = "replay-checkpoints"
-DEFAULTS = "defaults"
 QUARANTINE = "quarantine"
 ACKNOWLEDGED = "acknowledged"
 
