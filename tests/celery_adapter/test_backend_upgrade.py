@@ -23,7 +23,14 @@ app.conf.update(broker_transport="clusterconsensus.celery:Transport", task_acks_
 @app.task(name="echo")
 def echo(value):
     return value
+"""
 
+DEDUPLICATING_WORKER = """
+app.conf.worker_deduplicate_successful_tasks = True
+app.worker_main(["worker", "-P", "solo"])
+"""
+
+CHORDS_AND_WORKER = """
 app.backend.mark_as_failure("failed", KeyError("old"))
 app.GroupResult("saved", [app.AsyncResult("old-old-0")]).save()
 for last in ("old", "new"):
@@ -51,7 +58,7 @@ def test_chords_of_each_version_are_ended_by_workers_of_each(tmp_path, tmp_path_
             parts = [echo(f"new-{last}-{n}", queue, n) for n, queue in enumerate(queues)]
             chord(parts, echo(f"new-{last}", "old"), app=app).delay()
         old = site.environment | {"PYTHONPATH": str(installation_of_0_10_0(tmp_path_factory))}
-        command = [sys.executable, "-c", OLD_APP]
+        command = [sys.executable, "-c", OLD_APP + CHORDS_AND_WORKER]
         site.enter_context(Process(command, tmp_path / "log", cwd=tmp_path, env=old))
         assert results("-0") == [0] * 4
         assert app.AsyncResult("failed").result.args == ("old",)
@@ -63,3 +70,26 @@ def test_chords_of_each_version_are_ended_by_workers_of_each(tmp_path, tmp_path_
         app.control.add_consumer("last-new", destination=["w0@test"])
         assert results("") == [[0, 1, 2]] * 4
         site.until(lambda: not site.store.range("celery/chords/", limit=1).kvs)
+
+
+def test_old_worker_that_deduplicates_ends_the_chord_of_a_killed_one(tmp_path, tmp_path_factory):
+    settings = {
+        "result_backend": "clusterconsensus://",
+        "task_acks_late": True,
+        "worker_deduplicate_successful_tasks": True,
+        "imports": ["tests.celery_adapter.backend_app"],
+    }
+    with Site(tmp_path, lease_seconds=8, **settings) as site:
+        (tmp_path / "kill-worker").touch()
+        new = site.worker()
+        part = site.app.signature("echo", [1], task_id="part")
+        callback = site.app.signature("count", ["end"], queue="callbacks")
+        chord([part], callback, app=site.app).delay()
+        site.until(lambda: new.poll() is not None)
+        assert site.app.AsyncResult("part").get(PATIENCE) == 1
+
+        old = site.environment | {"PYTHONPATH": str(installation_of_0_10_0(tmp_path_factory))}
+        command = [sys.executable, "-c", OLD_APP + DEDUPLICATING_WORKER]
+        site.enter_context(Process(command, tmp_path / "log", cwd=tmp_path, env=old))
+        site.wait_until_empty()
+        assert site.store.queue("celery:callbacks").size() == 1

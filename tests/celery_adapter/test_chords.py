@@ -1,7 +1,9 @@
 """A chord sends its callback once, whichever parts are repeated or interrupted."""
 
 import itertools
+import json
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -227,7 +229,7 @@ def test_error_handler_and_its_threads_read_every_part(workers):
 @pytest.mark.parametrize("is_applied", [False, True])
 @pytest.mark.parametrize("method", ["put_if", "transaction", "lock", "range"])
 def test_callback_survives_a_kill_although_the_worker_deduplicates(
-    workers, monkeypatch, method, is_applied, place
+    workers, store, monkeypatch, method, is_applied, place
 ):
     app = workers.app
     app.conf.worker_deduplicate_successful_tasks = True
@@ -244,16 +246,51 @@ def test_callback_survives_a_kill_although_the_worker_deduplicates(
             signals.task_received.send(sender=Mock(hub=None, pool=BasePool), request=request)
         build_tracer(part.name, part, app=app)(id, (), {}, vars(request))
 
+    def is_success_for_0_10_0():
+        record = store.get(f"celery/results/{id}")
+        return record and json.loads(record)["status"] == states.SUCCESS
+
     id = uuid()
     app.use_fast_trace_task = place == "command"
     workers.start(1)
     fail_next(monkeypatch, method, Killed(), is_applied=is_applied)
     with pytest.raises(Killed):
         deliver(redelivered=False)
+    assert not is_success_for_0_10_0()
     for _ in range(2):
         deliver(redelivered=True)
     assert workers.sent == [[app.AsyncResult(id).result]]
     assert next(runs) == 2
+    assert is_success_for_0_10_0()
+
+
+@pytest.mark.parametrize("event", ["forget", "full store", "kill"])
+def test_event_before_a_provisional_success_is_confirmed(workers, store, monkeypatch, event):
+    app = workers.app
+    app.conf.worker_deduplicate_successful_tasks = True
+
+    @app.task(shared=False, acks_late=True)
+    def part():
+        workers.finish(0)
+
+    actions = {
+        "forget": app.AsyncResult("part0").forget,
+        "full store": lambda: fail_next(monkeypatch, "put_if", QuotaExceededError("full")),
+        "kill": lambda: fail_next(monkeypatch, "put_if", Killed()),
+    }
+    workers.start(1)
+    workers.before_send = [actions[event]]
+    with suppress(Killed):
+        part()
+    assert app.AsyncResult("part0").successful() == (event != "forget")
+
+    app.use_fast_trace_task = True
+    assert not app.AsyncResult("part0").ready()
+    part()
+    assert app.AsyncResult("part0").successful()
+    assert workers.sent == [[0]]
+    store.advance(100)
+    assert not store.range().kvs
 
 
 def test_worker_sees_the_success_of_a_part_that_its_chord_has_counted(workers):

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Container, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from functools import partial
@@ -18,6 +18,7 @@ from celery.result import AsyncResult, ResultBase, ResultSet
 from clusterconsensus.celery import (
     chord_callbacks,
     deduplication,
+    provisional,
     result_expiry,
     result_watch,
     time_limits,
@@ -43,6 +44,7 @@ class _StateWrite:
 
     state: str | None
     is_of_worker: bool
+    is_provisional: bool
 
 
 _state_write: ContextVar[_StateWrite | None] = ContextVar("state_write", default=None)
@@ -107,6 +109,8 @@ class Backend(KeyValueStoreBackend):
             write_store(store, lambda: store.put(store_key, value, ttl=ttl))
             return
         record = fit_record(self, encoded(value))
+        if write.is_provisional:
+            record = encoded(self.encode(provisional.from_success(self.decode(record))))
         put = partial(self._put_state, store, store_key, record, write)
         write_store(store, put, waits_for_store=True)
 
@@ -142,6 +146,11 @@ class Backend(KeyValueStoreBackend):
 
     # -- states
 
+    def decode(self, payload: Text | None) -> Any:
+        """Decode a stored value. A provisional success is returned as a success."""
+        decoded = super().decode(payload)
+        return provisional.to_success(decoded) if provisional.matches(decoded) else decoded
+
     def store_result(
         self,
         task_id: str,
@@ -152,8 +161,10 @@ class Backend(KeyValueStoreBackend):
         **kwargs: object,
     ) -> object:
         """Store the state of a task, however long an outage lasts."""
+        is_provisional = getattr(request, "has_provisional_success", False)
+        write = _StateWrite(state, is_of_worker=request is not None, is_provisional=is_provisional)
         context = copy_context()  # a time limit could interrupt a reset of the variable
-        context.run(_state_write.set, _StateWrite(state, is_of_worker=request is not None))
+        context.run(_state_write.set, write)
         try:
             return context.run(
                 super().store_result, task_id, result, state, traceback, request, **kwargs
@@ -171,6 +182,8 @@ class Backend(KeyValueStoreBackend):
         state: str = states.SUCCESS,
     ) -> None:
         """Record a success, even if a soft time limit, or the gevent pool's, expires meanwhile."""
+        if state == states.SUCCESS and provisional.is_needed(self.app, request):
+            request = Context(vars(request), has_provisional_success=True)
         mark = partial(super().mark_as_done, task_id, result, request, store_result, state)
         time_limits.repeat_after_time_limit(mark)
 
@@ -350,6 +363,23 @@ class Backend(KeyValueStoreBackend):
             callback = self.app.signature(request.chord)
             send = partial(chord_callbacks.send_or_fail_callback, self, callback)
             chord.finish(complete_head, send)
+        if is_redelivered or self.app.conf.worker_deduplicate_successful_tasks:
+            confirm = partial(self._confirm_success, chord.store, request.id)
+            write_store(chord.store, confirm, waits_for_store=True)
+
+    def _confirm_success(self, store: BlockingStore, task_id: str) -> None:
+        """Give a provisional success its usual form, unless the store is full."""
+        key = self._store_key(self.get_key_for_task(task_id))
+        found = store.entry(key)
+        if found is None or not self._is_provisional(found.value):
+            return
+        record = self.encode(self.decode(found.value))
+        ttl = result_expiry.result_ttl(self)
+        with suppress(QuotaExceededError):
+            store.put_if(key, record, revision=found.mod_revision, ttl=ttl)
+
+    def _is_provisional(self, record: bytes) -> bool:
+        return provisional.matches(super().decode(record))
 
     def _chord(self, group_id: str) -> Chord:
         return Chord(self._access.store, self._store_key(self.get_key_for_chord(group_id)))
@@ -362,6 +392,8 @@ class Backend(KeyValueStoreBackend):
         task_id = key.removeprefix(results_prefix).decode()
         if not deduplication.may_skip_task(self.app, task_id):
             return False
+        if self._is_provisional(value):
+            return True
         meta = self.decode(value)
         if meta["status"] != states.SUCCESS or not meta.get("group_id"):
             return False
