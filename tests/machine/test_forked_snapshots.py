@@ -10,12 +10,15 @@ import signal
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pydantic
 import pytest
 
 from clusterconsensus import Machine, SnapshotError
+from clusterconsensus.runtime import replicated_data
 from clusterconsensus.runtime.forks import child, forker, hazards
 from clusterconsensus.runtime.snapshots import snapshotter
 from clusterconsensus.runtime.versions.repair import digester
@@ -239,6 +242,31 @@ def test_close_takes_the_snapshot_of_a_child_that_dies_meanwhile(with_shop, chil
     with_shop(test, snapshot_on_close=True)
 
 
+def test_close_finishes_a_snapshot_in_slices_without_starting_a_second_in_a_child(
+    with_shop, children, monkeypatch
+):
+    async def test(shop):
+        def steps(machine):
+            while not taker._closing:
+                yield
+            monkeypatch.setattr(snapshotter, "FORK_AT_ONCE_SECONDS", 0)
+            yield from range(1000)
+            return (yield from original(machine))
+
+        taker = shop._driver.snapshots.snapshotter
+        original = replicated_data.snapshot_steps
+        monkeypatch.setattr(replicated_data, "snapshot_steps", steps)
+        taking = taker.request()
+        await shop.aclose()
+        await taking
+        assert (taker.taken, children) == (1, [])
+
+    monkeypatch.setattr(snapshotter, "FORK_AT_ONCE_SECONDS", 1e6)
+    monkeypatch.setattr(snapshotter, "FORK_AFTER_SECONDS", 1e6)
+    forking.in_child.append(freeze)
+    with_shop(test, snapshot_on_close=True)
+
+
 def test_models_are_saved_and_the_member_logs_a_warning_about_them_once(
     with_shop, children, tmp_path
 ):
@@ -374,6 +402,68 @@ def test_difference_is_found_whatever_becomes_of_the_child(
     monkeypatch.setattr(digester.Digester, "_finish", recorded)
     run(main())
     assert all(reported)
+
+
+# -- the decision to fork
+
+
+@pytest.fixture
+def stubbed(monkeypatch):
+    """A forker with stand-ins for its clock, its children and their surroundings."""
+    parts = SimpleNamespace(
+        now=0.0, hazard=Mock(return_value=""), worker=Mock(aclose=AsyncMock()), logger=Mock()
+    )
+    monkeypatch.setattr(forker, "fork_hazard", parts.hazard)
+    monkeypatch.setattr(forker, "Child", lambda *_: Mock(is_cancelled=False, logged=[]))
+    parts.forker = forker.Forker(parts.worker, lambda: parts.now, parts.logger)
+    parts.start = lambda **options: parts.forker.start(None, iter, Mock(), **options)
+    return parts
+
+
+def test_lasting_hazard_is_reported_once_and_not_searched_for_in_each_slice(stubbed):
+    stubbed.hazard.return_value = "native threads"
+    for _ in range(forker.HAZARD_SIGHTINGS - 1):
+        assert not stubbed.start()
+    stubbed.logger.warning.assert_not_called()
+    for searches in (forker.HAZARD_SIGHTINGS, forker.HAZARD_SIGHTINGS + 1):
+        assert not any(stubbed.start() for _ in range(20))
+        assert (stubbed.hazard.call_count, stubbed.logger.warning.call_count) == (searches, 1)
+        stubbed.now += forker.HAZARD_RETRY_SECONDS
+    stubbed.hazard.return_value = ""
+    assert stubbed.start()
+
+
+def test_digest_may_displace_a_child_again_once_a_snapshot_has_succeeded(stubbed):
+    for is_displaced in (True, False, True):
+        running = stubbed.start()
+        assert not stubbed.start(is_urgent=True)
+        assert running.cancel.called == is_displaced
+        running.is_cancelled = is_displaced
+        _, on_ended = stubbed.worker.call.call_args.args
+        on_ended(child.Output([], 0.0), None)
+
+
+def test_close_cancels_the_child(stubbed):
+    running = stubbed.start()
+    run(stubbed.forker.aclose())
+    running.cancel.assert_called_once()
+
+
+@pytest.mark.parametrize(
+    ("native", "are_harmless", "is_hazard", "names_read"),
+    [(1, False, False, 1), (2, False, True, 2), (60, False, True, 2), (4, True, False, 4)],
+)
+def test_search_for_native_threads_reads_few_names(
+    monkeypatch, native, are_harmless, is_hazard, names_read
+):
+    threads = [SimpleNamespace(native_id=number) for number in range(40)]
+    is_harmless = Mock(return_value=are_harmless)
+    monkeypatch.setattr(hazards, "os", SimpleNamespace(listdir=lambda _: range(40 + native)))
+    monkeypatch.setattr(hazards, "threading", SimpleNamespace(enumerate=lambda: threads))
+    monkeypatch.setattr(hazards, "count_python_threads", lambda: 40)
+    monkeypatch.setattr(hazards, "count_disk_threads", lambda: 1)
+    monkeypatch.setattr(hazards, "_is_harmless", is_harmless)
+    assert (bool(hazards.fork_hazard()), is_harmless.call_count) == (is_hazard, names_read)
 
 
 # -- whole processes

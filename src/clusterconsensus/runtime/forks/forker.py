@@ -23,6 +23,8 @@ RETRY_SECONDS = 600.0
 """After a failure, the member works in slices for this long."""
 HAZARD_SIGHTINGS = 5
 """A hazard is reported once this many attempts in a row have found it."""
+HAZARD_RETRY_SECONDS = 0.1
+"""It is then looked for only this often, because a search in each slice would prolong the pause."""
 MAX_LOGGED = 100
 """The number of children's log records that are remembered, so as not to repeat them."""
 
@@ -94,12 +96,17 @@ class Forker:
     def _is_safe(self) -> bool:
         hazard = fork_hazard()
         self._sightings = self._sightings + 1 if hazard else 0
-        if self._sightings >= HAZARD_SIGHTINGS and self._clock() >= self._report_hazard_at:
+        if self._sightings >= HAZARD_SIGHTINGS:
+            self._on_lasting_hazard(hazard)
+        return not hazard
+
+    def _on_lasting_hazard(self, hazard: str) -> None:
+        self._retry_at = self._clock() + HAZARD_RETRY_SECONDS
+        if self._clock() >= self._report_hazard_at:
             self._report_hazard_at = self._clock() + RETRY_SECONDS
             self._logger.warning(
                 "snapshot_in_fork is not used, so calls wait during snapshots: %s", hazard
             )
-        return not hazard
 
     def _on_ended(
         self,

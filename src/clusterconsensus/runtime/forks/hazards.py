@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import sys
-from contextlib import suppress
+import threading
 from pathlib import Path
 
 from clusterconsensus.storage.disk_thread import count_disk_threads
@@ -24,10 +25,23 @@ def fork_hazard() -> str:
     """
     if sys.platform != "linux":
         return "it needs Linux"
-    threads = 0
-    for task in Path("/proc/self/task").iterdir():
-        with suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
-            threads += not (task / "comm").read_bytes().startswith(HARMLESS_THREADS)
-    if threads > count_python_threads() + count_disk_threads():
+    tasks = set(map(int, os.listdir("/proc/self/task")))
+    expected = count_python_threads() + count_disk_threads()
+    # Few names are read, because each read can lose the interpreter lock to a busy thread.
+    unknown = tasks - {thread.native_id for thread in threading.enumerate()}
+    found = len(tasks) - len(unknown)
+    for task in unknown:
+        if found > expected:
+            break
+        if not _is_harmless(task):
+            found += 1
+    if found > expected:
         return "a library such as numpy or gRPC runs native threads, beside which a fork can hang"
     return ""
+
+
+def _is_harmless(task: int) -> bool:
+    try:
+        return Path(f"/proc/self/task/{task}/comm").read_bytes().startswith(HARMLESS_THREADS)
+    except (FileNotFoundError, ProcessLookupError):  # the thread has just ended
+        return True
