@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 import pytest
 
-from clusterconsensus import InvalidChangeError, Machine, ReadFailedError
+from clusterconsensus import InvalidChangeError, Machine, ParticipantClosedError, ReadFailedError
 from clusterconsensus.machine.protection import ownership
 from clusterconsensus.machine.protection.check_pacer import CheckPacer
 from tests.participant.helpers import STEADY, cluster, run
@@ -104,6 +104,25 @@ def test_without_time_only_a_caught_read_times_out(with_member, checks):
         for query in distinct("shelf.large[7]", 3):
             assert await member.read(query, consistency="local", timeout=0.01) == 7
         assert checks.full == 2
+
+    with_member(test)
+
+
+def test_many_waiting_reads_delay_no_checked_one_and_end_if_cancelled_or_closed(
+    with_member, checks
+):
+    async def test(member):
+        checked, new = distinct("shelf.large[{}]", 2)
+        await member.read(checked)
+        patient = {"consistency": "local", "timeout": 3600}
+        reads = [asyncio.ensure_future(member.read(new, **patient)) for _ in range(1000)]
+        await asyncio.sleep(0)
+        assert await member.read(checked) == 0
+        assert all(read.cancel() for read in reads[:500])
+        await member.aclose()
+        outcomes = await asyncio.gather(*reads, return_exceptions=True)
+        expected = [asyncio.CancelledError] * 500 + [ParticipantClosedError] * 500
+        assert (list(map(type, outcomes)), checks.full) == (expected, 1)
 
     with_member(test)
 
