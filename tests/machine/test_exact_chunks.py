@@ -213,6 +213,16 @@ def test_records_that_would_merge_as_keys_are_refused():
     assert "would lose items" in encoded(tables, list[dict[key, int]])[0]
 
 
+@pytest.mark.parametrize("kind", [dict, set])
+def test_large_container_whose_keys_merge_in_a_chunk_is_refused(kind):
+    key = dataclasses.make_dataclass("Key", [("number", int)], unsafe_hash=True)
+    keys = list(map(key, range(40)))
+    container = kind(dict.fromkeys(keys))
+    keys[0].number = 1
+    annotation = dict[key, None] if kind is dict else set[key]
+    assert "would lose items" in encoded(container, annotation)[0]
+
+
 def test_unsupported_annotation_is_refused_although_all_values_match():
     untagged = [msgspec.defstruct(name, []) for name in "AB"]
     outcome, _ = encoded([untagged[0]()] * 40, list[untagged[0] | untagged[1]])

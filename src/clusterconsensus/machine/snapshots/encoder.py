@@ -251,6 +251,7 @@ class Encoder:
             objects = yield from self._add_items(container, batch, start)
             start += len(batch)
             count = max(1, len(batch) * STEP_OBJECTS * 3 // (4 * objects))
+        _check_count(kind, start, expected=len(value))
 
     def _add_items(
         self, container: _Container, items: _Items, start: int
@@ -260,6 +261,7 @@ class Encoder:
         annotation = container.annotation
         path = container.path
         chunk = set(items) if kind is set else items
+        _check_count(kind, len(chunk), expected=len(items))
         columns = Columns(chunk, math.inf if kind is set else STEP_OBJECTS, container.shape)
         offset = 2 * start if kind is dict else start
         arguments = get_args(annotation) or (Any, Any)
@@ -353,6 +355,12 @@ class Encoder:
 def _take(kind: type, items: Iterator[Any], count: int) -> _Items:
     """Return the next items of a container."""
     return dict(islice(items, count)) if kind is dict else list(islice(items, count))
+
+
+def _check_count(kind: type, count: int, *, expected: int) -> None:
+    """Refuse keys that have become equal. They merge in a chunk, which would falsify the header."""
+    if count != expected:
+        raise TypeError(f"holds a {kind.__name__} that would lose items after a restart")
 
 
 def _walk(value: Any, path: Path) -> Iterator[tuple[Path, Any]]:
