@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 from kombu.exceptions import OperationalError
 
-from clusterconsensus import NoMasterError, OutcomeUnknownError
+from clusterconsensus import NoMasterError, OutcomeUnknownError, SessionExpiredError
 from clusterconsensus.celery import link
 from clusterconsensus.sync.wrapper import wrapped
 from tests.celery_adapter.broker_site import Site
@@ -183,6 +183,15 @@ def test_only_the_same_task_resumes_an_unknown_outcome(app, store, monkeypatch):
             assert (put.call_count, retry.call_count) == counts
         with pytest.raises(OperationalError, match="may have been sent"):
             publish("not a task", "q", retry=True)
+
+
+def test_task_is_not_retried_if_its_outcome_cannot_be_determined(app, store, monkeypatch):
+    put = Mock(side_effect=SessionExpiredError("expired"))
+    monkeypatch.setattr(type(store.queue("any")), "put", put)
+    errback = Mock()
+    with pytest.raises(OperationalError, match="expired"):
+        app.send_task("a", retry_policy={"errback": errback})
+    assert (put.call_count, errback.call_count) == (1, 0)
 
 
 @pytest.mark.slow
