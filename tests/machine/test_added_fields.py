@@ -7,11 +7,12 @@ from random import Random
 
 import pytest
 
-from clusterconsensus import Member, Participant, ReplayError
+from clusterconsensus import Member, Participant, ReplayError, Settings
 from clusterconsensus.runtime.versions.replay import recorder, records
 from clusterconsensus.simulation.world.disk import PowerFailure
 from clusterconsensus.storage.disaster_recovery import recover
 from clusterconsensus.storage.identity import DEFAULTS
+from clusterconsensus.verification.deploys import process
 from tests.machine.declared import treat_as_large
 from tests.machine.shops import Shops, order, record, shop
 from tests.searches import how_many
@@ -146,6 +147,17 @@ def test_only_voter_saves_a_value_that_no_history_can_give_before_its_start_retu
 
     source = UNRECORDABLE[edit]
     Shops("a", shop(source, 1)).run(scenario)
+
+
+def test_random_default_is_saved_for_a_call_that_is_applied_only_after_the_election(monkeypatch):
+    async def scenario(shops):
+        await shops.place("a")
+        monkeypatch.setattr(process, "SETTINGS", Settings(segment_bytes=65536, verify_replay=False))
+        for number in (2, 3):
+            await shops.restart("a", shop(UNRECORDABLE["random"], number))
+            await shops.check("a")
+
+    Shops("a", shop(UNRECORDABLE["random"], 1)).run(scenario)
 
 
 def test_peers_restore_a_field_behind_a_type_variable_in_calls_of_an_older_member():

@@ -287,3 +287,17 @@ def test_burst_of_small_calls_leaves_room_for_their_defaults(field, monkeypatch)
         Settings(segment_bytes=65536, max_change_bytes=2048, max_batch_bytes=2048),
     )
     Shops("a", shop(order("dataclass", field), 1)).run(scenario)
+
+
+def test_hook_gets_the_old_default_in_a_named_argument_and_below_a_root_model():
+    async def scenario(shops):
+        call = ["place", [], {"orders": [{"name": "x", "lines": [{}]}]}]
+        await shops.on("a", lambda member: member.submit(call))
+        await shops.restart("a", shop(source, 2))
+        state = await shops.on("a", lambda member: member.read(lambda state: state))
+        assert state.orders[0].lines.root[0].total == 3
+
+    hook = "def model_post_init(self, _): self.total = int(self.fee)"
+    source = record("model", "Line", FEE, "total: int = 0", hook)
+    source += order("model", "lines: pydantic.RootModel[list[Line]]")
+    Shops("a", shop(source, 1)).run(scenario)
