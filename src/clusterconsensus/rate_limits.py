@@ -186,7 +186,7 @@ class _Counters:
     # -- sliding windows
 
     def _position(self, expiry: int) -> float:
-        """Return the time in windows. Its integer part is the number of the current window."""
+        """Return the Unix time in windows of ``expiry`` seconds: 7.5 is the middle of window 7."""
         return self._store.internals.wall_clock() / expiry
 
     async def _counts(self, key: str, window: int) -> list[int]:

@@ -128,6 +128,7 @@ class Scheduler(beat.Scheduler):
             self.adopt(entry, stored.time, stored.count)
 
     def _claim_and_send(self, entry: ScheduleEntry, stored: StoredRun) -> None:
+        """Write the next run to the entry's key, and send it unless another beat wrote first."""
         self.wait_for_broker()
         now = in_utc(entry.default_now())
         if self.last_runs.replace(stored, LastRun(now, entry.total_run_count + 1, written_at=now)):
@@ -139,6 +140,7 @@ class Scheduler(beat.Scheduler):
         if abs(self.app.now().timestamp() - self._broker_checked_at) < BROKER_CHECK_SECONDS:
             return
         while not self._broker_responds():
+            # Drop the broken connection and the cached producer, so that the next check reconnects.
             self.connection.collect()
             del self.producer
             sleep(BROKER_CHECK_SECONDS)

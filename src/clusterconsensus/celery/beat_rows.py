@@ -111,6 +111,7 @@ def lacks_run(row: PeriodicTask, run: LastRun) -> bool:
     if row.last_run_at is not None:
         was_counted = run.updates_row_first and run.count == row.total_run_count
         return not was_counted and run.time > in_utc(row.last_run_at)
+    # The row has no last run: either its owner has reset it, or the run was never recorded.
     if run.count <= row.total_run_count:
         return False
     if row.start_time is not None:

@@ -43,7 +43,7 @@ async def listen(
                 async for _, events in watch:
                     for payload in _matching_messages(events[0].kv.value, binding):
                         yield payload
-        revision = 0
+        revision = 0  # the missed messages were compacted, so continue with new ones
 
 
 def _matching_messages(batch: bytes, binding: Binding) -> Iterator[Payload]:

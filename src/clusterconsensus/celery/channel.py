@@ -210,6 +210,7 @@ class Channel(virtual.Channel):
         return False
 
     def _call_consumer(self, subscription: _Subscription, payload: Payload) -> None:
+        """Pass a message to its callback. A malformed task becomes a dead letter."""
         message = self._receive(payload, no_ack=subscription.no_ack)
         try:
             subscription.callback(message)
@@ -220,6 +221,10 @@ class Channel(virtual.Channel):
             self._make_dead_letter(message.delivery_tag, error)
 
     def _receive(self, payload: Payload, *, no_ack: bool) -> virtual.Message:
+        """Return Kombu's message for a payload, and acknowledge it or record it as unsettled.
+
+        If the task was revoked during its delay, this tells the worker, which then discards it.
+        """
         message = self.Message(payload, channel=self)
         if payload.get("is_revoked"):
             worker_state().revoked.add(str(message.headers.get("id")))
@@ -232,6 +237,7 @@ class Channel(virtual.Channel):
     # -- settling
 
     def basic_ack(self, delivery_tag: str | None, multiple: bool = False) -> None:
+        """Acknowledge a message, and with ``multiple`` all that were delivered before it."""
         if multiple and delivery_tag is not None and delivery_tag in self._unsettled_tags:
             tags = list(self._unsettled_tags)
             self._settle(tags[: tags.index(delivery_tag) + 1], self._prefetch.acknowledge)
@@ -254,6 +260,7 @@ class Channel(virtual.Channel):
         self._settle([tag], partial(self._prefetch.settle, action=action))
 
     def _settle(self, tags: Sequence[str | None], settle: _SettleTag) -> None:
+        """Apply ``settle`` to each message, and wait unless a worker's event loop (hub) reads."""
         if self.closed:
             return
         # A listener's message has no tag.
@@ -281,6 +288,7 @@ class Channel(virtual.Channel):
         super().close()
 
     def _clean_up(self, function: Callable[[BaseStore], Awaitable[None]]) -> None:
+        """Run a cleanup in the store's event loop and wait for it, ignoring the store's errors."""
         if self._pid == os.getpid():  # a forked child must leave its parent's claims alone
             with contextlib.suppress(OperationalError):  # a closed store has returned them
                 call_store(self._link.store, self._link.begin(function).wait)

@@ -62,6 +62,7 @@ def _callback_argument(backend: Backend, header: Header) -> list[object]:
 
 
 def _arrange(results: dict[str, object], shape: Shape) -> list[object]:
+    """Replace each task id in the nested lists of ``shape`` with its result."""
     return [results[each] if isinstance(each, str) else _arrange(results, each) for each in shape]
 
 

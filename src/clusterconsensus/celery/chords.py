@@ -137,6 +137,10 @@ class Chord:
     def _record_below(
         self, head: KeyValue, name: str, value: bytes, *, renewal_due: float
     ) -> KeyValue | None:
+        """Do the work of ``_record`` for one head, and renew its lease from ``renewal_due`` on.
+
+        It raises ``_ChordClosedError`` if that head is no longer the chord's current one.
+        """
         key = _key_below(head, name)
         is_open = Compare(head.key, CompareTarget.LEASE, CompareResult.EQUAL, head.lease)
         put_if_new = Transaction((written_in(key, 0),), (Put(key, value, head.lease),))
@@ -149,6 +153,10 @@ class Chord:
         return head if _is_complete(progress) else None
 
     def _renew(self, head: KeyValue) -> None:
+        """Renew the chord's lease, and remember when this process must do so again.
+
+        The lease of a head that 0.10.0 wrote has no margin, so each part renews it.
+        """
         margin_seconds = RENEWAL_SECONDS if head.value == COLLECTING else 0
         next_due = self._now() + margin_seconds
         self._change_lease(RenewLease(head.lease))
@@ -162,6 +170,7 @@ class Chord:
         return store.internals.singleton(_Renewals)
 
     def _now(self) -> float:
+        """Return the store's time in seconds, including what a test has skipped."""
         store: BaseStore = wrapped(self.store)
         return store.now() + store.internals.clock_waits.skipped
 
@@ -193,6 +202,7 @@ class Chord:
             if head is None or head.lease != complete_head.lease:
                 return None
             if head.value == SENDING:
+                # An earlier sender has lost the lock. If it is alive, it may still close the chord.
                 time.sleep(TAKEOVER_SECONDS)
             header = self._read_header(head)
             is_unchanged = written_in(head.key, head.mod_revision)
@@ -213,6 +223,7 @@ class Chord:
         return Header(outcomes, shape)
 
     def _change_lease(self, change: RenewLease | RevokeLease) -> None:
+        """Renew or revoke the chord's lease, unless the chord has been closed or has expired."""
         with suppress(LeaseNotFoundError):
             bridge_of(self.store).call(lambda: wrapped(self.store).change(change))
 
@@ -233,5 +244,6 @@ def _progress_reads(head: KeyValue) -> list[Range]:
 
 
 def _is_complete(progress: Sequence[RangeResult]) -> bool:
+    """Return whether the header's size is known, and all its parts and added ones have ended."""
     parts, added, size = progress
     return bool(size.kvs) and parts.count >= int(size.kvs[0].value) + added.count

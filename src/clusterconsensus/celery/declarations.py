@@ -77,7 +77,11 @@ class Declarations:
     def make_binding(
         self, queue: str, exchange: str, kind: ExchangeType, routing_key: str
     ) -> Binding:
-        """Return the stored form of a binding."""
+        """Return the stored form of a binding.
+
+        The queue is a *listener*, which exists only in memory, if it receives control messages or
+        events, or is a temporary subscriber of a fanout or topic exchange.
+        """
         is_listener = exchange.endswith(CONTROL_SUFFIX) or exchange == EVENT_EXCHANGE
         if kind.type == "fanout":
             pattern = ANY_ROUTING_KEY
@@ -119,6 +123,7 @@ class Declarations:
         return {*self._lasting_bindings, *self._leased_bindings}
 
     def _bind_on_lease(self, binding: Binding) -> None:
+        """Start the task that maintains a binding, and wait for its first attempt to store it."""
         self._link.probe_after_failure()
         feed = None
         if binding.is_listener:
@@ -147,7 +152,7 @@ class Declarations:
             finally:
                 tried.set()  # a worker must start even if the store is full, to drain it
             if feed is None:
-                await asyncio.Future()
+                await asyncio.Future()  # keeps the lease until this task is cancelled
             else:
                 async for payload in broadcasts.listen(store, access, binding, written.revision):
                     feed.unseen.append(payload)

@@ -124,7 +124,11 @@ class Deliveries:
         return payload
 
     async def _read_message(self, delivery: Delivery, value: bytes) -> Payload | None:
-        """Return the message for Kombu, or None if it has been acknowledged already."""
+        """Return the message for Kombu, or None if it has been acknowledged already.
+
+        It also sets the entry's ``id_key`` to the task's delay key. Revoking a delayed task deletes
+        that key, so a message whose key is missing is marked as revoked.
+        """
         entry = delivery.entry
         is_redelivered = entry.deliveries > 1
         if is_redelivered and delivery.tag in self._acknowledged:
@@ -176,6 +180,7 @@ class Deliveries:
         return self._settle(delivery, partial(delivery.entry.make_dead_letter, reason))
 
     def _settle(self, delivery: Delivery, attempt: Callable[[], Awaitable[None]]) -> Settlement:
+        """Stop holding a message, and start a task that repeats ``attempt`` through outages."""
         if self.held.get(delivery.tag) is delivery:
             del self.held[delivery.tag]
         settlement = delivery.store.spawn(retry_during_outage(attempt, self._fail))

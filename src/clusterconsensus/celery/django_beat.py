@@ -86,6 +86,7 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
             return DATABASE_RETRY_SECONDS
 
     def _wait_for_store(self) -> None:
+        """Block until the store responds, by reading a key whose value does not matter."""
         self.last_runs.read(self.last_runs.key_of(""))
 
     def affects_all_entries(self, error: Exception) -> bool:
@@ -93,7 +94,7 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         return isinstance(error, _DATABASE_OUTAGES) or super().affects_all_entries(error)
 
     def schedule_changed(self) -> bool:
-        """Return whether all rows must be loaded again."""
+        """Return whether all rows must be loaded again, and clear this beat's request for that."""
         has_changed = super().schedule_changed() or self._must_reload
         self._must_reload = False
         return bool(has_changed)
@@ -186,7 +187,10 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
             entry.last_run_at = min(entry.last_run_at, first_start.time)
 
     def _first_start_of(self, entry: ModelEntry) -> LastRun:
-        """Return the key's value, from memory if possible, because each edit reloads all rows."""
+        """Return the stored run of a new entry, whose time is when any beat first saw it.
+
+        This creates or renews the key. The value is cached, because each edit reloads all rows.
+        """
         now = self._now()
         known = self._first_starts.get(entry.name)
         if known is not None and now - known.written_at <= REFRESH:
@@ -202,6 +206,7 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
     # -- sending
 
     def _claim_and_send(self, entry: ModelEntry, stored: StoredRun) -> None:
+        """Write the next run to the entry's key, and send it unless another beat wrote first."""
         now = self._now()
         time = now + ONE_OFF_CLAIM if entry.model.one_off else now
         run = LastRun(time, entry.total_run_count + 1, written_at=now, updates_row_first=True)

@@ -49,6 +49,7 @@ class _Sender:
         return self._flushes[-1]
 
     async def _run(self) -> None:
+        """Write batches until a pause brings no new event, and then unregister this sender."""
         try:
             with contextlib.suppress(ConsensusError):  # the events would be stale after an outage
                 await self._pause(FIRST_BATCH_SECONDS)
@@ -60,6 +61,7 @@ class _Sender:
             self._confirm_flushes(len(self._flushes))
 
     async def _send_unsent(self) -> None:
+        """Write the events so far, and complete the flushes that preceded this call."""
         self._flush_requested.clear()
         earlier_flushes = len(self._flushes)
         is_full = True

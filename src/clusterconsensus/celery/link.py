@@ -80,7 +80,10 @@ class StoreLink:
         self._held_store = None
 
     def check_available(self) -> None:
-        """Raise ``UnavailableError`` unless a majority responds. The store may be full."""
+        """Raise ``UnavailableError`` unless a majority responds. The store may be full.
+
+        ``Failures.note_reconnect`` explains why one check can be skipped.
+        """
         failures = self._failures
         if failures.skips_next_check:
             failures.skips_next_check = False
@@ -94,7 +97,10 @@ class StoreLink:
         failures.has_failed_to_connect = False
 
     def probe_after_failure(self) -> None:
-        """Raise ``UnavailableError`` quickly if a request has just failed, and the outage lasts."""
+        """Raise ``UnavailableError`` quickly if a request has just failed, and the outage lasts.
+
+        A worker's task does not probe, because its requests wait for the end of the outage.
+        """
         if time.monotonic() >= self._failures.probe_until or current_app.current_worker_task:
             return
         probe = self.begin(self._read_any_key)
@@ -122,6 +128,7 @@ class StoreLink:
         )
 
     def _attempt(self, request: Callable[[], ResultT]) -> ResultT:
+        """Make a request, and record an outage, so that the next requests fail quickly."""
         self.probe_after_failure()
         try:
             return request()

@@ -71,6 +71,7 @@ class Prefetch:
         await self.release_all(store)
 
     async def _cancel_takers(self, feeds: list[QueueFeed]) -> None:
+        """Remove some feeds and cancel their takers, for whose end ``release_all`` waits."""
         await asyncio.sleep(0)  # a taker must have begun, to return what was claimed ahead for it
         for feed in feeds:
             for taker in self._takers.pop(feed, ()):
@@ -115,6 +116,7 @@ class Prefetch:
         await confirm(*self.deliveries.settlements, *self._cancelled_takers)
 
     def _release_unseen(self, feed: QueueFeed) -> list[Settlement]:
+        """Empty a feed, and begin to return its messages to their queue."""
         settlements = []
         for payload in iter(feed.pop, None):
             delivery = self.deliveries.held.get(payload["properties"]["delivery_tag"])
@@ -126,6 +128,7 @@ class Prefetch:
 
     @property
     def _room(self) -> int:
+        """How many more messages the prefetch count allows the channel to hold."""
         return max(0, self._limit - len(self.deliveries.held))
 
     def _starved_feeds(self) -> list[QueueFeed]:
@@ -142,6 +145,7 @@ class Prefetch:
         return feed in rivals and len(self._takers[feed]) < self._room // len(rivals)
 
     def _has_turn(self, feed: QueueFeed) -> bool:
+        """Return whether a feed may start the next taker. Feeds without any taker come first."""
         starved = self._starved_feeds()
         if starved:
             return starved[0] is feed and self._reader.wants_message
@@ -150,28 +154,35 @@ class Prefetch:
     # -- claiming
 
     def _use_room(self, store: BaseStore) -> None:
+        """Start a taker for the first feed that has none, as soon as the reader wants a message."""
         starved = self._starved_feeds()
         if starved and self._reader.wants_message:
             self._start_taker(store, starved[0])
         elif starved:
-            self._await_demand()
+            self._request_resume()
         self._refill_soon(store)
 
     def _refill(self, store: BaseStore) -> None:
+        """Start takers for the feeds that have none: now if the reader waits, or at its return."""
         self._refill_timer = None
         if self._reader.is_waiting:
             self._start_starved_feeds(store)
         elif self._starved_feeds():
-            self._await_demand()
+            self._request_resume()
 
     def _start_starved_feeds(self, store: BaseStore) -> None:
+        """Start a taker for each feed that has none, as far as there is room.
+
+        A slow reader gets no messages in advance, so for it one queue with a backlog is enough.
+        """
         for feed in self._starved_feeds()[: self._room]:
             self._start_taker(store, feed)
             if self._reader.is_slow and feed.has_backlog:
                 break
         self._refill_soon(store)
 
-    def _await_demand(self) -> None:
+    def _request_resume(self) -> None:
+        """Ask the reader to call ``resume`` when it next looks for a message."""
         self.has_left_backlog = any(feed.has_backlog for feed in self._starved_feeds())
         self.awaits_demand = True
         self._reader.wake()  # it may have returned just now
@@ -184,6 +195,8 @@ class Prefetch:
     def _start_taker(
         self, store: BaseStore, feed: QueueFeed, *, after: HeldEntry | None = None
     ) -> None:
+        """Start a task that claims one message for a feed, once the entry ``after`` is released."""
+
         async def take() -> None:
             if after is not None:
                 await after.until_released()
@@ -199,6 +212,8 @@ class Prefetch:
         takers.add(taker)
 
     async def _claim_message(self, store: BaseStore, feed: QueueFeed) -> None:
+        """Wait for a message of a feed's queue, and hand it to the reader if it is still wanted."""
+
         def is_wanted() -> bool:
             # Meanwhile, the reader may have left, or another queue may have taken the room.
             return self._reader.is_present and self._room > 0
@@ -219,6 +234,10 @@ class Prefetch:
             )
 
     def _check_absence(self, store: BaseStore, earlier_looks: int) -> None:
+        """Return the unseen messages to their queues if the reader is absent, or check again.
+
+        ``earlier_looks`` is the reader's count of looks when this check was scheduled.
+        """
         self._absence_timer = None
         unread_feeds = [feed for feed in self._takers if feed.unseen]
         if not unread_feeds:
@@ -232,4 +251,4 @@ class Prefetch:
             self._release_unseen(feed)
         # These feeds have not had their turns.
         self._takers = {feed: self._takers[feed] for feed in (*unread_feeds, *self._takers)}
-        self._await_demand()
+        self._request_resume()

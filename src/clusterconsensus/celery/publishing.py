@@ -64,6 +64,7 @@ class Publisher:
             raise OperationalError(str(error)) from error
 
     def _record_command(self, payload: Payload) -> None:
+        """Decode a control command, and store its revocations for the workers that start later."""
         content_type = payload["content-type"]
         encoding = payload["content-encoding"]
         command = loads(payload["body"], content_type, encoding, accept=[content_type])
@@ -108,6 +109,7 @@ class Publisher:
 
 
 def _report_dropped_task(exchange: str, routing_key: str, kind: str | None) -> None:
+    """Log a task that reached no queue, and raise an error unless it may be a broadcast."""
     reason = f"no queue is bound to {exchange!r} with {routing_key!r}"
     logger.warning("dropped a task: %s", reason)
     # An undeclared exchange may be that of a ``Broadcast``, which needs no consumer.

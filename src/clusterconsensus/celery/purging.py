@@ -73,6 +73,7 @@ async def remove_stray_delay_keys(store: BaseStore, access: StoreAccess) -> None
 
 
 async def _read_delay_keys(store: BaseStore, access: StoreAccess, name: str) -> list[bytes]:
+    """Return the delay keys that a queue's messages name. If none exist, read no messages."""
     prefix = delay_key_prefix(access).encode()
     if not (await store.range(prefix, limit=1)).kvs:
         return []
@@ -84,6 +85,7 @@ async def _read_delay_keys(store: BaseStore, access: StoreAccess, name: str) -> 
 
 
 async def _remove_if_stray(store: BaseStore, delay_keys: Sequence[KeyValue]) -> None:
+    """Delete those of the delay keys whose queue entries no longer exist."""
     if not delay_keys:
         return
     entries = [(queue_of_delay_key(kv.key), kv.value) for kv in delay_keys]

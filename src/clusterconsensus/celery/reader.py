@@ -118,6 +118,7 @@ class Reader:
                 self.leave()
 
     def _seconds_until(self, deadline: float | None) -> float | None:
+        """Return the time left for a read, which ``expect_message`` may have extended."""
         if deadline is None:
             return None
         return max(0.0, max(deadline, self._claim_deadline) - time.monotonic())
@@ -149,12 +150,18 @@ class Reader:
         self._sockets = None
 
     def _on_readable(self) -> None:
+        """Discard the bytes that woke the hub, deliver a message, and ask for another call."""
         assert self._sockets is not None
         self._sockets[0].recv(4096)
         if self._look():  # only once, because the solo pool acknowledges between the calls
             self.wake()
 
     def _look(self) -> bool:
+        """Deliver a message if one has arrived, and return whether one had.
+
+        Before that, it raises a permanent error, passes new revocations to Celery, and records that
+        the reader is present.
+        """
         if self._error is not None:
             raise OperationalError(f"the broker has stopped: {self._error}") from self._error
         while self.revoked_ids:

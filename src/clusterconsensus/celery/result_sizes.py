@@ -25,7 +25,10 @@ TaskMeta: TypeAlias = dict[str, Any]
 
 
 def fit_record(backend: Backend, record: bytes) -> bytes:
-    """Return an encoded record that fits, or the same one if the task's own value is too large."""
+    """Return an encoded record that fits, or the same one if the task's own value is too large.
+
+    The fields that are not essential are shortened, largest first, and then emptied if necessary.
+    """
     if len(record) <= MAX_VALUE_BYTES:
         return record
     meta: TaskMeta = backend.decode(record)

@@ -73,6 +73,7 @@ class Revocations:
                 await self._revoke(store, set(maybe_list(task_ids) or ()))
 
     async def _revoke(self, store: BaseStore, task_ids: set[object]) -> None:
+        """Write an expiring record of each task's revocation, and delete its delay keys."""
         lease = store.chance.getrandbits(63) or 1
         ttl = max(1, round(worker_state().REVOKE_EXPIRES))
         await store.change(GrantLease(lease, ttl))

@@ -139,6 +139,7 @@ class _StoreOfVariables:
         self._store: BlockingStore = sync.Store.from_env(lazy=True)
 
     def __call__(self) -> BlockingStore:
+        """Return the store, after replacing it if the variables now name another one."""
         location = (os.environ.get(_DIRECTORY), os.environ.get(_ADDRESS))
         # A process that clears its environment keeps its store.
         if location != self._location and any(location):

@@ -57,5 +57,6 @@ def kill_if_overdue(task_id: str, time_limit_error: BaseException) -> None:
 
 @signals.task_received.connect  # type: ignore[untyped-decorator]  # Celery has no annotations
 def _remember_pool(sender: Any, request: Any, **_: object) -> None:
+    """Record the pool of a received task, for ``kill_if_overdue``."""
     if sender.hub:  # without one, the pool reads its processes' reports in another thread
         _pools[request] = sender.pool

@@ -81,6 +81,7 @@ class Transport(virtual.Transport):
         self.reader.attach_hub(loop)
 
     def _deliver_one(self) -> bool:
+        """Let all channels claim messages. Deliver one, and return whether one had arrived."""
         for channel in self.channels:
             channel.demand_messages()
         commands_first = sorted(self.channels, key=lambda channel: not channel.has_listeners)

@@ -26,6 +26,7 @@ class EitherExecutor(Executor):
         return self._in_thread.is_running
 
     async def until_ready(self) -> None:
+        """Wait for the thread only if it is still busy, because the next job may need none."""
         if self.is_running:
             await self._in_thread.until_ready()
 

@@ -67,7 +67,10 @@ def report_of(running_job: RunningJob) -> JobReport:
 
 
 async def settle(store: KeyStore, report: JobReport, on_timeout: OnTimeout | None) -> None:
-    """End a claim of the previous process. If that fails, the claim expires as after a crash."""
+    """End a claim of the previous process. If that fails, the claim expires as after a crash.
+
+    The tick of a job that was not to blame is recorded, so that this process runs it again.
+    """
     tick = report.tick
     if tick is not None and not report.is_alone:
         # A suspect is repeated only once, because it may be the culprit.

@@ -70,19 +70,26 @@ class ProcessJob:
         self._has_descendants = has_descendants
 
     def begin(self, label: str, release_after: float | None) -> None:
-        """Count the start of a job of a queue or schedule."""
+        """Count the start of a job of a queue or schedule.
+
+        ``label`` names that queue or schedule. The last job under ``--max-jobs`` closes the permit.
+        """
         self.release_after = release_after
         self.jobs_left -= 1
         self.permit.is_closed = self.jobs_left <= 0
         self.permit.note_turn(label)
 
     def on_change(self, running_job: RunningJob) -> None:
-        """Tell the parent when to kill this process, after a job or its limit has changed."""
+        """Tell the parent when to kill this process, after a job or its limit has changed.
+
+        A job has a ``deadline`` only during the call that its time limit stops. Under a limit that
+        does not stop it, the process is killed after ``release_after`` and the grace period.
+        """
         if self.final_report is not None:
             return
         has_left_limit = self.has_stopping_limit and running_job.deadline is None
         if has_left_limit and steady_seconds() >= self.ends_at - END_SECONDS:
-            # It has left it too late. A limit in the event loop does not note that itself.
+            # The call has ended after its deadline, which a limit in the event loop does not note.
             running_job.loop.overdue = running_job.reason
         if not running_job.is_running or running_job.loop.overdue:
             return

@@ -49,6 +49,8 @@ def stop_points(code: CodeType) -> StopPoints:
         end = len(code.co_code) if following is None else following.offset
         offsets = range(step.offset, end, 2)  # with its inline caches
         covering = chains[step.offset] & guards.keys()
+        # ``covering`` has the guards that protect this instruction, and ``cleaning`` those whose
+        # own code it is part of.
         cleaning = {each for each in guards.keys() - covering if step.offset in guards[each]}
         if cleaning:
             points.cleanup.update(offsets)
@@ -74,7 +76,11 @@ def _chain(handlers: dict[int, int], offset: int) -> Iterator[int]:
 def _guards(
     steps: list[dis.Instruction], handlers: dict[int, int], chains: dict[int, set[int]]
 ) -> Iterator[tuple[int, set[int]]]:
-    """Yield the offset of each guard, with the offsets of its code and of that code's copies."""
+    """Yield the offset of each guard, with the offsets of its code and of that code's copies.
+
+    For the offset of an instruction, ``handlers`` has its innermost exception handler, and
+    ``chains`` all the handlers through which its exception can pass.
+    """
     lines = {step.offset: step.positions and step.positions.lineno for step in steps}
     for first, second in itertools.pairwise(steps):
         starts_handler = first.opname == "PUSH_EXC_INFO"

@@ -115,7 +115,7 @@ class ThreadStop:
             tool = _tool()
             if tool is None:
                 # The wait is limited, because a loop may be in its cleanup at every request.
-                must_wait = not frames or (is_in_cleanup and self._keeps_waiting())
+                must_wait = not frames or (is_in_cleanup and self._start_or_continue_wait())
                 return not must_wait and self._is_allowed() and self._raise_soon(frames)
             monitored = self._frames_to_monitor(frames)
             self._codes = [frame.f_code for frame in monitored]
@@ -157,7 +157,7 @@ class ThreadStop:
         """Return whether the wait of ``PATIENCE_SECONDS`` has begun, and has not ended."""
         return steady_seconds() < self._patient_until < math.inf
 
-    def _keeps_waiting(self) -> bool:
+    def _start_or_continue_wait(self) -> bool:
         """Start the wait of ``PATIENCE_SECONDS`` if necessary, and return whether it lasts."""
         self._patient_until = min(self._patient_until, steady_seconds() + PATIENCE_SECONDS)
         return self._is_patient()
@@ -168,7 +168,7 @@ class ThreadStop:
             return
         is_in_except = sys.exception() is not None
         prefers_to_wait = is_in_except or any(map(_is_entering, frames[1:]))
-        if prefers_to_wait and self._keeps_waiting():
+        if prefers_to_wait and self._start_or_continue_wait():
             return
         if self._is_allowed():
             self.was_raised = True
@@ -177,7 +177,10 @@ class ThreadStop:
 
 @functools.cache
 def _tool() -> int | None:
-    """Return this module's id for ``sys.monitoring``, if one is free. It is never given back."""
+    """Register the callback with ``sys.monitoring`` once, and return its tool id.
+
+    The result is None before Python 3.12, or if no id is free. The id is never given back.
+    """
     if _monitoring is None:
         return None
     for tool in _TOOL_IDS:
@@ -191,7 +194,11 @@ def _tool() -> int | None:
 
 
 def _update_events(tool: int | None) -> None:
-    """Monitor exactly the functions that a pending stop needs."""
+    """Monitor exactly the functions that a pending stop needs.
+
+    It also renews the budgets: how often other threads may run the callback at each instruction.
+    The caller must hold ``_lock``.
+    """
     wanted = {id(code): code for stop in _pending.values() for code in stop._codes}
     now = steady_seconds()
     for code_id in _monitored.keys() - wanted.keys():
@@ -259,6 +266,7 @@ def _is_in_cleanup(frame: FrameType) -> bool:
 
 
 def _is_entering(frame: FrameType) -> bool:
+    """Return whether a frame may be acquiring what a ``with`` or ``finally`` will release."""
     return frame.f_lasti in stop_points(frame.f_code).entering
 
 

@@ -115,7 +115,11 @@ class TimeLimit:
         report.join()
 
     def _wait(self, deadline: float) -> bool:
-        """Wait for the end of the call, and interrupt it when due. Return whether it has ended."""
+        """Wait for the end of the call, and interrupt it when due. Return whether it has ended.
+
+        ``deadline`` ends only this wait. The interruption is due at ``_raise_at``, which the loss
+        of the job's entry brings forward.
+        """
         running_job = self._running_job
         while (now := steady_seconds()) < deadline:
             pause = deadline - now

@@ -81,6 +81,7 @@ class ArgumentConversion(Conversion):
         self._has_warned = False
 
     def _encode(self, value: object) -> bytes:
+        """Return an argument as JSON, and log a warning the first time that this loses a type."""
         if self._is_plain:
             _check_plain(value)
         data = self._values.encode(value)

@@ -279,6 +279,7 @@ class Execution(ABC, Generic[TaskT]):
                     return None
                 continue
             tries, max_tries = self.tries_of(record, charged_tries(entry))
+            # A task with a single try must not run again, even if an outage ends that try.
             if max_tries == 1:
                 count_outage(entry)
             fenced = replace(record, token=entry.token + 1)  # it makes this delivery obsolete
@@ -342,6 +343,7 @@ class Execution(ABC, Generic[TaskT]):
         return will_retry
 
     async def _save_retry(self, ready: Record, revision: int, entry_id: str) -> int | None:
+        """Save a task as waiting for its next try. Return the revision, or None on a conflict."""
         return await self.records.start(ready, revision, entry_id, resets_tries=self.resets_tries)
 
     async def _reload(self, run: TaskTry[TaskT]) -> bool:
@@ -501,6 +503,7 @@ class Execution(ABC, Generic[TaskT]):
     ) -> None:
         """Fail an unfinished task whose entry was removed, or is a dead letter."""
         queue = self.records.queue(record.queue_name)
+        # A prefix of the id sorts just before it, so the listing starts at this entry.
         just_before = entry_id[:-1]
         reason = "its entry was cancelled, cleared or discarded"
         for dead in await self.records.done(queue.dead_letters(after=just_before, limit=1)):
@@ -518,6 +521,8 @@ class Execution(ABC, Generic[TaskT]):
 
         If there is none, return the key that the new task must take, and the conditions for that.
         The first choice is the key that all queues share, because 0.9.0 knows only that one.
+
+        The result is the task or None, the unique key, and the revisions that must be unchanged.
         """
         records = self.records
         free = []

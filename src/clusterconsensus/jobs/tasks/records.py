@@ -94,7 +94,10 @@ class Records(StoreCalls):
     # -- adding
 
     async def add(self, record: Record, delay: float) -> str:
-        """Enqueue a new task, and return the id of its entry."""
+        """Enqueue a new task, and return the id of its entry.
+
+        A record has Django's priority, where higher runs first. In a queue, lower runs first.
+        """
         put = self.queue(record.queue_name).put(
             Ticket(record.id, record.path),
             priority=100 - record.priority,
@@ -146,7 +149,10 @@ class Records(StoreCalls):
         return (None, 0) if found is None else (decode(found.value), found.mod_revision)
 
     async def load_if_new(self, id: str) -> tuple[Record, int] | None:
-        """Like ``load``, for a record that is new in the member's copy, which may be stale."""
+        """Return a task that has never started, and its revision, or else None.
+
+        It reads the member's local copy, which is quicker than ``load`` but may be stale.
+        """
         record, revision = await self.load(id, "local")
         return (record, revision) if record and record.is_new else None
 
@@ -237,6 +243,7 @@ class Records(StoreCalls):
             obsolete_keys.append(self.pointer(record.queue_name, id))
             if record.unique and await self.done(self.store.get(unique)) == id.encode():
                 obsolete_keys.append(unique)
+        # Older members lack this operation. The caller then saves the outcome with ``finish``.
         with contextlib.suppress(UnsupportedOperationError):
             finish = self.queue(record.queue_name).finish(
                 entry,

@@ -224,6 +224,10 @@ class TaskExecution(Execution[_Call]):
         return self.tasks.limits_of(ticket)
 
     def tries_of(self, record: Record, charged: int) -> tuple[int, int]:
+        """Return the number of this try and the task's limit; 0 if the queue enforces the limit.
+
+        ``charged`` is the queue's count of the entry's tries.
+        """
         max_tries = self.limits_of(record).max_attempts
         if max_tries >= MAX_LOSSES:  # the queue's own limit is reached first
             return 0, max_tries
@@ -239,7 +243,10 @@ class TaskExecution(Execution[_Call]):
         return _Call(definition, definition.signature.call_of(record), RunningTask())
 
     async def postpone(self, run: TaskTry[None], error: Exception) -> str:
-        """Delay a task that this worker cannot run. After too many misses, return why it fails."""
+        """Delay a task that this worker cannot run. After too many misses, return why it fails.
+
+        A *miss* is a delivery to such a worker. The result is empty if the task was delayed.
+        """
         record = run.record.reopened()
         entry = run.entry
         was_requeued = run.record.finished_at is not None
@@ -255,6 +262,7 @@ class TaskExecution(Execution[_Call]):
         return ""
 
     def started(self, record: Record, worker: str) -> Record:
+        """Keep only the latest worker, and forget the deliveries that no worker could run."""
         return replace(record, worker_ids=[worker], misses=0)
 
     def begin(self, run: TaskTry[_Call]) -> tuple[Callable[[], Any], bool]:
@@ -302,6 +310,7 @@ class TaskExecution(Execution[_Call]):
         return in_loop if is_in_event_loop() else in_thread
 
     def succeeded(self, run: TaskTry[_Call], value: object) -> Record:
+        """Return the final record, and tell the entry that saving it is the job's last step."""
         definition = run.task.definition
         if inspect.iscoroutine(value):  # from a decorator that hides an async function
             value.close()
@@ -336,6 +345,7 @@ class TaskExecution(Execution[_Call]):
         return replace(record, status="FAILED", finished_at=self.now(), errors=[{"cause": cause}])
 
     def for_retry(self, record: Record, error: BaseException, *, is_last: bool) -> Record | None:
+        """Return the record for the next try, or None if none follows. ``RetryLater`` uses none."""
         if record.is_cancelled or isinstance(error, PermanentError):
             return None
         if isinstance(error, RetryLater):
@@ -344,6 +354,7 @@ class TaskExecution(Execution[_Call]):
         return None if ready is None else _with_brief_errors(ready)
 
     def on_retry(self, run: TaskTry[_Call], error: BaseException) -> None:
+        """Delay the entry until the next try, and log the error unless it is ``RetryLater``."""
         if isinstance(error, RetryLater):
             postpone(run.entry, error.seconds)
             return
@@ -366,6 +377,7 @@ class TaskExecution(Execution[_Call]):
         return forms
 
     def on_end(self, record: Record, task: _Call | None) -> None:
+        """Log a final failure, with the traceback of the exception that is being handled."""
         # Without a running try, the caller logs the reason.
         if record.status == "FAILED" and task is not None and task.running.id:
             text = "task %s (%r) has failed: %r"

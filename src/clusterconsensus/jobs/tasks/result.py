@@ -221,6 +221,7 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
         return self._tasks.call("cancel", self._cancel)
 
     async def _read(self, execution: TaskExecution) -> None:
+        """Update this result from the store, or raise ``LookupError`` if its record is gone."""
         record, _ = await read(execution, self.id)
         if record is None:
             reason = "has expired, or was deleted or lost in a restore"
@@ -302,7 +303,7 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
             return await next_change(store, entries + start.entry, b"", start.revision)
 
         while True:
-            start = self._start_at_enqueue(store, deadline)
+            start = self._take_start_at_enqueue(store, deadline)
             if start is None:
                 async with store.internals.singleton(_ReadingWaits):
                     start = await self._read_start(execution)
@@ -330,7 +331,7 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
         entry = pointer.kvs[0].value if pointer.kvs else b""
         return _WatchStart(found.revision, self._record.dead_letter.encode() or entry)
 
-    def _start_at_enqueue(self, store: AsyncStore, deadline: Deadline) -> _WatchStart | None:
+    def _take_start_at_enqueue(self, store: AsyncStore, deadline: Deadline) -> _WatchStart | None:
         """Return where to watch a task that was just enqueued, or None if it must be read first.
 
         The name of a new entry holds its revision and its time. Only the first wait uses that.

@@ -69,7 +69,11 @@ class Signature:
         return self._converted(args, kwargs, Conversion.load)
 
     def call_of(self, record: Record) -> Arguments:
-        """Like ``load``, but pass each argument by position or by name, as the caller did."""
+        """Like ``load``, but pass each argument by position or by name, as the caller did.
+
+        ``record.positional`` is the number of arguments that the caller passed by position. If the
+        record lacks it, or a decorator accepts no names, as many as possible are positional.
+        """
         bound = self.load(record.args, record.kwargs)
         args = list(bound.args)
         kwargs = bound.kwargs

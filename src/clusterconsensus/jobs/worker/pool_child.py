@@ -143,7 +143,7 @@ class PoolConnection:
 
 def _has_descendants() -> bool:
     """Return whether jobs have left processes. The search starts at the keeper, to find orphans."""
-    return len(pool_keeper.JobTree(root=os.getppid()).scan()) > 1
+    return len(pool_keeper.JobTree(root=os.getppid()).scan()) > 1  # one is this process
 
 
 def find_pool() -> PoolConnection | None:

@@ -37,6 +37,7 @@ RETIRE = "retire"
 """Asks a child to exit. Unlike a stop, it sets no deadline for a job that has just begun."""
 
 BEAT_SECONDS = 0.25
+"""How often a busy child reports, and the longest pause between the parent's checks."""
 
 LONG_TICK_SECONDS = 3.0
 """When a tick has run for this long, the other schedules get a further process."""
@@ -47,6 +48,8 @@ SPARE_SECONDS = 300.0
 CROWDED_SHARE = 1 / 3
 """Short ticks get a further process if they keep every process busy for more than this part of the
 time. It is far below 1, because claiming a tick takes time too."""
+OVERLOAD_SECONDS = 0.25
+"""The busy time beyond ``CROWDED_SHARE`` at which a process counts as occupied."""
 
 EXIT_SECONDS = 5.0
 """How long a retiring child may take to exit after closing its store. Python waits for threads."""
@@ -160,7 +163,7 @@ class _Child:
         return self.started_at < math.inf
 
     def unsettled(self) -> dict[float, list[Claim]]:
-        """Return the items of ``handed`` that it may not have settled yet."""
+        """Return the claims of dead children that it got too recently to have surely settled."""
         oldest = steady_seconds() - SETTLE_SECONDS
         return {time: claims for time, claims in self.handed.items() if time > oldest}
 
@@ -184,7 +187,7 @@ class _Child:
             self.send_signal(number)
 
     def receive(self) -> _Message:
-        """Read the messages that have arrived, and return them merged into one."""
+        """Update the child's state from its new messages, and return them merged into one."""
         with contextlib.suppress(OSError):  # nothing more has arrived
             while data := self.socket.recv(1 << 16, socket.MSG_DONTWAIT):
                 self._unread += data
@@ -199,10 +202,14 @@ class _Child:
         return merged
 
     def update_overload(self, elapsed: float) -> None:
-        """Account for the seconds since the last call, in which ``run`` has not changed."""
+        """Add the busy time beyond ``CROWDED_SHARE`` to ``overload``. Idle time lowers it.
+
+        The child must have been either busy or idle for all of the ``elapsed`` seconds.
+        """
         busy_seconds = 0.0 if self.run is None else elapsed
         overload = self.overload + busy_seconds - CROWDED_SHARE * elapsed
-        self.overload = min(max(0.0, overload), 2 * BEAT_SECONDS)  # a long tick is soon forgotten
+        # With this upper limit, a long tick is soon forgotten.
+        self.overload = min(max(0.0, overload), 2 * OVERLOAD_SECONDS)
 
     def check_exit(self, elapsed: float) -> None:
         """Kill the child if it has retired but does not exit, because its successor waits."""
@@ -338,6 +345,7 @@ class _Pool:
         ]
 
     def _on_signal(self, number: int) -> None:
+        """Reap exited processes, stop the worker, or queue any other signal for the children."""
         if number == signal.SIGCHLD:
             pool_keeper.reap()  # the keepers, and adopted orphans
         elif number in threads_parent.STOPS:
@@ -374,6 +382,7 @@ class _Pool:
                 child.kill_at = min(child.kill_at, steady_seconds() + self._program["stop_seconds"])
 
     def _on_messages(self, child: _Child) -> None:
+        """Read a child's messages, and record what they say about it and about the program."""
         fields = child.receive()
         if "started" in fields:
             self._program = fields["started"]
@@ -437,7 +446,7 @@ class _Pool:
         self._stop(1)
 
     def _on_idle_exit(self, status: int, *, was_stable: bool) -> None:
-        """Delay the next start if a child without a job has exited soon after its own."""
+        """Delay the next start if a child without a job has exited soon after it started."""
         now = steady_seconds()
         is_last_failure_old = now - self._start_at > MAX_BACKOFF_SECONDS + STABLE_SECONDS
         if was_stable or is_last_failure_old:
@@ -471,7 +480,11 @@ class _Pool:
                     call_with_path(connection.connect, path)
 
     def _resize(self) -> None:
-        """Start the missing children, and end those that are no longer needed."""
+        """Start the missing children, and end those that are no longer needed.
+
+        It also records how many have loaded the program, which decides when failed starts end the
+        worker.
+        """
         if self._program is None:
             return
         now = steady_seconds()
@@ -480,7 +493,8 @@ class _Pool:
         for role in (QUEUES, SCHEDULES):
             children = [each for each in self._children if each.role == role]
             if role == SCHEDULES:
-                wanted = min(self._program["schedules"], self._recently_occupied(children) + 1)
+                peak = self._sample_peak_occupancy(children)
+                wanted = min(self._program["schedules"], peak + 1)  # one is free for the next tick
             else:
                 wanted = self._size if self._program["queues"] else 0
             if now >= self._start_at:
@@ -494,19 +508,22 @@ class _Pool:
             self._most_ready = ready
             self._failed_rounds = 0
 
-    def _recently_occupied(self, children: list[_Child]) -> int:
-        """Return the most processes that ticks have recently occupied at once.
+    def _sample_peak_occupancy(self, children: list[_Child]) -> int:
+        """Record how many processes the ticks occupy now, and return the peak to provide for.
 
-        A process is occupied by one long tick, or by short ones that add up.
+        A process is occupied by one long tick, or by short ones that add up. The peak is that of
+        the last ``SPARE_SECONDS``, or of all time if ticks cannot wait for a new process.
         """
         now = steady_seconds()
-        long_seconds = min(LONG_TICK_SECONDS, max(BEAT_SECONDS, self._tick_patience))
+        shortest_measurable = BEAT_SECONDS  # the longest pause between two samples
+        long_seconds = min(LONG_TICK_SECONDS, max(shortest_measurable, self._tick_patience))
         occupied = sum(now - each.busy_since >= long_seconds for each in children)
-        short_ticks_matter = self._tick_patience < BEAT_SECONDS
-        if short_ticks_matter and all(each.overload >= BEAT_SECONDS for each in children):
+        short_ticks_matter = self._tick_patience < shortest_measurable
+        if short_ticks_matter and all(each.overload >= OVERLOAD_SECONDS for each in children):
             occupied = len(children)
         self._occupied_at[occupied] = now
-        if self._tick_patience < LONG_TICK_SECONDS:  # starting them again could skip a tick
+        restart_could_skip_tick = self._tick_patience < LONG_TICK_SECONDS
+        if restart_could_skip_tick:
             return max(self._occupied_at)
         return max(count for count, time in self._occupied_at.items() if now - time < SPARE_SECONDS)
 

@@ -223,6 +223,7 @@ class _Worker:
 
     @contextlib.asynccontextmanager
     async def _reporting(self, parent: ThreadsConnection) -> AsyncIterator[None]:
+        """Run the jobs with the previous process's claims, and report to the parent meanwhile."""
         self._plan.claims = parent.claims
         beats = asyncio.create_task(self._report(parent))
         try:

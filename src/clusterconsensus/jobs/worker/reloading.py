@@ -44,7 +44,7 @@ class Reloader:
     def __init__(self, files: Callable[[], Iterable[object]] = module_files) -> None:
         self.has_changed = False
         self._files = files
-        self._times: dict[str, float] = {}
+        self._modified_at: dict[str, float] = {}
         self._suspects: list[str] = []
         """The files in the traceback of a failed check, which this process may not have loaded."""
         self._lock = threading.Lock()
@@ -64,20 +64,24 @@ class Reloader:
         """Check the program if a file has changed, and return whether it can be loaded."""
         with self._lock:
             paths = {*map(str, self._files()), *self._suspects}
-            changed = [each for each in paths if self._is_newer(each)]
+            changed = [each for each in paths if self._poll_file(each)]
             if changed:
                 self._check(changed[0])
             return not self._is_broken
 
-    def _is_newer(self, path: str) -> bool:
-        """Return whether a file has changed since the last call, or else since the start."""
+    def _poll_file(self, path: str) -> bool:
+        """Record a file's modification time, and return whether it differs from the last one.
+
+        At its first poll, a file counts as changed if it was modified after this process began.
+        """
         try:
             modified = os.stat(path).st_mtime
         except OSError:
             return False
-        previous = self._times.get(path)
-        self._times[path] = modified
+        previous = self._modified_at.get(path)
+        self._modified_at[path] = modified
         if previous is None:
+            # A file that is dated in the future would otherwise restart every new worker.
             return _BEGAN < modified <= time.time()
         return modified != previous
 

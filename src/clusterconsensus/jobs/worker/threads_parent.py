@@ -139,7 +139,10 @@ class _Child:
             self._end_blocked(suspects, self._spinning)
 
     def _end_blocked(self, suspects: list[JobState], spinning: set[int]) -> None:
-        """Blame some jobs, and give the child a second to print where it is blocked and die."""
+        """Blame some jobs, and give the child a second to print where it is blocked and die.
+
+        ``spinning`` has the threads that were running throughout the child's silence.
+        """
         titles = " or ".join(run["claim"]["title"] for run in suspects[:10])
         log(f"{titles} has blocked the worker for {self._silence:g} s; replacing the worker")
         self._suspects = suspects
@@ -168,7 +171,11 @@ class _Child:
         self.descendants = alive - {self.process.pid}
 
     def _is_due(self, run: JobState, *, is_suspect: bool) -> bool:
-        """Return whether the time limit of a job justifies killing the blocked child now."""
+        """Return whether the time limit of a job justifies killing the blocked child now.
+
+        A *suspect* is a job that may be causing the block. Any other job also gets its grace
+        period. After ``max_silence``, the job's claim could expire before a successor settles it.
+        """
         if run["hangs_at"] is None:
             return False
         if is_suspect:
@@ -176,7 +183,10 @@ class _Child:
         return _now() >= run["hangs_at"] + run["grace"]
 
     def claims(self) -> list[Claim]:
-        """Return the claims to settle, with the verdict on each."""
+        """Return the claims to settle, with the verdict on each.
+
+        A job has failed if it is overdue, or if it has a stopping limit and is the only suspect.
+        """
         found = {claim["title"]: claim for claim in self._ticks}
         for run in self._runs.values():
             is_guilty = self._suspects == [run] and run["hangs_at"] is not None
@@ -269,6 +279,7 @@ def main(command: list[str]) -> int:
     while child.is_being_replaced and not stops:
         child = _Child(command, child.claims())
         _watch(child, signals, stops)
+    # The third stop signal kills the parent too.
     if len(stops) > 2:
         return end_with(-stops[2])
     if stops and not child.is_ready and child is not first:

@@ -51,7 +51,10 @@ decode_attachment = msgspec.msgpack.Decoder(Attachment).decode
 
 
 def attach(call: bytes, attachment: Attachment) -> bytes:
-    """Return an encoded call with its attachment."""
+    """Return an encoded call with its attachment.
+
+    The first byte of a MessagePack array holds its length, so the call need not be decoded.
+    """
     return _FOUR_ITEMS + call[1:] + _encode(_encode(attachment))
 
 
@@ -85,6 +88,7 @@ def value_of(record: object, name: str) -> object:
 
 
 def _step_for(key: object) -> Step:
+    """Return a dict's key as a step of a ``Path``, which must be a str or an int."""
     try:
         plain = key if type(key) is str else _decode(encode_value(key))
     except (TypeError, ValueError, OverflowError):

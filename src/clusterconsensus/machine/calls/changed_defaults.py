@@ -75,7 +75,7 @@ class CallAdapter(Adapter):
         """The error that names a changed default, if the call relies on one."""
 
     def adapt_part(self, data: Any, slot: Slot) -> Any:
-        """See ``Adapter``. A named tuple cannot get another default."""
+        """Adapt one value. Refuse a named tuple that omits a field whose default has changed."""
         for record in slot.named_tuples if isinstance(data, list) else ():
             for key in list(record.fields)[len(data) :]:
                 if self._change(record, key):
@@ -83,11 +83,15 @@ class CallAdapter(Adapter):
         return super().adapt_part(data, slot)
 
     def omitted(self, record: Record, key: str) -> Data:
-        """Leave the field to ``adapt_record``."""
+        """Add nothing for an omitted field, because ``adapt_record`` handles them all together."""
         return {}
 
     def adapt_record(self, data: Data, records: list[Record], slot: Slot) -> Any:
-        """See ``Adapter``."""
+        """Adapt a record's data, and give its omitted fields the other version's defaults.
+
+        The result is plain data if that can carry those defaults, and otherwise the built record. A
+        changed default sets ``refusal``, which is raised if the old value is not known exactly.
+        """
         data = super().adapt_record(data, records, slot)
         record = records[0]
         changed = {}
@@ -116,8 +120,11 @@ class CallAdapter(Adapter):
         """Return whether validators treat the built records like plain data that omits the fields.
 
         Only this version's defaults can be tried in both ways. ``bind`` must use this adapter.
+
+        This changes how the adapter builds records, so it must not adapt a real call afterwards.
         """
-        built = omitted = None
+        built = None
+        omitted = None
         self._complete = self._with_own_defaults
         with suppress(Exception):  # the call may be invalid with these defaults
             built = bind()
@@ -157,7 +164,11 @@ class CallAdapter(Adapter):
         return _build(record, data, changed | exact)
 
     def _without_own_defaults(self, record: Record, data: Data, changed: dict[str, bytes]) -> Data:
-        """Return plain data that omits the fields whose defaults are exact in this version."""
+        """Return plain data that omits the fields whose defaults are exact in this version.
+
+        The other fields are passed as given values, which a record may convert. So they also relax
+        the comparison of ``is_unnoticed`` to ``is_close``.
+        """
         for key, default in changed.items():
             if not default_of(record.fields[key]).is_exact:
                 data = data | {key: _decode(default)}
@@ -176,13 +187,17 @@ class CallAdapter(Adapter):
         return self._changes[record.kind, key]
 
     def _recorded_change(self, record: Record, field: Field) -> Default | None:
-        """Find the change of a default that the other version recorded with its record's name."""
+        """Find the change of a default that the other version recorded with its record's name.
+
+        Return the old default, None if it is unchanged, or an empty ``Default`` if it is ambiguous.
+        """
         before = self._written[field.key]
         now = self._own.get(field.key, [])
         own_names = {name for defaults in self._own.values() for name, _ in defaults}
         common = {name for name, _ in before if name in own_names}
 
         def candidates(defaults: list[tuple[str, Default]]) -> list[Default]:
+            """Return those defaults of the field's name that may belong to this record."""
             if record.name in common:
                 return [each for name, each in defaults if name == record.name]
             return [each for name, each in defaults if name not in common]  # it may be renamed
@@ -208,11 +223,16 @@ class CallAdapter(Adapter):
                 data = encode_value(convert(adapted, field.annotation))
             with suppress(msgspec.DecodeError):  # the order of keys may come from a set
                 data = own.data if _decode(data) == _decode(own.data) else data
+        # The empty key stands for the default itself, and the others for fields within it.
         common_keys = {"", *self._writer.fields} & {"", *self._own}
         return are_same_options(old.options, own.options, common_keys) and data == own.data
 
     def _change_in_signature(self, record: Record, field: Field) -> Default | None:
-        """Find the change of a default that only the other version's signature describes."""
+        """Find the change of a default that only the other version's signature describes.
+
+        The result is as for ``_recorded_change``. A signature may list fields without their
+        records, so the old default is exact only if it certainly belongs to this record.
+        """
         writer = self._writer
         found = writer.changed_defaults(record, field)
         if not found:
@@ -227,7 +247,11 @@ class CallAdapter(Adapter):
 
 
 def _build(record: Record, data: Data, defaults: dict[str, bytes]) -> object:
-    """Build a record as if it had other defaults, or raise ``TypeError``."""
+    """Build a record as if it had other defaults, or raise ``TypeError``.
+
+    The defaults are passed as given values. If the conversion turns one into an equal value of
+    another type, such as 0 into 0.0, it is set back, unless a hook may have read it.
+    """
     given = deepcopy(data) | {key: _decode(each) for key, each in defaults.items()}
     made = convert(as_array(record, given) if record.is_array else given, record.full_type)
     for key, default in defaults.items():

@@ -66,6 +66,10 @@ class _Change(IntEnum):
 def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -> bytes:
     """Return an encoded call that gives every member the same arguments.
 
+    ``data`` is the call as it was sent, and ``bound`` its converted arguments. The result is
+    ``data`` if that suffices, or else the call with its omitted fields filled in. The last resort
+    is the complete encoding of ``bound``.
+
     Raises:
         TypeError, msgspec.ValidationError: there is no such call.
     """
@@ -90,10 +94,12 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
 
     trial = _Trial(name, method, codec, bound)
     unfilled = partial(trial.arrived, [args, named])
+    # An endless series, in which each further item runs the factories again.
     candidates = map(trial.arrived, chain([filled], iter(fill, None)))
     # The filler checks each record alone, but its parent or a custom codec may change its data.
     is_checked = not filler.has_filled_nested and type(codec) is MsgpackCodec
     if is_checked or not deviates(candidates, trial.wanted, unfilled, method):
+        # Two conversions stand for two members, which must get the same arguments.
         first = trial.arrived(filled)
         second = trial.arrived(filled)
         if not complete or encode(first) == encode(second) or is_close(first, second):
@@ -135,7 +141,10 @@ class _Trial:
 
 
 def _change_between(sent: Any, received: Any, constants: dict[str, list[object]]) -> _Change:
-    """Compare plain data with the encoding of the arguments that it has become."""
+    """Compare plain data with the encoding of the arguments that it has become.
+
+    An added key is no change if its value is among that key's ``constants``.
+    """
     if sent == received:
         return _Change.NONE
     if isinstance(sent, dict) and isinstance(received, dict):
@@ -208,9 +217,15 @@ class _Filler(Adapter):
         """For each field that was checked, whether its factory varies."""
 
     def drops(self, record: Record, key: Any, value: Any) -> bool:
+        """Keep every given field, even one that the record does not declare."""
         return False
 
     def adapt_record(self, data: Data, records: list[Record], slot: Slot) -> Any:
+        """Return a record's data with the omitted values that members might compute differently.
+
+        It builds the record once to learn those values. If passing them all would change the
+        record, it adds only those from a clock or chance, and those that arrive unchanged.
+        """
         adapted = super().adapt_record(data, records, slot)
         self.has_filled_nested |= adapted != data
         data = dict(adapted)
@@ -242,7 +257,7 @@ class _Filler(Adapter):
             if (record, field.key) not in self._varying:
                 self._varying[record, field.key] = varies(factory, (record.kind, field.key))
             if self._varying[record, field.key]:
-                data[field.key] = self._draw(record, data, field, factory())
+                data[field.key] = self._checked_factory_result(record, data, field, factory())
 
     def _has_only_constants(self, record: Record, data: Data, made: object) -> bool:
         """Return whether the omitted fields hold their declared values, whatever is given."""
@@ -257,7 +272,9 @@ class _Filler(Adapter):
             )
         return False
 
-    def _draw(self, record: Record, data: Data, field: Field, value: object) -> object:
+    def _checked_factory_result(
+        self, record: Record, data: Data, field: Field, value: object
+    ) -> object:
         """Return the result of a factory as plain data, which its record may then change once.
 
         Raises:
@@ -343,6 +360,7 @@ def _changed_keys(record: Record, data: Data, made: object, is_equal: Comparison
 
 
 def _to_log(field: Field, value: object) -> object:
+    """Return a field's value as the plain data that is added to the logged call."""
     if type(value) is datetime and value.utcoffset() and datetime in types_in(field.annotation):
         return value.isoformat()  # a timestamp would arrive in UTC, perhaps on another day
     return _decode(encode_value(value))

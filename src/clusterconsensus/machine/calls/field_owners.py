@@ -25,7 +25,11 @@ def encode_owners(*annotations: Any) -> bytes:
 
 
 def records_of(fields: Fields, owners: bytes) -> Records:
-    """Assign the fields of a signature to their record types, except those that share a name."""
+    """Assign the fields of a signature to their record types, except those that share a name.
+
+    ``owners`` is a result of ``encode_owners``. For each key, ``fields`` has one default per record
+    type, in the same order as ``owners``.
+    """
     keys = list(fields)
     unassigned = {key: list(defaults) for key, defaults in fields.items()}
     records = [

@@ -46,6 +46,7 @@ def screen(state: Machine, codec: Codec, data: bytes, max_bytes: float = math.in
     Arguments:
         max_bytes: The size above which a call gets no attachment.
     """
+    # A class with its own ``apply`` defines its own changes, which need not be calls.
     if type(state).apply is not Machine.apply:
         return data
     try:
@@ -65,6 +66,7 @@ def screen(state: Machine, codec: Codec, data: bytes, max_bytes: float = math.in
         try:
             reason = printable(str(error), MAX_REASON_CHARACTERS)
             data = codec.encode_change([REJECTED, [reason], {}])
+            # A custom codec may be unable to carry a rejection. The caller then gets the error now.
             codec.decode_change(data)
         except Exception:
             raise base.invalid_call(state, RejectedCallError(error)) from None
@@ -91,6 +93,7 @@ def _with_attachment(
         return data
     if defaults.has_hooks:
         try:
+            # Try the call as the members will bind it.
             AttachedCall(method, None, None, args, named, attachment).bind()
         except Exception:  # in the log, this would stop every member
             defaults.warn_of_all(attachment, "a hook of its record is not deterministic")
@@ -99,9 +102,10 @@ def _with_attachment(
 
 
 def objection(state: Machine, codec: Codec, data: bytes, signatures: bytes) -> str:
-    """Return why a class would fail to apply another member's encoded call, or "" if it would not.
+    """Return why this class cannot bind another member's encoded call, or "" if it can.
 
-    A change that no class accepts, such as a rejection, has an ordinary error as its result.
+    The result is also "" for a change that no version accepts, such as a logged rejection. That
+    fails in the same way on every member, so it shows no difference between their classes.
     """
     try:
         change = codec.decode_change(data)
@@ -180,6 +184,8 @@ class Guard:
         try:
             method, _ = base.resolve(self._machine, change, *logged)
         except Exception as error:
+            # Below this level, a logged call may always have been invalid. Its checksum decides
+            # that, or for an external client's call, ``unvalidated`` does after the last call.
             if level < CHECKED_LEVEL and has_checksum:
                 return
             if level >= CHECKED_LEVEL or not self._is_client(session):

@@ -168,7 +168,12 @@ class _Collector:
         self.found: dict[tuple[object, ...], OmittedFields] = {}
 
     def visit(self, value: object, plain: object, path: Path, *, is_below_hook: bool) -> None:
-        """Collect the logged defaults of all records in a value."""
+        """Collect the logged defaults of all records in a value.
+
+        ``plain`` is the data from which the value was built, and ``path`` its place in the call.
+        ``is_below_hook`` means that an enclosing record runs its own code, which may have reordered
+        a list, so that ``plain`` belongs to another item.
+        """
         if value is plain or is_flat(value) or id(value) in self._seen:
             return
         self._seen.add(id(value))
@@ -199,6 +204,10 @@ class _Collector:
         return [field for field in fields if field.key not in keys]
 
     def _add(self, record: object, fields: list[Field], path: Path, *, is_in_data: bool) -> None:
+        """Save the values of a record's omitted fields in ``found``, or warn if that fails.
+
+        Records with equal values share one item, which lists their paths.
+        """
         name = type(record).__name__
         values: dict[str, SavedValue] = {}
         for field in fields:
@@ -239,5 +248,6 @@ def _plain_parts(kind: type, plain: object) -> Mapping[Step, object] | None:
 
 
 def _holds_given_values(record: object, given: Mapping[Step, object]) -> bool:
+    """Return whether a record's scalars equal those of the data that it seems to come from."""
     simple = [(key, part) for key, part in parts_of(record) if type(part) in SIMPLE]
     return all(given[key] == part for key, part in simple if key in given)

@@ -104,6 +104,7 @@ class Caller(msgspec.Struct, frozen=True):
 
 
 def _check_argument(name: str, sent: object, arrived: object) -> None:
+    """Raise ``TypeError`` for the first difference that encoding has made to an argument."""
     for difference in differences(sent, arrived, load_model):
         raise TypeError(difference.describe(name))
 
@@ -225,9 +226,10 @@ class Method:
                 self.annotations[parameter.name] = GenericAlias(dict, (str, item))
 
     def _as_field(self, parameter: inspect.Parameter) -> Field:
+        """Describe an optional parameter as a field, so that the code for defaults serves both."""
         name = parameter.name
         annotation = self.annotations.get(name, Any)
-        return Field(name, name, annotation, b"", plain_default=parameter.default)
+        return Field(name, name, annotation, default=b"", plain_default=parameter.default)
 
     def _describe(self, parameters: list[inspect.Parameter]) -> None:
         """Build the signature and the recorded defaults, which are logged with the calls."""
@@ -250,7 +252,10 @@ class Method:
         """The defaults that are logged beside the signature, which does not describe them."""
 
     def _record_default(self, parameter: inspect.Parameter) -> None:
-        """Record a default if any version can pass it by name. A record's fields may change."""
+        """Add a parameter's default to ``recorded_defaults``, if any version can pass it by name.
+
+        A default that can hold records is left out, because their fields may change.
+        """
         field = self.optional_parameters[parameter.name]
         default = default_of(field)
         has_name = parameter.kind is not parameter.POSITIONAL_ONLY
@@ -258,6 +263,10 @@ class Method:
             self.recorded_defaults.setdefault(_PARAMETERS, []).append((parameter.name, default))
 
     def _detailed_signature(self) -> Signature:
+        """Return the signature to log, with the arguments' record types if they add information.
+
+        They do if they have further defaults, or are encoded as arrays, whose order matters.
+        """
         arguments = GenericAlias(tuple, tuple(self.annotations.values()))
         records = records_in(arguments, full_defaults=True)
         has_arrays = any(
@@ -284,6 +293,7 @@ class Method:
         return bound.args, bound.kwargs
 
     def _convert(self, bound: inspect.BoundArguments) -> inspect.BoundArguments:
+        """Convert each argument to its annotated type, in place, and return ``bound``."""
         for name, value in bound.arguments.items():
             annotation = self.annotations.get(name)
             if annotation is not None and annotation is not type(value):
@@ -314,6 +324,7 @@ class Method:
         Raises:
             TypeError: an argument would change.
         """
+        # ``arrived`` starts with ``self``, so its indexes are one above those of ``names``.
         arrived, arrived_named = bound
         names = self.signature.positional
         for index, value in enumerate(args, 1):
@@ -341,6 +352,7 @@ class Method:
         """
         written = caller.signature
         check_order(written, self.signature, len(args))
+        # Pass each omitted parameter whose default has changed, with the caller's default.
         recorded = caller.defaults.get(_PARAMETERS, ())
         own = dict(self.recorded_defaults.get(_PARAMETERS, ()))
         other = {key: old.data for key, old in recorded if old != own.get(key)}
@@ -354,6 +366,8 @@ class Method:
             copies = deepcopy((args, named))  # validators may change their input
             return self._convert(self._bind_plain(adapter, None, *copies)).arguments
 
+        # ``refusal`` is set if a field has got the caller's default instead of this version's. That
+        # is an error only if a model's validators could notice the substitution.
         if adapter.refusal and self._takes_models and not adapter.is_unnoticed(trial):
             raise adapter.refusal
         self._convert(bound)
@@ -374,9 +388,10 @@ class Method:
         known.update(name for name, _ in caller.defaults.get(_PARAMETERS, ()))
         added = {}
         for name, field in self.optional_parameters.items():
-            if name not in known and (
-                saved := caller.history.earlier_default(self.function, field)
-            ):
+            if name in known:
+                continue
+            saved = caller.history.earlier_default(self.function, field)
+            if saved:
                 added[name] = saved.load(field.annotation)
         return added
 
@@ -441,6 +456,7 @@ class Method:
         return adapted
 
     def _adapter_for(self, caller: Caller) -> CallAdapter:
+        """Return an adapter that gives another version's records the fields of this version."""
         return CallAdapter(
             self._writer_for(caller),
             caller.defaults,
@@ -451,6 +467,11 @@ class Method:
         )
 
     def _writer_for(self, caller: Caller) -> Writer:
+        """Return a ``Writer``, which compares the caller's record fields with this version's.
+
+        It is more exact if it knows the record type of each field. A detailed signature lists those
+        types. Otherwise they come from ``caller.owners``, if that version has logged them.
+        """
         written = caller.signature
         records = written.arguments if isinstance(written, DetailedSignature) else None
         if caller.owners and not records:
@@ -460,6 +481,7 @@ class Method:
     def _bind_plain(
         self, adapter: Adapter, machine: object, args: Sequence[Any], named: Mapping[str, Any]
     ) -> inspect.BoundArguments:
+        """Assign arguments to parameters and adapt their records, before the type conversion."""
         bound = self._python.bind(machine, *args, **named)
         for name, value in bound.arguments.items():
             if name in self.annotations and type(value) not in SIMPLE:
@@ -504,6 +526,9 @@ class Method:
     def typed(self, returned: Any, level: int) -> Any:
         """Convert a return value to its annotation, such as 0 to 0.0 for ``float``.
 
+        ``level`` is the feature level of the call's log entry. Each level keeps its own conversion,
+        because a replay must give the same bytes.
+
         Raises:
             TypeError: a record would reach the caller as another class.
         """
@@ -528,6 +553,7 @@ class Method:
         return _decode(encode_canonical(returned)) if is_plain else returned
 
     def _typed_at_level_4(self, returned: Any) -> Any:
+        """Like ``typed``, with the conversion of feature level 4, so that old results repeat."""
         try:
             returned = legacy.convert(returned, self._returns)
         except msgspec.ValidationError:
@@ -538,6 +564,7 @@ class Method:
         return _decode(legacy.encode_canonical(returned)) if self._returns_models else returned
 
     def _check_classes(self, returned: Any, conversion: Conversion) -> None:
+        """Raise ``TypeError`` if a record in a result would reach the caller as another class."""
         try:
             arrived = self.result(_decode(encode(returned)), conversion)
         except (ApplyError, *CODEC_ERRORS):

@@ -74,6 +74,8 @@ def must_log(kind: type, field: Field, value: object) -> bool:
 def default_of(field: Field, *, is_constant: bool = False) -> Default:
     """Describe the value that a field has if it was omitted, and ``must_log`` left it so.
 
+    The result is an empty ``Default`` if the value is unknown. This may call the field's factory.
+
     Arguments:
         is_constant: Whether to assume that its factory always returns the same value.
     """
@@ -130,6 +132,7 @@ def may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
     """
 
     def preceding_record(keys: list[str]) -> str:
+        """Return the record that has the nearest earlier key which both versions know."""
         common = [each for each in keys[: keys.index(key)] if each in written and each in own]
         preceding_key = common[-1] if common else next(iter(own))
         record_name, _ = own[preceding_key][0]

@@ -133,6 +133,10 @@ class AttachedCall:
         return current.args, current.kwargs
 
     def _bind_fields(self) -> Arguments:
+        """Convert the arguments, and give the omitted fields of records their logged values.
+
+        If that fails, this version's defaults are accepted if they all resemble the logged ones.
+        """
         try:
             converted = self._convert()
         except (TypeError, ValueError, msgspec.ValidationError) as refusal:
@@ -154,7 +158,11 @@ class AttachedCall:
             raise changed_default(logged.record, logged.key) from error
 
     def _bind_despite(self, refusal: Exception) -> Arguments:
-        """Bind a call that the recorded defaults do not suffice for, or raise their refusal."""
+        """Bind a call whose usual conversion has failed with ``refusal``, or raise that error.
+
+        The first attempt ignores changed defaults for which the attachment has values. The second
+        passes those values as given ones, which is safe only if no hook can read them.
+        """
         if self._caller is not None:
             attached = frozenset((logged.record, logged.key) for logged in self._logged)
             self._caller = msgspec.structs.replace(self._caller, attached=attached)
@@ -192,7 +200,10 @@ class AttachedCall:
         return is_same(self._convert_with(own).values, omitted.values)
 
     def _convert_with(self, changes: Changes) -> _Converted:
-        """Convert the call so that hooks see other values, and then make these exact."""
+        """Convert the call with the values of ``changes`` as given ones, so that hooks see them.
+
+        The conversion may alter a given value, so each is set again afterwards.
+        """
         converted = self._convert(given=[logged for logged, _ in changes])
         self._replace(converted, changes)
         return converted
@@ -226,6 +237,7 @@ class AttachedCall:
         return changes
 
     def _is_current(self, saved: SavedValue, field: Field, value: object) -> bool:
+        """Return whether a logged default equals the ``value`` that this version has computed."""
         own = self._saver.save(field, value)
         if own is None or self._adapt is None:
             return own == saved
@@ -238,6 +250,7 @@ class AttachedCall:
         return own == self._adapted[key]
 
     def _replace(self, converted: _Converted, changes: Changes) -> None:
+        """Set the logged values on the converted records, even on frozen ones."""
         for logged, field in changes:
             value = logged.saved.load(field.annotation, self._adapt)
             force_setattr(converted.records[logged.path], field.name, value)

@@ -73,6 +73,10 @@ class _MapConverter:
         return self._convert_record(data, value)
 
     def _convert_record(self, data: dict[str, Any], value: Any) -> dict[str, Any]:
+        """Return the plain data of the record ``value`` with the caller's fields, in their order.
+
+        Keys that are not fields, such as a union's tag, are kept. ``data`` is modified.
+        """
         kind = type(value)
         own = {field.key: field.name for field in record_fields(kind) or ()}
         for key in own.keys() & data.keys():
@@ -93,6 +97,7 @@ class _Converter(_MapConverter):
     """The conversion of all records."""
 
     def _convert(self, data: Any, value: Any) -> Any:
+        """Also convert root models, deques, and records that are encoded as arrays."""
         kind = type(value)
         if is_root_model(kind):
             return self._convert(data, value.root)
@@ -101,6 +106,10 @@ class _Converter(_MapConverter):
         return super()._convert(data, list(value) if kind is deque else value)
 
     def _convert_array(self, data: list[Any], value: Any) -> list[Any]:
+        """Convert a record that is encoded as an array, by way of a map of its fields.
+
+        An array cannot have gaps, so it ends before the first field without a value or a default.
+        """
         kind = type(value)
         tag = tag_of(kind)
         own = [field.key for field in record_fields(kind) or ()]
@@ -112,6 +121,7 @@ class _Converter(_MapConverter):
         return [parts[key] for key in takewhile(parts.__contains__, [*tag, *wanted])]
 
     def _convert_record(self, data: dict[str, Any], value: Any) -> dict[str, Any]:
+        """Convert a record, after writing the defaults that could be ambiguous into ``data``."""
         kind: type = type(value)
         for field, default in loose_defaults(kind):
             if field.key in data and getattr(value, field.name) == default:

@@ -45,7 +45,7 @@ def parts(value: object) -> list[Any]:
 
 
 def has_option(value: object) -> bool:
-    """Return whether plain data would lose a ``maxlen`` or a factory of a value."""
+    """Return whether a value holds a ``maxlen`` or a dict's factory, which plain data loses."""
     return option_of(value) is not None or any(map(has_option, parts(value)))
 
 
@@ -82,7 +82,8 @@ def _form(value: Any) -> tuple[object, ...]:
     """Return the types and the contents of a value, in a form that ``==`` can compare."""
     kind: Any = type(value)
     if kind in SIMPLE:
-        return kind, value if value == value else None  # NaN
+        is_nan = value != value
+        return kind, None if is_nan else value
     if isinstance(value, SETS):
         return kind, sorted(repr(_form(part)) for part in value)
     if inner := parts(value):
@@ -92,6 +93,7 @@ def _form(value: Any) -> tuple[object, ...]:
         return kind, [*map(_form, inner)], [name in value.model_fields_set for name in plain]
     if hasattr(value, "get_secret_value"):
         return kind, value.get_secret_value()
+    # The default ``repr`` holds an address, which differs between equivalent objects.
     return kind, None if kind.__repr__ is object.__repr__ else repr(value)
 
 
@@ -110,6 +112,8 @@ def deviates(
     candidates: Iterator[object], sample: object, compute: Callable[[], object], subject: Hashable
 ) -> bool:
     """Return whether candidates fail, or all change a part that the results of ``compute`` share.
+
+    A part that also differs between two results of ``compute``, such as a random id, is ignored.
 
     Arguments:
         candidates: Endless results of another way to compute the value.
@@ -133,6 +137,7 @@ def deviates(
 
 
 def _differing_paths(one: object, other: object, path: Path = ()) -> Iterator[Path]:
+    """Yield the position of each difference between two values, as indexes into ``parts``."""
     if type(one) in SIMPLE and type(other) in SIMPLE and one == other:
         return
     first = parts(one)
@@ -159,7 +164,11 @@ class _ClockUse:
         self._was_found = False
 
     def applies_to(self, compute: Callable[[], object]) -> bool:
-        """Return whether a function of the subject uses a clock or chance."""
+        """Return whether a function of the subject uses a clock or chance.
+
+        It counts this use. If an observation is due, it runs ``compute`` under a profiler and
+        remembers the finding. Otherwise it returns whether any earlier observation had one.
+        """
         self._uses += 1
         if self._uses < self._next_observed_use or not may_observe():
             return self._was_found
@@ -177,4 +186,5 @@ class _ClockUse:
 
 @lru_cache(maxsize=1024)
 def _clock_use_of(subject: Hashable) -> _ClockUse:
+    """Return the one ``_ClockUse`` of a field, record type or method, which the cache keeps."""
     return _ClockUse()

@@ -38,7 +38,11 @@ _NOTHING = LoggedItems()
 
 
 def signatures_of(name: str, method: Method) -> list[tuple[str, bytes]]:
-    """Return the items that a method adds to the signatures of a group."""
+    """Return the keys and encoded values that describe a method in the log.
+
+    They are its signature, its further defaults, and the record type that owns each field. Calls
+    that are submitted together share one map of such items. Empty values are left out.
+    """
     items = [
         (name, method.encoded_signature),
         (name + _DEFAULTS, method.encoded_defaults),

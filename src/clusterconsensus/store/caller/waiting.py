@@ -58,14 +58,19 @@ def may_pass(error: ConsensusError) -> bool:
 
 
 class Outage:
-    """The pauses of a background loop that starts over after errors. It warns of the first one."""
+    """The retry policy of a background loop while the store is unavailable or full.
+
+    Only the first error is logged, with ``label`` as the loop's name. A loop that has recovered can
+    reset ``has_warned``, so that the next outage is logged too.
+    """
 
     def __init__(self, logger: logging.Logger, label: str) -> None:
-        self._logger, self._label = logger, label
+        self._logger = logger
+        self._label = label
         self.has_warned = False
 
     async def pause_after(self, error: Exception) -> bool:
-        """Pause if an error may pass, and return whether the loop should start over."""
+        """Sleep and return True after a temporary error; return False after a permanent one."""
         if not (isinstance(error, ConsensusError) and may_pass(error)):
             return False
         if not self.has_warned:

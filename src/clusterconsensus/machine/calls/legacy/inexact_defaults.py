@@ -47,7 +47,7 @@ def is_safe_to_call(factory: object) -> bool:
 
 
 def cannot_be_given(field: Field, value: object) -> bool:
-    """Return whether a factory's result stays omitted, as 1 does, which ``float`` would change."""
+    """Return whether a default would change if a call passed it, as 1 does in a ``float``."""
     with suppress(msgspec.ValidationError):
         plain = _decode(encode_value(value))
         return stays_omitted(value) or not is_same(convert(plain, field.annotation), value)
@@ -74,9 +74,11 @@ def are_same_options(old: Collection[Option], new: Collection[Option], keys: set
     """Compare the options of two versions of a default, in the nested fields that have ``keys``."""
 
     def results(options: Collection[Option]) -> list[bytes]:
+        """Return the encoded results of the dicts' factories."""
         return [each for key, each in options if key in keys and isinstance(each, bytes)]
 
     def lengths(options: Collection[Option]) -> list[int]:
+        """Return the ``maxlen`` of each deque that has one."""
         return [each for key, each in options if key in keys and isinstance(each, int)]
 
     for before, now in zip(results(old), results(new), strict=False):
