@@ -119,7 +119,8 @@ def test_deployment_files_use_only_existing_options(monkeypatch, capsys):
     with pytest.raises(SystemExit):
         build_parser().parse_args(["serve", "--help"])
     options = {name.upper() for name in re.findall(r"--([a-z]+)", capsys.readouterr().out)}
-    text = "".join(file.read_text() for file in DEPLOY.iterdir())
+    files = [file for file in DEPLOY.rglob("*") if file.is_file() and file.suffix != ".pyc"]
+    text = "".join(file.read_text() for file in files)
     named = set(re.findall(r"CLUSTERCONSENSUS_([A-Z]+)", text))
     assert named
     assert named <= options | {"COMPILED"}  # read by the build

@@ -9,9 +9,24 @@ from tests.store.virtual import at_levels
 ID, ENTRY, LEASE = "ab" * 16, "100/1", 7
 RECORD, KEPT, POINTER = (f"jobs-tasks/{part}/{ID}" for part in ("results", "kept", "unfinished/q"))
 UNIQUE = "jobs-tasks/unique/u"
-CALL = {"args": [1], "kwargs": {"a": 2}}
+CALL = {
+    "id": ID,
+    "path": "module.task",
+    "queue_name": "q",
+    "priority": 0,
+    "run_after": None,
+    "args": [1],
+    "kwargs": {"a": 2},
+    "enqueued_at": "2026-01-01T00:00:00Z",
+}
 CLEARED = {"args": [], "kwargs": {}}
-FAILURE = {"status": "failed", "dead_letter": ENTRY, "is_abandoned": True, "retries": 3}
+FAILURE = {
+    "status": "FAILED",
+    "finished_at": "2026-01-01T00:00:01Z",
+    "dead_letter": ENTRY,
+    "is_abandoned": True,
+    "retries": 3,
+}
 
 
 def ticket(id):
@@ -103,7 +118,8 @@ async def test_cleared_task_loses_its_arguments_unless_its_record_has_just_chang
     with Requests(store).with_timeout():
         assert await queue.clear(timeout=TIMEOUT) == 1
     record = await store.entry(RECORD)
-    assert (record.value, record.lease) == (b'{"args":[],"kwargs":{}}  ', LEASE)
+    compact = json.dumps(CALL | CLEARED, separators=(",", ":")).encode()
+    assert (record.value, record.lease) == (compact + b"  ", LEASE)
     await queue.put(ticket(ID))
     before_next_transaction(store, lambda: store.put(RECORD, "newer"))
     assert (await queue.clear(), await queue.size(), await store.get(RECORD)) == (1, 0, b"newer")
