@@ -210,7 +210,8 @@ def _update_events(tool: int | None) -> None:
             budgets[code_id][offset] = math.inf if now < stop._hangs_at else NEAR_CALLS
     for code_id, code in wanted.items():
         monitored = _monitored.get(code_id)
-        if monitored is None or (monitored.calls and now - monitored.since >= BUDGET_SECONDS):
+        needs_new_budget = monitored and monitored.calls and now - monitored.since >= BUDGET_SECONDS
+        if monitored is None or needs_new_budget:
             _monitored[code_id] = _Monitored(code, stop_points(code).safe, now, budgets[code_id])
             # Only a new start enables the instructions that have used their budget.
             _monitoring.set_local_events(tool, code, 0)

@@ -374,7 +374,8 @@ async def read(execution: TaskExecution, id: str) -> tuple[Record | None, int]:
     records = execution.records
     while True:
         record, revision = await execution.inspect(id)
-        if record is None or (record.status == "SUCCESSFUL" and not record.result_ttl):
+        keeps_no_result = record and record.status == "SUCCESSFUL" and not record.result_ttl
+        if record is None or keeps_no_result:
             return None, 0
         if record.status != "RUNNING":
             return record, revision

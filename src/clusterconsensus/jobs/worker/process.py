@@ -117,7 +117,8 @@ def serve(
         OptionError: gevent has patched what the worker needs.
     """
     _check_gevent(jobs, parent)
-    if parent is None and jobs.internals.stops_at_limit and not IS_WINDOWS:
+    must_become_parent = parent is None and jobs.internals.stops_at_limit and not IS_WINDOWS
+    if must_become_parent:
         if jobs.internals.is_blocking:
             jobs.store.close()  # the import may have started it
         start_parent()

@@ -199,6 +199,7 @@ class Guard:
             if not logged.signature:
                 self._check_unsigned(method, change, level, session)
             elif not (logged.defaults or logged.owners) and level >= OMITTED_CONSTANTS_LEVEL:
+                # Release 0.9.0, which logged neither of these items, may have received the call.
                 method.check_unrecorded(logged.signature, args, named)
         except base.BIND_ERRORS as error:
             raise self._mismatch(name, error) from error
