@@ -86,7 +86,7 @@ class Backend(KeyValueStoreBackend):
     # -- keys
 
     def get(self, key: Text) -> bytes | None:
-        """Return the value of a key."""
+        """Return the value of a key. A success that ``deduplication`` must hide reads as None."""
         if _state_write.get():  # Celery looks for an earlier success, which ``set`` does atomically
             return None
         store = self._access.store
@@ -100,7 +100,11 @@ class Backend(KeyValueStoreBackend):
         return result_watch.read_values(self._access.store, [self._store_key(key) for key in keys])
 
     def set(self, key: Text, value: Text) -> None:
-        """Write a key that expires. A task's success is never overwritten."""
+        """Write a key that expires.
+
+        Within ``store_result``, the value is a task's state. It is shortened if it is too large,
+        waits for the end of an outage, and never overwrites a success.
+        """
         store = self._access.store
         store_key = self._store_key(key)
         write = _state_write.get()
