@@ -1,6 +1,7 @@
 """Data that is older than a field keeps its value when the field's default changes."""
 
 import asyncio
+import errno
 from copy import deepcopy
 from operator import methodcaller
 from random import Random
@@ -8,6 +9,7 @@ from random import Random
 import pytest
 
 from clusterconsensus import Member, Participant, ReplayError, Settings
+from clusterconsensus.errors import DiskFullError, StorageError
 from clusterconsensus.runtime.versions.replay import recorder, records
 from clusterconsensus.simulation.world.disk import PowerFailure
 from clusterconsensus.storage.disaster_recovery import recover
@@ -171,6 +173,57 @@ def test_peers_restore_a_field_behind_a_type_variable_in_calls_of_an_older_membe
 
     source = UNRECORDABLE["generic base"]
     Shops("abc", shop(source, 1)).run(scenario)
+
+
+async def restart_without_new_files(shops, version, code=errno.ENOSPC):
+    """Restart the only member on a disk that takes neither its defaults nor a snapshot."""
+
+    def fail(operation, path):
+        if operation == "pwrite" and (DEFAULTS in path or "snap" in path):
+            raise OSError(code, "the write failed")
+
+    shops.processes["a"] = shops.processes["a"].successor(version)
+    shops.disks["a"].before = fail
+    await shops.on("a", Participant.start)
+
+
+@pytest.mark.parametrize(
+    ("code", "error"), [(errno.ENOSPC, DiskFullError), (errno.EIO, StorageError)]
+)
+def test_class_that_adds_a_field_starts_only_if_it_can_record_the_default(code, error):
+    async def scenario(shops):
+        await shops.place("a")
+        for _ in range(2):
+            with pytest.raises(error, match="cannot record the defaults of added fields"):
+                await restart_without_new_files(shops, shop(ORDER, 2), code)
+        await restart_without_new_files(shops, shop(ORDER, 1), code)
+        for number in (2, 3):
+            await shops.restart("a", shop(ORDER, number))
+            await shops.check("a")
+        assert shops.shown[".0.currency"] == "'EUR'"
+
+    Shops("a", shop(ORDER, 1)).run(scenario)
+
+
+def test_class_that_only_changes_a_default_starts_on_a_full_disk():
+    async def scenario(shops):
+        await reach_second_version(shops, ORDER)
+        for number in (3, 4):
+            await restart_without_new_files(shops, shop(ORDER, number))
+            await shops.check("a")
+
+    Shops("a", shop(ORDER, 1)).run(scenario)
+
+
+def test_unchanged_class_starts_on_a_full_disk_without_the_file():
+    async def scenario(shops):
+        await reach_second_version(shops, ORDER)
+        shops.disks["a"].remove(HISTORY)
+        shops.disks["a"].sync_directory("/data")
+        await restart_without_new_files(shops, shop(ORDER, 2))
+        await shops.check("a")
+
+    Shops("a", shop(ORDER, 1)).run(scenario)
 
 
 def test_recovered_directory_keeps_the_values():

@@ -98,6 +98,15 @@ class HistoryFile:
         """Whether the history differs from the file."""
         return self.history.histories != self._saved
 
+    @property
+    def lacks_fields(self) -> bool:
+        """Whether the class has a field or parameter that is not in the file."""
+        return any(
+            key not in self._saved.get(owner, {})
+            for owner, fields in self.history.histories.items()
+            for key in fields
+        )
+
     def write(self) -> None:
         """Replace the file durably, so that a crash leaves the old or the new one. Blocks.
 
