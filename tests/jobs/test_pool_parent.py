@@ -276,6 +276,89 @@ def test_ticks_that_fit_their_period_all_run_and_instant_ones_share_a_process(
     assert len(system.children[2:]) <= most
 
 
+@pytest.mark.parametrize(
+    ("start_seconds", "fields", "is_retired"),
+    [(0, {"can_retire": True}, True), (2, {"can_retire": True}, False), (0, {}, False)],
+    ids=["quick start", "slow start", "older child"],
+)
+@scenario
+def test_spare_process_ends_only_if_that_cannot_cost_a_tick(
+    system, monkeypatch, start_seconds, fields, is_retired
+):
+    monkeypatch.setattr(pool_parent, "SPARE_SECONDS", 5)
+    program = PROGRAM | {"schedules": 2}
+    yield start_seconds
+    system.children[0].report(started=program, max_lateness=8)
+    yield
+    system.children[2].work()
+    yield pool_parent.LONG_TICK_SECONDS + 1
+    first, second = system.children[2:]
+    for child in (first, second):
+        child.report(started=program, **fields)
+    yield 4
+    assert first.messages() == second.messages() == [[]]
+    yield 2
+    assert first.messages() + second.messages() == [pool_parent.RETIRE] * is_retired
+
+
+@scenario
+def test_idle_children_are_not_retired_while_one_is_missing(system):
+    program = PROGRAM | {"schedules": 3}
+    system.children[0].report(started=program)
+    yield
+    for _ in range(2):
+        system.children[-1].work()
+        yield pool_parent.LONG_TICK_SECONDS + 1
+    first, second, third = system.children[2:]
+    for child in (first, second):
+        child.report(started=program, can_retire=True)
+    third.exit(1)
+    yield 1
+    assert first.messages() == second.messages() == [[]]
+
+
+@scenario
+def test_instant_tick_gets_no_further_process_even_if_starts_are_slow(system):
+    yield 2
+    system.children[0].report(started=PROGRAM | {"schedules": 2}, max_lateness=1)
+    yield
+    system.children[2].work()
+    yield
+    system.children[2].report()
+    yield 1
+    assert len(system.children) == 3
+
+
+def run_short_ticks(system, child):
+    """Keep a child busy for a second, with ticks of which none counts as long."""
+    for _ in range(10):
+        child.work()
+        yield
+        system.now += 0.1
+        child.report()
+        yield
+
+
+@scenario
+def test_short_ticks_get_a_further_process_even_after_a_long_idle_time(system):
+    system.children[0].report(started=PROGRAM | {"schedules": 20}, max_lateness=1)
+    yield 10
+    yield from run_short_ticks(system, system.children[2])
+    assert len(system.children) == 4
+
+
+@scenario
+def test_process_soon_counts_as_free_after_a_long_tick(system):
+    system.children[0].report(started=PROGRAM | {"schedules": 20}, max_lateness=1)
+    yield
+    system.children[2].work()
+    yield 10
+    system.children[2].report()
+    yield 1
+    yield from run_short_ticks(system, system.children[3])
+    assert len(system.children) == 4
+
+
 @pytest.mark.parametrize("is_stopping", [False, True])
 @scenario
 def test_retired_child_that_does_not_exit_is_killed_and_is_no_failure(system, is_stopping):

@@ -118,6 +118,12 @@ REFUSED = {
     "retyped": order("dataclass", "tags: <list | None = None¦list = made(list)>"),
     "nested loss": nested("model", "Retry = Retry(a=1, b=<1¦2>)", "<a¦c>: int = 0", "b: int = 0"),
     "hook notices": hooked(FEE, "self.name += str(self.fee)"),
+    "one of two stays equal": order(
+        "dataclass",
+        FEE,
+        "tip: float = made(lambda: setting(<1¦1.0>))",
+        "def __post_init__(self): self.name += str(self.fee)",
+    ),
     "parent reorders": LINE + hooked("lines: list[Line]", "self.lines.reverse()"),
 }
 
