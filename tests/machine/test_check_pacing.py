@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import msgspec
 import pytest
@@ -104,6 +105,24 @@ def test_without_time_only_a_caught_read_times_out(with_member, checks):
         for query in distinct("shelf.large[7]", 3):
             assert await member.read(query, consistency="local", timeout=0.01) == 7
         assert checks.full == 2
+
+    with_member(test)
+
+
+def test_slow_confirmation_counts_towards_the_wait_for_a_check(with_member, checks, monkeypatch):
+    async def test(member):
+        first, second = distinct("shelf.large[{}]", 2)
+        await member.read(first)
+        driver = member._serving()
+        with monkeypatch.context() as patch:
+
+            async def confirm_late(timeout):
+                confirmed_at = driver.clock() + 0.9 * timeout
+                patch.setattr(driver, "clock", lambda: confirmed_at)
+
+            patch.setattr(driver.reads, "read", confirm_late)
+            with closing(member.read(second, timeout=10)) as read, pytest.raises(StopIteration):
+                read.send(None)  # it returns without another wait
 
     with_member(test)
 
