@@ -2,20 +2,24 @@
 
 import asyncio
 import errno
+import pickle
 from copy import deepcopy
 from operator import methodcaller
 from random import Random
 
 import pytest
 
-from clusterconsensus import Member, Participant, ReplayError, Settings
+from clusterconsensus import Machine, Member, Participant, ReplayError, Settings
 from clusterconsensus.errors import DiskFullError, StorageError
+from clusterconsensus.machine.base import use_history
+from clusterconsensus.machine.default_history import DefaultHistory
 from clusterconsensus.runtime.versions.replay import recorder, records
 from clusterconsensus.simulation.world.disk import PowerFailure
 from clusterconsensus.storage.disaster_recovery import recover
 from clusterconsensus.storage.identity import DEFAULTS
 from clusterconsensus.verification.deploys import process
 from tests.machine.declared import treat_as_large
+from tests.machine.helpers import NOW
 from tests.machine.shops import Shops, order, record, shop
 from tests.searches import how_many
 
@@ -448,3 +452,21 @@ def test_random_edits_over_three_versions_change_no_value_and_are_not_refused(ki
     source += order(kind, *random_fields(rng, DECLARATIONS + NESTED * 2, 4))
     print(source)
     Shops(names, shop(source, 1), seed).run(scenario)
+
+
+class Tally(Machine):
+    count: int = 0
+
+    def add(self):
+        self.count += 1
+
+
+@pytest.mark.parametrize("calls", [0, 1])
+def test_pickle_of_a_machine_omits_the_history_that_older_releases_cannot_load(calls):
+    tally = Tally()
+    for _ in range(calls):
+        tally.apply(["add", [], {}], NOW)
+    without_history = pickle.dumps(tally)
+    use_history(tally, DefaultHistory())
+    assert pickle.dumps(tally) == without_history
+    assert pickle.loads(without_history).count == calls
