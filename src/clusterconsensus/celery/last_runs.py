@@ -37,6 +37,10 @@ class StoredRun:
     run: LastRun
 
 
+# Python 3.14 evaluates annotations late, when freezegun may have replaced ``datetime``.
+_decode_run = msgspec.json.Decoder(LastRun).decode
+
+
 class LastRuns:
     """The keys of one namespace. Each request waits for the end of an outage."""
 
@@ -53,7 +57,7 @@ class LastRuns:
         found = call_store(store, lambda: store.entry(key), waits_for_store=True)
         if found is None:
             return None
-        return StoredRun(key, found.mod_revision, msgspec.json.decode(found.value, type=LastRun))
+        return StoredRun(key, found.mod_revision, _decode_run(found.value))
 
     def create(self, key: str, run: LastRun) -> None:
         """Write a key, unless it exists."""
