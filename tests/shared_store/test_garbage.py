@@ -1,6 +1,7 @@
 """Successful calls leave no cyclic garbage in a member, where it causes full collections."""
 
 import contextlib
+import gc
 import json
 import sys
 from collections import Counter
@@ -65,6 +66,8 @@ def work(directory, members):
 @pytest.mark.slow
 def test_repeated_calls_leave_no_cycles_in_the_members(tmp_path):
     with contextlib.ExitStack() as stack:
+        gc.freeze()  # or an earlier test's member would count if it became unreachable meanwhile
+        stack.callback(gc.unfreeze)
         ports = stack.enter_context(contextlib.closing(Ports()))
         members = {name: ports.take() for name in "abc"}
         for name in "bca":
