@@ -262,7 +262,11 @@ class TaskExecution(Execution[_Call]):
         return ""
 
     def started(self, record: Record, worker: str) -> Record:
-        """Keep only the latest worker, and forget the deliveries that no worker could run."""
+        """Return the record to save when a worker begins a try.
+
+        It names only that worker, so that it does not grow. ``misses`` starts again at 0, because
+        this worker can run the task.
+        """
         return replace(record, worker_ids=[worker], misses=0)
 
     def begin(self, run: TaskTry[_Call]) -> tuple[Callable[[], Any], bool]:

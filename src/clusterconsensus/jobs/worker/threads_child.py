@@ -42,11 +42,12 @@ class ThreadsConnection:
         self._socket = connection
         self._lock = threading.Lock()
         self._running_jobs: set[RunningJob] = set()
-        with self._socket.makefile("rb") as file:  # nothing follows before the first report
+        # The buffer loses no bytes, because the parent sends no more before the first report.
+        with self._socket.makefile("rb") as file:
             self.claims = msgspec.json.decode(file.readline(), type=list[JobReport])
             """The claims that the previous process has left."""
         self._ticks = list(self.claims)
-        """The claims of the ticks that a successor would have to repeat."""
+        """The scheduled runs that a successor must repeat. Each report drops all other claims."""
         observe_jobs(self)
 
     def listen(self, on_stop: Callable[[], None]) -> None:

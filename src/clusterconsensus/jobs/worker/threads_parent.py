@@ -89,9 +89,11 @@ class _Child:
         self._ticks: list[Claim] = []
         self._unread = b""
         self._silence = 0.0
+        """The seconds since its last report."""
         self._spinning: set[int] | None = None
-        """The threads that were on a CPU, or waiting for one, at each look during the silence."""
+        """The threads that were runnable at each check since then; None before the first check."""
         self._suspects: list[JobState] = []
+        """The jobs that may have blocked it, once it has been killed for that."""
         self.send(json.dumps(claims).encode() + b"\n")
 
     @property

@@ -1,4 +1,4 @@
-"""Logs in full every default of a call that is not a plain constant.
+"""Writes every default of a call that is not a plain constant to the replicated log.
 
 ``defaults`` has already added the values that a record accepts like given ones. This module saves
 all others in an ``Attachment``. It reads them from the converted arguments, so it need not
@@ -206,7 +206,8 @@ class _Collector:
     def _add(self, record: object, fields: list[Field], path: Path, *, is_in_data: bool) -> None:
         """Save the values of a record's omitted fields in ``found``, or warn if that fails.
 
-        Records with equal values share one item, which lists their paths.
+        ``is_in_data`` says whether the path also leads to the record in the call's plain data.
+        Records that agree in that, their class and their values share one item.
         """
         name = type(record).__name__
         values: dict[str, SavedValue] = {}
