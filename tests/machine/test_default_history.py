@@ -1,4 +1,4 @@
-"""What a member records about its defaults from one start to the next."""
+"""A member's record of its defaults, from one start to the next."""
 
 from dataclasses import field, make_dataclass
 from unittest.mock import Mock

@@ -277,7 +277,8 @@ class Encoder:
             yield from self._add_items(container, kind(rest), start + half)
         elif isinstance(items, dict):
             [part] = items.values()
-            key, keys = dict.fromkeys(items), GenericAlias(dict, (arguments[0], None))
+            key = dict.fromkeys(items)
+            keys = GenericAlias(dict, (arguments[0], None))
             data = self._verified(key, _encode(key), Columns(key), keys, path, offset)
             self.chunks.append(data[1:-1])  # without the header and the None
             yield from self.add(part, arguments[1], (*path, offset + 1))

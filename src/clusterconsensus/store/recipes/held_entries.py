@@ -124,7 +124,7 @@ class HeldEntry:
         If the store refuses the move, the entry keeps its position, and only pauses.
 
         An entry with an ``id_key`` needs a ``new_id_key``. The move renames that key, also within
-        the entry's value, so that whoever cleans up after the old id cannot delete it.
+        the entry's value, so that a client that cleans up after the old id cannot delete it.
         """
         with contextlib.suppress(ConsensusError):
             while await self._move_to_end(new_id_key) is False:
