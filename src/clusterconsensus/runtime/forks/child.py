@@ -113,7 +113,8 @@ class Child:
 
     def close(self) -> None:
         """Kill the child if it still runs, and wait until it is gone. Idempotent."""
-        pid, self._pid = self._pid, None
+        pid = self._pid
+        self._pid = None
         if pid is not None:
             # If the application has reaped the child, its id may belong to another process.
             with suppress(ChildProcessError, ProcessLookupError):

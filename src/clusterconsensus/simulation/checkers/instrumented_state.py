@@ -117,7 +117,8 @@ class InstrumentedState:
         return self._report_result(self._encode_canonical(result))
 
     def _report_result(self, data: bytes) -> bytes:
-        ordinal, self._place = self._place, -1
+        ordinal = self._place
+        self._place = -1
         if ordinal >= 0:
             self._checker.on_result(self._member, ordinal, data)
         return data

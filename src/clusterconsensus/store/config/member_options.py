@@ -34,8 +34,10 @@ class MemberOptions:
 
     def check(self) -> None:
         """Check the member's name, ports and directory."""
-        given, spell = self._given, self._spell
-        name, members = given["name"], given["members"]
+        given = self._given
+        spell = self._spell
+        name = given["name"]
+        members = given["members"]
         if name not in members:
             raise SettingsError(
                 f"member {name!r} is not among {spell('members')}: {', '.join(members)}; "

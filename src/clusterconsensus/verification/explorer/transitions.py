@@ -173,7 +173,8 @@ class Members:
     def _begin(self, place: int, disk: Disk, said: Ballot) -> Step:
         """Start from a disk, as a participant does (W7)."""
         disk = disk.opened()
-        commit, log = disk.commit_hint, disk.log
+        commit = disk.commit_hint
+        log = disk.log
         newest = disk.snapshot
         configuration = (0, Configuration())
         if newest is not None:
@@ -384,10 +385,12 @@ def normalise(replica: Replica) -> None:
         sending.send_at = LIMITS.heartbeat_seconds if sending.next > sending.acked else 0.0
     receiver = replica.receiver
     if receiver.snapshot is None:
-        receiver._source, receiver._ballot = NO_MEMBER, ZERO
+        receiver._source = NO_MEMBER
+        receiver._ballot = ZERO
     # Handovers and leases depend on time, which is not modelled.
     handover = replica.membership.handover
-    handover._ballot, handover._calm_until = ZERO, math.inf
+    handover._ballot = ZERO
+    handover._calm_until = math.inf
     master.reads._lease_off = False
     master.reads.lease_ends = -math.inf
     # Master: drop waiting callers, send windows (never full here), rounds (used only by reads) and
@@ -400,6 +403,7 @@ def normalise(replica: Replica) -> None:
     master._answers = 0
     for progress in master.progress.values():
         progress.round = progress.answer = 0
-        progress.contact_at, progress.near_at = 0.0, -math.inf
+        progress.contact_at = 0.0
+        progress.near_at = -math.inf
         progress.inflight.clear()
         progress.inflight_bytes = 0
