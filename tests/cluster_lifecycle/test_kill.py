@@ -19,6 +19,7 @@ from clusterconsensus.simulation.checkers.linearizability import Verdict
 from clusterconsensus.simulation.checkers.linearizability import check as linearizable
 from clusterconsensus.simulation.checkers.models import MapModel
 from tests.cluster_lifecycle.children import Group
+from tests.cluster_lifecycle.clients import KEYS
 from tests.cluster_lifecycle.kills import SEED, kill_master, kill_one, run
 from tests.cluster_lifecycle.operations import with_a_stale_read
 from tests.patience import PATIENCE, until
@@ -161,15 +162,33 @@ def test_member_process_exits_cleanly_when_stdin_closes(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_linearizability_check_detects_stale_reads(tmp_path: Path) -> None:
-    """The members serve local reads as if they were linearizable (L1)."""
+    """The members serve local reads as if they were linearizable (L1).
+
+    In a healthy cluster, few reads fall into the short time by which a follower lags. So one member
+    misses a write of every key, and restarts without a peer from which it could catch up.
+    """
 
     async def main() -> None:
         group = Group(tmp_path, "abc", SEED, reads_locally=True)
         try:
             await group.form()
+            await group.progress()
+            await group.kill("c")
+            await wait_for_new_puts(group)
+            await group.kill("a", "b")
+            await group.restart("c")
             await until(lambda: stale(linearizable(group.operations(), MapModel())))
         finally:
             await group.close()
+
+    async def wait_for_new_puts(group: Group) -> None:
+        earlier = len(group.operations())
+
+        def written_keys() -> set[str]:
+            calls = [each.call for each in group.operations()[earlier:] if each.outcome == "ok"]
+            return {call[1] for call in calls if call[0] == "put"}
+
+        await until(lambda: written_keys() == set(KEYS))
 
     def stale(verdict: Verdict) -> bool:
         return verdict.decided and not verdict.ok
