@@ -1,8 +1,11 @@
-"""The format of the defaults that are logged in full beside a call.
+"""The format of an *attachment*: the values of a call's omitted fields and parameters.
 
-Inside the receiving member, they are a fourth item of the encoded call, and count towards its size.
-When a group is sent, they move to its signatures. Earlier releases store but ignore them there, so
-they need no feature level.
+A call is ``[method, arguments, named arguments]``. Inside the member that receives it, the
+attachment is a fourth item of the encoded call, and counts towards its size. When the member sends
+a group of calls, their attachments move to the map that is logged with the group (``signatures``).
+Earlier releases store but ignore them there, so they need no feature level.
+
+A *record* is a value with named fields, such as a dataclass.
 """
 
 from __future__ import annotations
@@ -59,7 +62,7 @@ def attach(call: bytes, attachment: Attachment) -> bytes:
 
 
 def detach(data: bytes) -> tuple[bytes, bytes]:
-    """Split a result of ``screen`` into the encoded call and its encoded attachment, or b""."""
+    """Undo ``attach``: return the encoded call, and its encoded attachment or b"" for none."""
     if not data.startswith(_FOUR_ITEMS):
         return data, b""
     name, args, named, attachment = _split(data)
@@ -72,7 +75,11 @@ def call_key(change: object) -> bytes:
 
 
 def parts_of(value: object) -> Iterable[tuple[Step, object]]:
-    """Return the parts of an argument, each with a step that survives edits of its class."""
+    """Return the values directly inside an argument, each with the ``Path`` step that reaches it.
+
+    The step to a field is its key, not its position, so a path stays valid if another version of
+    the class adds or reorders fields. A dict's scalar values are skipped, as they hold no records.
+    """
     fields = record_fields(type(value))
     if fields is not None:
         return [(field.key, value_of(value, field.name)) for field in fields]
@@ -82,7 +89,10 @@ def parts_of(value: object) -> Iterable[tuple[Step, object]]:
 
 
 def value_of(record: object, name: str) -> object:
-    """Return a field of a record, without the warning of a deprecated one."""
+    """Return the value of a record's field, or None if the record lacks it.
+
+    ``__dict__`` comes first, because pydantic warns when ``getattr`` reads a deprecated field.
+    """
     held = getattr(record, "__dict__", {})
     return held[name] if name in held else getattr(record, name, None)
 

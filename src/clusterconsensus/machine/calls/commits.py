@@ -38,11 +38,11 @@ class MethodCall(list[Any]):
         """The typed arguments by parameter name, with defaults; empty if the call was invalid."""
         try:
             method, (args, named) = clean_context().run(resolve, self._machine, self)
-        except Exception:  # the result of the call is this error
+        except Exception:  # the call was invalid, which its result already reports
             return {}
         bound = inspect.signature(method.function).bind(*args, **named)
         bound.apply_defaults()
-        return dict([*bound.arguments.items()][1:])
+        return dict([*bound.arguments.items()][1:])  # without ``self``
 
     def __reduce__(self) -> tuple[Any, ...]:
         return list, ([*self],)  # a copy or a pickle must not include the machine

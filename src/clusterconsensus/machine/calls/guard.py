@@ -4,6 +4,10 @@ The first is only its caller's error. The second may have been acknowledged, so 
 lose data. The member that receives a call therefore validates it (``screen``), and logs a rejection
 in place of an invalid one. From ``CHECKED_LEVEL`` all members do so, and any other call that does
 not fit quarantines the member (``Guard``). Older entries are checked at startup, by weaker signs.
+
+A call *fits* a class if its method exists and accepts the arguments with their original meaning.
+``signatures`` is the encoded map, logged with a call, that describes the receiving member's version
+of the method. An *attachment* holds the values of the defaults that a call's data still omits.
 """
 
 from __future__ import annotations
@@ -43,6 +47,10 @@ MAX_REASON_CHARACTERS = 500
 def screen(state: Machine, codec: Codec, data: bytes, max_bytes: float = math.inf) -> bytes:
     """Return what to submit for an encoded change: the call with its defaults, or its rejection.
 
+    Computed defaults, such as a random id, are logged so that all members use the same values. They
+    are added to the call's data where possible, and are otherwise attached. A rejection is a call
+    of ``REJECTED`` with the reason, which fails in the same way on every member.
+
     Arguments:
         max_bytes: The size above which a call gets no attachment.
     """
@@ -52,16 +60,19 @@ def screen(state: Machine, codec: Codec, data: bytes, max_bytes: float = math.in
     try:
         name, args, named = codec.decode_change(data)
         method = base.method_of(type(state), name)
-        run = clean_context().run
-        if method.takes_factories:  # these see the caller's context, because their value is logged
+        # Members apply calls without the caller's context variables, so validate in the same way.
+        run_clean = clean_context().run
+        if method.takes_factories:
+            # Default factories may see the caller's context variables, as their values are logged.
             data = with_defaults(method, codec, data, method.bind(state, args, named))
         else:
-            bound = run(method.bind, state, args, named)
+            bound = run_clean(method.bind, state, args, named)
             if method.takes_defaults:
-                data = run(with_defaults, method, codec, data, bound)
+                data = run_clean(with_defaults, method, codec, data, bound)
         if method.takes_factories or logged_defaults_of(method).exist:
-            bound = run(method.bind, state, *codec.decode_change(data)[1:])
-            data = run(_with_attachment, method, codec, data, bound, max_bytes)
+            # ``data`` may have gained defaults, so bind its positional and named arguments again.
+            bound = run_clean(method.bind, state, *codec.decode_change(data)[1:])
+            data = run_clean(_with_attachment, method, codec, data, bound, max_bytes)
     except Exception as error:
         try:
             reason = printable(str(error), MAX_REASON_CHARACTERS)
@@ -80,7 +91,8 @@ def _with_attachment(
     defaults = logged_defaults_of(method)
     if not defaults.exist:
         return data
-    _, args, named = codec.decode_change(data)  # again, since validators may have changed it
+    # Decode a fresh copy, because validators may have modified the one that ``bound`` was made of.
+    _, args, named = codec.decode_change(data)
     attachment = defaults.collect(args, named, bound)
     if not (attachment.fields or attachment.parameters):
         return data
@@ -93,7 +105,8 @@ def _with_attachment(
         return data
     if defaults.has_hooks:
         try:
-            # Try the call as the members will bind it.
+            # A hook (a validator or ``__post_init__``) runs again on each member, and may fail with
+            # the attached values. So try the call as the members will bind it.
             AttachedCall(method, None, None, args, named, attachment).bind()
         except Exception:  # in the log, this would stop every member
             defaults.warn_of_all(attachment, "a hook of its record is not deterministic")
@@ -120,8 +133,10 @@ class Description(msgspec.Struct, frozen=True):
     """The declarations of a class that a replay depends on."""
 
     initial: dict[str, bytes]
+    """The encoded initial value of each attribute."""
     methods: dict[str, Signature]
     defaults: dict[str, Defaults] = {}
+    """By method name, the defaults that its signature does not describe."""
 
 
 class Guard:
@@ -146,20 +161,29 @@ class Guard:
                 if method.recorded_defaults
             },
         )
-        self._layouts = {
+        """The declarations of the running class, which are ``previous`` at the next start."""
+        self._digest_keys = {
             name: f"{name}:{layout_of(annotation)}"
             for name, annotation in self._attributes.annotations.items()
         }
+        """For each attribute, its name with a checksum of the structure of its type."""
         self.previous: Description | None = None
-        """The class that last ran on this directory, if known."""
+        """The class that last ran on this data directory, if known. The verifier sets it."""
         self.unvalidated = UnvalidatedCalls(machine)
+        """The old calls of external clients that do not fit, and the methods whose calls do."""
         self._has_replayed_calls = False
+        """Whether ``check_call`` has found a call that fits, so the state depends on the log."""
 
     def apply(self, change: Any, context: Context, signatures: bytes, *, verify: bool) -> Any:
-        """Apply a change like ``Machine.apply``. Without ``verify``, skip it if it does not fit."""
+        """Apply a change like ``Machine.apply``, and return its result.
+
+        From ``CHECKED_LEVEL`` each call was validated before it was logged, so one that does not
+        fit shows that this member has another class. With ``verify``, that raises ``ReplayError``.
+        In all other cases, a change that does not fit fails as an invalid call, and has no effect.
+        """
         try:
             method, bound = base.resolve(self._machine, change, *logged_with(change, signatures))
-        except MemoryError:
+        except MemoryError:  # a local failure, which is no evidence about the call or the class
             raise
         except Exception as error:
             if verify and context.level >= CHECKED_LEVEL and is_call(change):
@@ -174,7 +198,12 @@ class Guard:
     ) -> None:
         """Check a logged call at startup, after the program may have changed. Applies nothing.
 
+        It raises ``ReplayError`` if the call no longer fits. Calls that fit, and old calls that
+        cannot be decided yet, are noted in ``unvalidated``.
+
         Arguments:
+            level: The feature level of the call's log entry.
+            session: The session that submitted the call.
             has_checksum: Whether a recorded checksum will verify the result of the call.
         """
         if not is_call(change):
@@ -184,8 +213,9 @@ class Guard:
         try:
             method, _ = base.resolve(self._machine, change, *logged)
         except Exception as error:
-            # Below this level, a logged call may always have been invalid. Its checksum decides
-            # that, or for an external client's call, ``unvalidated`` does after the last call.
+            # Below ``CHECKED_LEVEL``, the call may have been invalid when it was logged. If it has
+            # a checksum, the replay will show that. Otherwise only an external client's call is in
+            # doubt, and ``unvalidated`` decides after the last call of the log.
             if level < CHECKED_LEVEL and has_checksum:
                 return
             if level >= CHECKED_LEVEL or not self._is_client(session):
@@ -205,7 +235,11 @@ class Guard:
             raise self._mismatch(name, error) from error
 
     def _check_unsigned(self, method: Method, change: Any, level: int, session: int) -> None:
-        """Check a call that was logged without a signature, against the class that ran last."""
+        """Raise ``TypeError`` if a call that was logged without a signature has changed meaning.
+
+        The class that last ran on this directory stands in for the missing signature. If its method
+        is unknown, only a member's call below ``CHECKED_LEVEL`` is checked, for renamed fields.
+        """
         name, args, named = change
         if self.previous is not None and name in self.previous.methods:
             written = self.previous.methods[name]
@@ -216,7 +250,11 @@ class Guard:
             method.check_as(None, {}, args, named)
 
     def check_initial_values(self) -> None:
-        """Check that the attributes which no snapshot holds start from their original values."""
+        """Raise ``ReplayError`` if the saved data relies on an initial value that has changed.
+
+        An attribute that the snapshot lacks starts from its initial value, so another value would
+        change the replayed state. Without a snapshot or a logged call, no data relies on it yet.
+        """
         in_snapshot = base.loaded_by(self._machine).names
         if self.previous is None or not (self._has_replayed_calls or in_snapshot):
             return
@@ -244,12 +282,13 @@ class Guard:
     def digests(self, max_objects: int) -> dict[str, int]:
         """Return a checksum of each attribute that holds at most ``max_objects`` objects.
 
-        The keys are ``name:layout``, since checksums of different layouts cannot be compared.
+        The keys are ``name:layout``, where the layout identifies the structure of the attribute's
+        type. Checksums of different layouts cannot be compared.
         """
         return {
-            self._layouts[name]: crc32(encode_default(value))
+            self._digest_keys[name]: crc32(encode_default(value))
             for name, value in vars(self._machine).items()
-            if name in self._layouts and Columns(value, max_objects).objects <= max_objects
+            if name in self._digest_keys and Columns(value, max_objects).objects <= max_objects
         }
 
 

@@ -3,6 +3,15 @@
 A call is ``[method, arguments, named arguments]``, plain data in any codec. From feature level 4
 the log entry also holds the caller's ``Signature``, so that another version of the class can
 give the call its original meaning, or detect that it cannot.
+
+The *caller's version* is the class of the member that received the call, and ``written`` is the
+signature that it logged. *Plain data* is what a codec decodes: dicts, lists and scalars. To *bind*
+a call is to assign its plain arguments to parameters and convert them to the annotated types.
+
+A *record* is a value with named fields, such as a dataclass; a *model* is a record of pydantic. An
+*adapter* gives the plain data of another version's records the fields of this version, and its
+``check`` raises if that has lost or changed data. *Collections* are deque, Counter, OrderedDict and
+defaultdict, which need a conversion to be encoded.
 """
 
 from __future__ import annotations
@@ -110,7 +119,11 @@ def _check_argument(name: str, sent: object, arrived: object) -> None:
 
 
 def _check_options(sent: object, arrived: object) -> None:
-    """Raise ``TypeError`` if a collection outside a model would lose its ``maxlen`` or factory."""
+    """Raise ``TypeError`` if a collection outside a model would lose its ``maxlen`` or factory.
+
+    ``sent`` is a value that the caller passed, and ``arrived`` is that value after encoding and
+    binding. Nested values are checked too.
+    """
     before = option_of(sent)
     after = option_of(arrived)
     is_lost = type(sent) is type(arrived) and before is not None and before != after
@@ -125,11 +138,15 @@ def _check_options(sent: object, arrived: object) -> None:
 
 
 def _are_equivalent_factories(one: object, other: object) -> bool:
+    """Call two factories of defaultdicts, and return whether their results have one ``repr``."""
     return callable(one) and callable(other) and repr(one()) == repr(other())
 
 
 def check_order(written: Signature, current: Signature, count: int) -> None:
-    """Raise ``TypeError`` if ``count`` positional arguments would reach other parameters."""
+    """Raise ``TypeError`` if ``count`` positional arguments would reach other parameters.
+
+    A parameter may be renamed in place, if neither of its names occurs in the other signature.
+    """
     before = written.positional
     now = current.positional
     for index, name in enumerate(now[:count]):
@@ -142,6 +159,7 @@ def check_order(written: Signature, current: Signature, count: int) -> None:
 
 
 def _needs_plain_data(kind: object) -> bool:
+    """Return whether a type must be converted for a codec: a model, path, IP address or URL."""
     return is_model(kind) or is_text_type(kind)
 
 
@@ -149,6 +167,7 @@ class Method:
     """A method that can be called through the log, with its annotations.
 
     Arguments:
+        retired: The names of removed fields whose data may be dropped from older calls.
         has_collections: Whether the state has any of the ``COLLECTIONS``.
 
     Raises:
@@ -165,44 +184,48 @@ class Method:
         self.function = function
         self._retired = retired
         self.annotations: dict[str, Any] = hints_of(function, function.__qualname__)
-        self._returns: Any = self.annotations.pop("return", Any)
-        self._python = inspect.signature(function)
-        self._has_collections = has_collections
+        """The annotations of the parameters, by name."""
+        self._return_type: Any = self.annotations.pop("return", Any)
+        self._python_signature = inspect.signature(function)
+        self._state_has_collections = has_collections
         self._caller_records: Records = {}
-        parameters = list(self._python.parameters.values())[1:]
+        """The fields that the records in a result must get. Only ``for_caller`` sets any."""
+        parameters = list(self._python_signature.parameters.values())[1:]  # without ``self``
         self._inspect_result()
         self._inspect_arguments()
         self._annotate_variadic(parameters)
         self.optional_parameters = {
             each.name: self._as_field(each) for each in parameters if each.default is not each.empty
         }
-        self._describe(parameters)
+        self._build_signature(parameters)
         self._positional_types = [self.annotations.get(name) for name in self.signature.positional]
-        self._simple_counts = set()
+        """The annotation of each positional parameter, or None if it has none."""
+        self._valid_positional_counts = set()
         """The numbers of positional arguments that make a valid call by themselves."""
         for count in range(len(self._positional_types) + 1):
             with contextlib.suppress(TypeError):
-                self._python.bind(None, *range(count))
-                self._simple_counts.add(count)
+                self._python_signature.bind(None, *range(count))
+                self._valid_positional_counts.add(count)
 
     def _inspect_result(self) -> None:
         """Determine which conversions a result needs."""
-        returned = types_in(self._returns)
+        returned = types_in(self._return_type)
         self._returns_models = any(map(is_model, returned))
         self._returns_records = any(record_fields(kind) is not None for kind in returned)
         self._has_loose_defaults = any(
             loose_defaults(kind) for kind in returned if record_fields(kind)
         )
-        self._returns_plain_data = any(map(_needs_plain_data, returned))
+        """Whether a result can have a field like ``weight: float = 0``, which holds 0 or 0.0."""
+        self._result_needs_plain_data = any(map(_needs_plain_data, returned))
         self._returns_collections = any_collection(returned)
 
     def _inspect_arguments(self) -> None:
         """Determine which conversions and checks the arguments need."""
         taken = types_in(*self.annotations.values())
         fields = [field for kind in taken for field in record_fields(kind) or ()]
-        # The arguments of a generic base class are not among these types.
+        # A type variable hides its actual type, which may be a record with defaults and factories.
         has_unknown_types = TypeVar in map(type, taken)
-        self._taken = taken
+        self._argument_types = taken
         self._takes_models = any(map(is_model, types_in(*taken, with_bounds=True)))
         self.takes_collections = any_collection(taken)
         self.takes_defaults = has_unknown_types or not all(field.is_required for field in fields)
@@ -210,7 +233,7 @@ class Method:
         self.takes_factories = has_unknown_types or any(
             field.factory and not field.full_default for field in fields
         )
-        """Whether the application's code can compute such a field."""
+        """Whether the application's code can compute the default of an omitted field."""
         self.takes_plain_data = self.takes_collections or any(map(_needs_plain_data, taken))
         """Whether the arguments must be converted to plain data before a codec encodes them."""
 
@@ -231,20 +254,22 @@ class Method:
         annotation = self.annotations.get(name, Any)
         return Field(name, name, annotation, default=b"", plain_default=parameter.default)
 
-    def _describe(self, parameters: list[inspect.Parameter]) -> None:
+    def _build_signature(self, parameters: list[inspect.Parameter]) -> None:
         """Build the signature and the recorded defaults, which are logged with the calls."""
         defaults = {each.name: encode_default(each.default) for each in parameters}
         self.signature = Signature(
             [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD],
             {name: data for name, data in defaults.items() if data},
             fields_in(*self.annotations.values()),
-            records_in(self._returns),
+            records_in(self._return_type),
         )
         self.encoded_signature = msgspec.msgpack.encode(self._detailed_signature())
         self.encoded_owners = encode_owners(*self.annotations.values())
+        """The record type that each field in the signature belongs to."""
         self.own_signatures = (self.encoded_signature, msgspec.msgpack.encode(self.signature))
-        """The encodings that this version of the method has in the log."""
-        self._defaults, self.recorded_defaults = defaults_in(*self.annotations.values())
+        """The signatures, detailed and basic, that mark a logged call as one of this version."""
+        # The defaults of all fields in the arguments, and those that the signature lacks.
+        self._field_defaults, self.recorded_defaults = defaults_in(*self.annotations.values())
         for each in parameters:
             if each.default is not each.empty and each.name not in self.signature.defaults:
                 self._record_default(each)
@@ -283,13 +308,13 @@ class Method:
         Raises:
             TypeError, msgspec.ValidationError: the function does not accept them.
         """
-        if named == {} and type(args) is list and len(args) in self._simple_counts:
+        if named == {} and type(args) is list and len(args) in self._valid_positional_counts:
             converted = [machine]  # the common case, several times faster than ``inspect``
             for value, annotation in zip(args, self._positional_types, strict=False):
                 is_ready = annotation is None or annotation is type(value)
                 converted.append(value if is_ready else convert(value, annotation))
             return converted, named
-        bound = self._convert(self._python.bind(machine, *args, **named))
+        bound = self._convert(self._python_signature.bind(machine, *args, **named))
         return bound.args, bound.kwargs
 
     def _convert(self, bound: inspect.BoundArguments) -> inspect.BoundArguments:
@@ -302,16 +327,23 @@ class Method:
 
     def by_name(self, bound: Arguments) -> inspect.BoundArguments:
         """Return converted arguments by parameter name, with the defaults of omitted ones."""
-        arguments = self._python.bind(*bound[0], **bound[1])
+        args, named = bound
+        arguments = self._python_signature.bind(*args, **named)
         arguments.apply_defaults()
         return arguments
 
     def given_values(
         self, args: Sequence[object], named: Collection[str], bound: Arguments
     ) -> dict[int | str, object]:
-        """Return the converted arguments of a call, by the index or name that it has used."""
-        positional = bound[0][1:]
-        by_name = dict(zip(self.signature.positional, positional, strict=False)) | dict(bound[1])
+        """Return the converted value of each argument that a call has passed.
+
+        ``args`` and ``named`` are the call as it was sent, and ``bound`` is the result of binding
+        it. The key is an index for an argument that was sent by position, and otherwise its name,
+        although binding may have made that argument positional.
+        """
+        bound_args, bound_named = bound
+        positional = bound_args[1:]  # without ``self``
+        by_name = dict(zip(self.signature.positional, positional, strict=False)) | dict(bound_named)
         values: dict[int | str, object] = dict(enumerate(positional[: len(args)]))
         values.update((name, by_name[name]) for name in named)
         return values
@@ -332,11 +364,14 @@ class Method:
                 name = names[index - 1] if index <= len(names) else f"argument {index}"
                 _check_argument(name, value, arrived[index])
         for name, value in named.items():
+            # Binding makes a named argument positional where it can.
             other = arrived_named[name] if name in arrived_named else arrived[names.index(name) + 1]
             _check_argument(name, value, other)
         if self.takes_collections:
             by_name = dict(zip(names, arrived[1:], strict=False)) | dict(arrived_named)
-            _check_options([args, [*named.values()]], [arrived[1:], [*map(by_name.get, named)]])
+            all_sent = [args, [*named.values()]]
+            all_arrived = [arrived[1:], [*map(by_name.get, named)]]
+            _check_options(all_sent, all_arrived)
 
     def bind_as(
         self,
@@ -345,7 +380,10 @@ class Method:
         args: Sequence[Any],
         named: Mapping[str, Any],
     ) -> Arguments:
-        """Bind a call that was made for another signature, with its defaults.
+        """Bind a call that another version of the class received, keeping its original meaning.
+
+        Omitted parameters and fields get the defaults of that version. Those that it did not have
+        get the defaults from this member's history, ``caller.history``.
 
         Raises:
             TypeError, msgspec.ValidationError: the call would fail or change its meaning.
@@ -355,20 +393,21 @@ class Method:
         # Pass each omitted parameter whose default has changed, with the caller's default.
         recorded = caller.defaults.get(_PARAMETERS, ())
         own = dict(self.recorded_defaults.get(_PARAMETERS, ()))
-        other = {key: old.data for key, old in recorded if old != own.get(key)}
-        written = msgspec.structs.replace(written, defaults=written.defaults | other)
+        differing = {key: old.data for key, old in recorded if old != own.get(key)}
+        written = msgspec.structs.replace(written, defaults=written.defaults | differing)
         named = {**named, **self.changed_defaults(written, args, named)}
         adapter = self._adapter_for(caller)
         bound = self._bind_plain(adapter, machine, args, named)
         adapter.check()
 
-        def trial() -> object:
+        def bind_copies() -> object:
+            """Bind the call again, so that the adapter can test how validators react."""
             copies = deepcopy((args, named))  # validators may change their input
             return self._convert(self._bind_plain(adapter, None, *copies)).arguments
 
         # ``refusal`` is set if a field has got the caller's default instead of this version's. That
         # is an error only if a model's validators could notice the substitution.
-        if adapter.refusal and self._takes_models and not adapter.is_unnoticed(trial):
+        if adapter.refusal and self._takes_models and not adapter.is_unnoticed(bind_copies):
             raise adapter.refusal
         self._convert(bound)
         if self._takes_models:
@@ -379,7 +418,11 @@ class Method:
         return bound.args, bound.kwargs
 
     def _added_parameters(self, caller: Caller, given: Collection[str]) -> dict[str, object]:
-        """Return the earlier defaults of the parameters that a caller's version did not have."""
+        """Return values for the optional parameters that were added after the caller's version.
+
+        This member may already have applied the call with such a parameter's earlier default, and a
+        replay must use the same value. Parameters whose default is unchanged are left out.
+        """
         if caller.history is None:
             return {}
         written = caller.signature
@@ -396,11 +439,11 @@ class Method:
         return added
 
     def _renamed_parameters(self, written: Signature) -> dict[str, str]:
-        """Return the new name of each positional parameter that has got one."""
+        """Return a map from old to new names of the positional parameters renamed in place."""
         return {
             old: new
             for old, new in zip(written.positional, self.signature.positional, strict=False)
-            if old not in self._python.parameters and new not in written.positional
+            if old not in self._python_signature.parameters and new not in written.positional
         }
 
     def check_as(
@@ -410,7 +453,11 @@ class Method:
         args: Sequence[Any],
         named: Mapping[str, Any],
     ) -> None:
-        """Check a call for another signature (None if unknown) that gets this version's defaults.
+        """Check that a call which was logged without a signature keeps its meaning.
+
+        Such a call is applied with this version's defaults, so it must not rely on a changed one.
+        ``written`` and ``defaults`` describe the version that ran before. If that is unknown,
+        ``written`` is None, and only a field that appears to be renamed is detected.
 
         Raises:
             TypeError: the call would change its meaning.
@@ -418,7 +465,8 @@ class Method:
         if written is None:
             unknown = Adapter(Writer(None, self.signature.fields, self._retired))
             self._bind_plain(unknown, None, args, named)
-            # An unchanged class also drops fields: those of a subclass, or extra keys of a dict.
+            # A dropped field alone proves no change, because an unchanged class also drops the
+            # fields of a subclass and the extra keys of a dict.
             if unknown.may_have_renamed_field:
                 unknown.check()
             return
@@ -434,11 +482,18 @@ class Method:
     def check_unrecorded(
         self, signature: bytes, args: Sequence[Any], named: Mapping[str, Any]
     ) -> None:
-        """Raise ``TypeError`` if a call relies on a changed default that 0.9.0 did not record."""
+        """Raise ``TypeError`` if a call relies on a changed default that 0.9.0 did not record.
+
+        That release left empty defaults, such as ``[]``, out of both the call and its signature. If
+        such a field now has another default, its old one is marked as unknown. A trial binding then
+        raises if the call omits the field.
+        """
         if signature == self.encoded_signature:
             return
         written = decode_signature(signature)
-        lost = lost_defaults(written.fields, written.arguments, self._taken, self._defaults)
+        lost = lost_defaults(
+            written.fields, written.arguments, self._argument_types, self._field_defaults
+        )
         if lost:
             self.bind_as(Caller(written, lost), None, args, named)
 
@@ -460,7 +515,7 @@ class Method:
         return CallAdapter(
             self._writer_for(caller),
             caller.defaults,
-            self._defaults,
+            self._field_defaults,
             *self.annotations.values(),
             attached=caller.attached,
             history=caller.history,
@@ -482,14 +537,18 @@ class Method:
         self, adapter: Adapter, machine: object, args: Sequence[Any], named: Mapping[str, Any]
     ) -> inspect.BoundArguments:
         """Assign arguments to parameters and adapt their records, before the type conversion."""
-        bound = self._python.bind(machine, *args, **named)
+        bound = self._python_signature.bind(machine, *args, **named)
         for name, value in bound.arguments.items():
             if name in self.annotations and type(value) not in SIMPLE:
                 bound.arguments[name] = adapter.adapt(value, self.annotations[name])
         return bound
 
     def adapted(self, adapter: Adapter, args: Sequence[Any], named: Mapping[str, Any]) -> list[Any]:
-        """Adapt plain arguments. Named ones stay named, for another version of the method."""
+        """Return ``[arguments, named arguments]`` after ``adapter`` has rewritten their records.
+
+        The result is logged. Named arguments stay named, because another version of the method may
+        have its parameters in another order.
+        """
         bound = self._bind_plain(adapter, None, args, named)
         by_name = bound.arguments | bound.kwargs
         return [list(bound.args[1 : len(args) + 1]), {name: by_name[name] for name in named}]
@@ -498,7 +557,7 @@ class Method:
         self, written: Signature, args: Sequence[Any], named: Mapping[str, Any]
     ) -> dict[str, Any]:
         """Return the earlier defaults that a call relies on and that this version has changed."""
-        parameters = self._python.parameters
+        parameters = self._python_signature.parameters
         given = {*self.signature.positional[: len(args)], *named}
         renamed = self._renamed_parameters(written)
         changed = {}
@@ -510,8 +569,12 @@ class Method:
         return changed
 
     def _earlier_default(self, name: str, plain: Any) -> Any:
-        """Give the default of a parameter like ``id=uuid4()`` its type, as its caller did."""
-        current = self._python.parameters[name].default
+        """Return the value to pass for ``plain``, the decoded earlier default of a parameter.
+
+        A UUID, date or similar value is decoded as text. If the parameter has no annotation, as in
+        ``id=uuid4()``, binding cannot restore the type, so that of the current default is used.
+        """
+        current = self._python_signature.parameters[name].default
         if name not in self.annotations and isinstance(current, TEXTS):
             with contextlib.suppress(msgspec.ValidationError):
                 return convert(plain, type(current))
@@ -529,6 +592,9 @@ class Method:
         ``level`` is the feature level of the call's log entry. Each level keeps its own conversion,
         because a replay must give the same bytes.
 
+        The result is plain data if the codec could not encode the value faithfully, or if its
+        records must be adjusted so that all versions of the class give the same bytes.
+
         Raises:
             TypeError: a record would reach the caller as another class.
         """
@@ -538,24 +604,28 @@ class Method:
         conversion = convert if allows_collections else legacy.convert_at_level_7
         if self._returns_records:
             self._check_classes(returned, conversion)
-        if self._has_collections and allows_collections and type(returned) not in SIMPLE:
-            with contextlib.suppress(*CODEC_ERRORS):  # which the codec reports
-                if any_collection(kinds_in(returned)):  # msgspec would fail, or lose their order
+        if self._state_has_collections and allows_collections and type(returned) not in SIMPLE:
+            with contextlib.suppress(*CODEC_ERRORS):  # the codec reports these errors later
+                # The method may return a collection of the state, whatever its annotation says.
+                # msgspec would fail to encode that, or lose its order.
+                if any_collection(kinds_in(returned)):
                     returned = _decode(encode_canonical(returned))
         try:
-            returned = conversion(returned, self._returns)
+            returned = conversion(returned, self._return_type)
         except msgspec.ValidationError:
-            return returned  # ``result`` reports it to the caller
+            return returned  # ``Method.result`` reports the mismatch to the caller
         if self._caller_records or self._has_loose_defaults:
-            with contextlib.suppress(*CODEC_ERRORS):  # which the codec reports
+            with contextlib.suppress(*CODEC_ERRORS):  # the codec reports these errors later
                 return with_fields(returned, self._caller_records)
-        is_plain = self._returns_plain_data or (self._returns_collections and allows_collections)
+        is_plain = self._result_needs_plain_data or (
+            self._returns_collections and allows_collections
+        )
         return _decode(encode_canonical(returned)) if is_plain else returned
 
     def _typed_at_level_4(self, returned: Any) -> Any:
-        """Like ``typed``, with the conversion of feature level 4, so that old results repeat."""
+        """Convert a return value as feature level 4 did, so that old entries keep their results."""
         try:
-            returned = legacy.convert(returned, self._returns)
+            returned = legacy.convert(returned, self._return_type)
         except msgspec.ValidationError:
             return returned
         if self._caller_records:
@@ -583,17 +653,18 @@ class Method:
     def result(self, found: Any, conversion: Conversion = convert) -> Any:
         """Convert a result from plain data to its annotated type.
 
-        Fields of other versions are dropped. The call has been applied, and no state depends on
-        them.
+        The result may come from another version of the class. If the conversion fails, it is tried
+        again without the fields that this version lacks. Dropping them is safe, because the call
+        has been applied and no state depends on its result.
 
         Raises:
             ApplyError: the result does not match the annotation.
         """
         try:
             with contextlib.suppress(msgspec.ValidationError):
-                return conversion(found, self._returns)
-            adapter = Adapter(Writer(None, {}), self._returns)
-            return conversion(adapter.adapt(found, self._returns), self._returns)
+                return conversion(found, self._return_type)
+            adapter = Adapter(Writer(None, {}), self._return_type)
+            return conversion(adapter.adapt(found, self._return_type), self._return_type)
         except msgspec.ValidationError as error:
             raise ApplyError(
                 "TypeError",

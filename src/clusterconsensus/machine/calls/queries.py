@@ -19,8 +19,8 @@ def query(method: FunctionT) -> FunctionT:
     """Mark a method of a ``Machine`` that only reads, so that ``Client.read`` can call it.
 
     A query runs on one member and is not logged, so it need not be deterministic. It must not use
-    ``context`` or change the state. As for a member's read, an assignment is always refused, but a
-    change of a nested object only when a check finds it.
+    ``context`` or change the state. As in a member's own reads, an assignment to an attribute is
+    always refused. A change of a nested object is refused only when a check finds it.
 
     Raises:
         TypeError: this is not a plain method, or a parameter is named like an option of ``read``.
@@ -46,15 +46,19 @@ def check_query(function: Callable[..., Any]) -> None:
 
 
 def bind_query(machine: Machine, question: Any) -> Callable[[Machine], Any]:
-    """Return the function to read for ``[method, arguments, named arguments]``.
+    """Return a function that runs a client's request, ``[method, arguments, named arguments]``.
 
-    The function wraps the method, so ``Ownership`` keeps the checks of each query apart.
+    A member reads by calling a function with its machine. This function ignores that argument,
+    because ``args`` already starts with the machine. It uses ``functools.wraps``, because
+    ``Ownership``, which checks that reads change nothing, would otherwise take all queries for the
+    same lambda.
 
     Raises:
         InvalidChangeError: the call is invalid, or the method is not a query.
     """
     try:
-        name, plain_args, plain_named = question  # a client must not send an attachment
+        # ``resolve`` would accept logged defaults as a fourth item, which a client must not send.
+        name, plain_args, plain_named = question
         method, (args, named) = resolve(machine, [name, plain_args, plain_named])
     except BIND_ERRORS as error:
         raise InvalidChangeError(f"invalid query of {type(machine).__name__}: {error}") from None

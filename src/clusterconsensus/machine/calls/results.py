@@ -2,6 +2,9 @@
 
 Members compare the bytes of their results, and so does a replay (R9). Without this conversion,
 adding a field to a record that a method returns would look like a divergence.
+
+A *record* is a value with named fields, such as a dataclass. *Plain data* is what a codec decodes:
+dicts, lists and scalars. A *tag* is the extra key that identifies a Struct in a union.
 """
 
 from __future__ import annotations
@@ -24,8 +27,9 @@ _decode = msgspec.msgpack.Decoder().decode
 
 
 def with_fields(result: Any, records: Records) -> Any:
-    """Return a result as plain data. Its records lose the fields that ``records`` does not list,
-    and get the defaults of the fields that they lack.
+    """Return a result as plain data, in which each record has the fields listed in ``records``.
+
+    Other fields are dropped. A listed field that this version lacks gets its listed default.
     """
     return _Converter(records, encode_canonical).convert_result(result)
 
@@ -37,9 +41,10 @@ def with_level_4_fields(result: Any, records: Records) -> Any:
 
 @lru_cache(maxsize=1024)
 def loose_defaults(kind: type) -> list[tuple[Field, int]]:
-    """Return the fields like ``weight: float = 0`` of a record type, each with its default.
+    """Return the fields whose int default is not of the annotated type, each with that default.
 
-    Such a field holds 0 if it was omitted, and 0.0 if it was sent. Results always have the former.
+    A field like ``weight: float = 0`` holds 0 if it was omitted, and 0.0 if it was decoded. These
+    have different bytes, so ``with_fields`` always writes the int.
     """
     found = []
     for field in record_fields(kind) or ():
@@ -51,19 +56,30 @@ def loose_defaults(kind: type) -> list[tuple[Field, int]]:
 
 
 class _MapConverter:
-    """The conversion of the records that are encoded as maps of their fields."""
+    """The conversion of the records that are encoded as maps of their fields.
 
-    def __init__(self, records: Records, encode: Callable[[Any], bytes]) -> None:
-        self._records = records
+    Feature level 4 converts only these records. Later levels use the subclass ``_Converter``.
+
+    Arguments:
+        caller_records: For each record type by name, the keys of its fields in the caller's
+            version, with their encoded defaults. A field without a default has b"".
+        encode: The canonical encoder of the feature level.
+    """
+
+    def __init__(self, caller_records: Records, encode: Callable[[Any], bytes]) -> None:
+        self._caller_records = caller_records
         self._encode = encode
 
     def convert_result(self, result: Any) -> Any:
         return self._convert(_decode(self._encode(result)), result)
 
     def _convert(self, data: Any, value: Any) -> Any:
-        """Convert the records in ``data``, which is the plain form of ``value``."""
+        """Convert the records in ``data``, which is the plain form of ``value``.
+
+        Both are walked together, because only ``value`` shows which dicts in ``data`` are records.
+        """
         if isinstance(value, set | frozenset):
-            value = sorted(value, key=self._encode)
+            value = sorted(value, key=self._encode)  # the order that the items have in ``data``
         if isinstance(data, list) and isinstance(value, list | tuple) and len(data) == len(value):
             return list(map(self._convert, data, value))
         if not isinstance(data, dict):
@@ -78,19 +94,20 @@ class _MapConverter:
         Keys that are not fields, such as a union's tag, are kept. ``data`` is modified.
         """
         kind = type(value)
-        own = {field.key: field.name for field in record_fields(kind) or ()}
-        for key in own.keys() & data.keys():
-            data[key] = self._convert(data[key], getattr(value, own[key], None))
-        wanted = self._records.get(kind.__name__)
-        if wanted is None or list(wanted) == list(own):
+        own_names = {field.key: field.name for field in record_fields(kind) or ()}
+        for key in own_names.keys() & data.keys():
+            data[key] = self._convert(data[key], getattr(value, own_names[key], None))
+        caller_fields = self._caller_records.get(kind.__name__)
+        if caller_fields is None or list(caller_fields) == list(own_names):
             return data
         converted = {tag: data[tag] for tag in tag_of(kind) if tag in data}
-        for key, default in wanted.items():
+        for key, default in caller_fields.items():
             if key in data:
                 converted[key] = data[key]
-            elif default and key not in own and not omits_defaults(kind):
+            elif default and key not in own_names and not omits_defaults(kind):
+                # Only the caller's version has this field, and it would have encoded the default.
                 converted[key] = _decode(default)
-        return converted | {key: part for key, part in data.items() if key not in own}
+        return converted | {key: part for key, part in data.items() if key not in own_names}
 
 
 class _Converter(_MapConverter):
@@ -112,24 +129,29 @@ class _Converter(_MapConverter):
         """
         kind = type(value)
         tag = tag_of(kind)
-        own = [field.key for field in record_fields(kind) or ()]
-        parts = self._convert_record(dict(zip([*tag, *own], data, strict=False)), value)
-        wanted = self._records.get(kind.__name__)
-        if wanted is None:
+        own_keys = [field.key for field in record_fields(kind) or ()]
+        parts = self._convert_record(dict(zip([*tag, *own_keys], data, strict=False)), value)
+        caller_fields = self._caller_records.get(kind.__name__)
+        if caller_fields is None:
             return list(parts.values())
-        parts = {key: _decode(default) for key, default in wanted.items() if default} | parts
-        return [parts[key] for key in takewhile(parts.__contains__, [*tag, *wanted])]
+        defaults = {key: _decode(default) for key, default in caller_fields.items() if default}
+        parts = defaults | parts
+        return [parts[key] for key in takewhile(parts.__contains__, [*tag, *caller_fields])]
 
     def _convert_record(self, data: dict[str, Any], value: Any) -> dict[str, Any]:
-        """Convert a record, after writing the defaults that could be ambiguous into ``data``."""
+        """Convert a record, after writing two kinds of default into ``data``.
+
+        A field like ``weight: float = 0`` may hold 0 or 0.0, and is always written as 0. A Struct
+        with ``omit_defaults`` leaves out the fields that hold their default. Such a field is
+        written if the caller's version has another default, which the caller would fill in.
+        """
         kind: type = type(value)
         for field, default in loose_defaults(kind):
             if field.key in data and getattr(value, field.name) == default:
                 data[field.key] = default
         if omits_defaults(kind):
-            # The caller would fill an omitted field with its own default.
-            wanted = self._records.get(kind.__name__, {})
+            caller_fields = self._caller_records.get(kind.__name__, {})
             for field in record_fields(kind) or ():
-                if field.default and wanted.get(field.key, field.default) != field.default:
+                if field.default and caller_fields.get(field.key, field.default) != field.default:
                     data.setdefault(field.key, _decode(field.default))
         return super()._convert_record(data, value)

@@ -1,4 +1,13 @@
-"""Compares the values that a method receives, and finds functions whose results vary."""
+"""Compares the values that a method receives, and finds functions whose results vary.
+
+A member adds computed defaults to a call before it logs the call. These functions check that the
+method still receives the same arguments, and that every member would compute the same ones.
+
+A *record* is a value with named fields, such as a dataclass; a *model* is a record of pydantic.
+*Plain data* is what a codec decodes: dicts, lists and scalars. An *option* is a deque's ``maxlen``
+or a defaultdict's factory. To *observe* a function is to run it under a profiler, which finds its
+calls of clocks and random numbers.
+"""
 
 from __future__ import annotations
 
@@ -50,14 +59,17 @@ def has_option(value: object) -> bool:
 
 
 def stays_omitted(value: object) -> bool:
-    """Return whether a default holds a collection that must not be added to a call's data."""
-    # 0.7.0 accepts a collection only as an omitted field.
+    """Return whether a default holds a collection that must not be added to a call's data.
+
+    Encoding would lose a collection's option. An empty deque, Counter, OrderedDict or defaultdict
+    also stays out, because members of release 0.7.0 accept these types only as omitted fields.
+    """
     return has_option(value) or (type(value) in COLLECTIONS and not value)
 
 
 def is_same(one: object, other: object) -> bool:
-    """Return whether a method could not tell two values apart."""
-    return one is other or _form(one) == _form(other)
+    """Return whether two values have the same types and contents, so 1 differs from 1.0."""
+    return one is other or _comparable_form(one) == _comparable_form(other)
 
 
 def is_close(one: object, other: object) -> bool:
@@ -72,26 +84,31 @@ def is_close(one: object, other: object) -> bool:
 
 def encode_value(value: object) -> bytes:
     """Encode any value that a record holds, or raise ``TypeError`` or ``ValueError``."""
-    if not isinstance(value, Iterator):  # which may never end
-        with suppress(ImportError):  # only pydantic could encode it
+    if not isinstance(value, Iterator):  # encoding an endless iterator would never return
+        with suppress(ImportError):  # the value needs pydantic, which is not installed
             return encode_field(value)
     raise TypeError(f"a {type(value).__name__} cannot be encoded")
 
 
-def _form(value: Any) -> tuple[object, ...]:
+def _comparable_form(value: Any) -> tuple[object, ...]:
     """Return the types and the contents of a value, in a form that ``==`` can compare."""
     kind: Any = type(value)
     if kind in SIMPLE:
         is_nan = value != value
         return kind, None if is_nan else value
     if isinstance(value, SETS):
-        return kind, sorted(repr(_form(part)) for part in value)
+        return kind, sorted(repr(_comparable_form(part)) for part in value)
     if inner := parts(value):
-        # A partial update relies on the plain defaults of a model staying unset.
+        # A method can see which fields of a model were given, and a partial update relies on that.
+        # Fields with a factory are exempt, because their values may be added to the call.
         fields = kind.model_fields if is_model(kind) else {}
-        plain = [name for name, each in fields.items() if each.default_factory is None]
-        return kind, [*map(_form, inner)], [name in value.model_fields_set for name in plain]
-    if hasattr(value, "get_secret_value"):
+        without_factory = [name for name, each in fields.items() if each.default_factory is None]
+        return (
+            kind,
+            [*map(_comparable_form, inner)],
+            [name in value.model_fields_set for name in without_factory],
+        )
+    if hasattr(value, "get_secret_value"):  # the ``repr`` of a pydantic secret hides its value
         return kind, value.get_secret_value()
     # The default ``repr`` holds an address, which differs between equivalent objects.
     return kind, None if kind.__repr__ is object.__repr__ else repr(value)
@@ -100,40 +117,48 @@ def _form(value: Any) -> tuple[object, ...]:
 def varies(compute: Callable[[], object], subject: Hashable) -> bool:
     """Return whether a function can have another result on another member, or at a replay.
 
+    It can if it uses a clock or random numbers, or if two of its results differ. This runs
+    ``compute`` up to three times, and returns False if that raises.
+
     Arguments:
         subject: The field, record type or method whose code the function runs.
     """
     with suppress(Exception):  # a factory may need arguments
-        return _clock_use_of(subject).applies_to(compute) or not is_same(compute(), compute())
+        return _clock_use_of(subject).detect_in(compute) or not is_same(compute(), compute())
     return False
 
 
 def deviates(
     candidates: Iterator[object], sample: object, compute: Callable[[], object], subject: Hashable
 ) -> bool:
-    """Return whether candidates fail, or all change a part that the results of ``compute`` share.
+    """Return whether another way to compute a value gives other results than ``compute`` does.
 
-    A part that also differs between two results of ``compute``, such as a random id, is ignored.
+    For example, ``compute`` converts a call's arguments as they were sent, and the candidates are
+    those arguments with their defaults filled in. One comparison is not enough, because a value may
+    hold a random id or the time. A part therefore counts only if it differs from ``sample`` in
+    every candidate that is tried, and in no further result of ``compute``.
+
+    An exception counts as a deviation, unless it is a ``RecursionError``.
 
     Arguments:
         candidates: Endless results of another way to compute the value.
-        sample: A result of ``compute`` that precedes the candidates, so that the tick of a clock
-            also shows in later results.
-        subject: As for ``varies``.
+        sample: A result of ``compute``. It must be older than the candidates, so that a clock tick
+            which changes a candidate also changes the further results of ``compute``.
+        subject: The field, record type or method whose code ``compute`` runs.
     """
     try:
-        paths = set(_differing_paths(sample, next(candidates)))
+        suspect_paths = set(_differing_paths(sample, next(candidates)))
         for count in range(MAX_SAMPLES):
-            if paths:
-                paths.difference_update(_differing_paths(sample, compute()))
-            if not paths:
+            if suspect_paths:
+                suspect_paths.difference_update(_differing_paths(sample, compute()))
+            if not suspect_paths:
                 return False
             if count == 0 and not varies(compute, subject):
                 return True  # further samples would show the same
-            paths.intersection_update(_differing_paths(sample, next(candidates)))
+            suspect_paths.intersection_update(_differing_paths(sample, next(candidates)))
     except Exception as error:  # validators may raise anything
         return not isinstance(error, RecursionError)  # records in a cycle cannot be compared
-    return bool(paths)
+    return bool(suspect_paths)
 
 
 def _differing_paths(one: object, other: object, path: Path = ()) -> Iterator[Path]:
@@ -153,18 +178,23 @@ def _differing_paths(one: object, other: object, path: Path = ()) -> Iterator[Pa
 
 
 class _ClockUse:
-    """The use of a clock or chance by one subject. Equal results do not rule out a date.
+    """A record of whether the code of one field, type or method uses a clock or random numbers.
 
-    Observations are finite, so they become ever rarer. In between, any earlier finding applies.
+    Comparing two results is not enough: ``date.today`` returns equal ones, but another at a replay.
+    So the code is observed. A process has a limited number of observations (``may_observe``), so
+    the intervals between them grow.
     """
 
     def __init__(self) -> None:
         self._uses = 0
+        """The number of calls of ``detect_in`` so far."""
         self._next_observed_use = 0.0
+        """The value of ``_uses`` from which the next observation is due."""
         self._was_found = False
+        """Whether any observation has found a clock or random numbers. It is never reset."""
 
-    def applies_to(self, compute: Callable[[], object]) -> bool:
-        """Return whether a function of the subject uses a clock or chance.
+    def detect_in(self, compute: Callable[[], object]) -> bool:
+        """Return whether ``compute`` uses a clock or random numbers.
 
         It counts this use. If an observation is due, it runs ``compute`` under a profiler and
         remembers the finding. Otherwise it returns whether any earlier observation had one.
@@ -174,8 +204,9 @@ class _ClockUse:
             return self._was_found
         self._next_observed_use = self._uses * OBSERVATION_GROWTH
         detector = CallDetector()
+        # ``compute`` may be a C function, which the profiler sees only if Python code calls it.
         if sys.getprofile() is None:
-            detector.run(lambda: compute())  # it sees a C function only if Python code calls that
+            detector.run(lambda: compute())
         else:
             with ThreadPoolExecutor(1) as pool:  # this thread's profiler must keep running
                 pool.submit(lambda: detector.run(lambda: compute())).result()

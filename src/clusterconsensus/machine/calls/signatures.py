@@ -1,4 +1,10 @@
-"""The signatures of a group of calls: a map that describes the version which received them."""
+"""The map that is logged once with each *group*, the calls that a member submits together.
+
+The encoded map is called the group's *signatures*. It describes each called method as the receiving
+member's version of the class declares it, so that another version can give the calls their original
+meaning. It also holds their *attachments*: the values of the defaults that are logged for
+individual calls.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +32,7 @@ _decode_attachments = msgspec.msgpack.Decoder(dict[bytes, list[bytes]]).decode
 
 
 class LoggedItems(NamedTuple):
-    """The encoded items that were logged with a call. Each may be missing."""
+    """The encoded items that were logged with a call. A missing item is empty."""
 
     signature: bytes = b""
     defaults: bytes = b""
@@ -52,12 +58,15 @@ def signatures_of(name: str, method: Method) -> list[tuple[str, bytes]]:
 
 
 def with_attachments(signatures: bytes, attachments: Mapping[bytes, bytes]) -> bytes:
-    """Add encoded attachments, given by ``call_key``, to the signatures of a group."""
-    keys: dict[bytes, list[bytes]] = {}
+    """Add encoded attachments, given by ``call_key``, to the signatures of a group.
+
+    The map is stored inverted, so that an attachment which several calls share is logged once.
+    """
+    call_keys: dict[bytes, list[bytes]] = {}
     for key, attachment in attachments.items():
-        keys.setdefault(attachment, []).append(key)
+        call_keys.setdefault(attachment, []).append(key)
     items = _decode_items(signatures) if signatures else {}
-    return msgspec.msgpack.encode(items | {_ATTACHMENTS: msgspec.msgpack.encode(keys)})
+    return msgspec.msgpack.encode(items | {_ATTACHMENTS: msgspec.msgpack.encode(call_keys)})
 
 
 def logged_with(change: object, signatures: bytes) -> LoggedItems:
