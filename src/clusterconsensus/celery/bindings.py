@@ -30,6 +30,7 @@ class Binding(msgspec.Struct, frozen=True):
     @property
     def receives_commands(self) -> bool:
         """Whether this is the binding through which a worker gets control commands."""
+        # Commands use a fanout exchange, whereas their replies use a direct one.
         return self.exchange.endswith(CONTROL_SUFFIX) and self.pattern == ANY_ROUTING_KEY
 
     @property
@@ -42,7 +43,7 @@ class Binding(msgspec.Struct, frozen=True):
             escaped = escaped[1:-1]
             for expression, wildcard in _WILDCARDS.items():
                 escaped = escaped.replace(expression, wildcard)
-        return re.sub(r"\\(.)", r"\1", escaped, flags=re.DOTALL)
+        return re.sub(r"\\(.)", r"\1", escaped, flags=re.DOTALL)  # reverses ``re.escape``
 
     def key(self, access: StoreAccess) -> str:
         """Return the key under which the binding is stored."""

@@ -47,6 +47,7 @@ async def listen(
 
 
 def _matching_messages(batch: bytes, binding: Binding) -> Iterator[Payload]:
+    """Decode a stored batch, and yield the messages whose routing keys match a binding."""
     with contextlib.suppress(ValueError, msgspec.DecodeError):  # an expired key has no value
         for routing_key, value in msgspec.msgpack.decode(batch, type=Batch):
             if binding.matches(routing_key):

@@ -1,4 +1,10 @@
-"""Kombu's channel. Only this module and ``transport`` use Kombu's underscored hooks."""
+"""Kombu's channel. Only this module and ``transport`` use Kombu's underscored hooks.
+
+A channel *claims* a message by reserving it in the store, and *settles* it by acknowledging or
+rejecting it. A *feed* buffers one queue's messages until the *reader*, the thread that reads the
+connection, passes them to a consumer. In a worker, the reader can be the *hub*, Kombu's event loop.
+A *listener* is a queue for broadcasts that exists only in memory. Its messages are not claimed.
+"""
 
 import contextlib
 import os
@@ -42,6 +48,7 @@ class Channel(virtual.Channel):
     def __init__(self, connection: virtual.Transport, **options: Any) -> None:
         super().__init__(connection, **options)
         self._pid = os.getpid()
+        """The process that opened the channel. A forked child must not clean it up."""
         self._link: StoreLink = connection.link
         self._reader: Reader = connection.reader
         self._declarations = Declarations(self._link, self._reader)
@@ -52,14 +59,19 @@ class Channel(virtual.Channel):
         self._subscriptions: dict[str, _Subscription] = {}
         """The consumers, by their tags. The one whose turn is next comes first."""
         self._unsettled_tags: dict[str, None] = {}
-        """The messages that Kombu has seen and not settled, in the order of their delivery."""
+        """An ordered set of the tags that Kombu has received and not settled, oldest first."""
         self._may_hold_messages = False
+        """Whether the channel has ever read a stored queue, so ``close`` must return its claims."""
 
     # -- queues
 
     def queue_declare(
         self, queue: str | None = None, passive: bool = False, **options: Any
     ) -> queue_declare_ok_t:
+        """Record whether a queue is temporary, and return its name and size.
+
+        The store needs no declaration to use a queue. The count of consumers is always 0.
+        """
         queue = queue or f"amq.gen-{uuid()}"
         is_temporary = options.get("auto_delete") or options.get("exclusive")
         if is_temporary:
@@ -122,6 +134,7 @@ class Channel(virtual.Channel):
             self._declarations.unbind(self._binding(queue, exchange, routing_key))
 
     def get_table(self, exchange: str) -> list[tuple[str, str, str]]:
+        """Return the routing key, the pattern and the queue of each binding of an exchange."""
         read = partial(read_bindings, access=self._link.access, exchange=exchange)
         bindings = self._link.call_async(read)
         return [(each.routing_key, each.pattern, each.queue) for each in bindings]
@@ -154,6 +167,7 @@ class Channel(virtual.Channel):
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callback, consumer_tag: str, **_: Any
     ) -> None:
+        """Register a consumer, and start to claim its messages unless the queue is a listener."""
         feed = self._declarations.listeners.get(queue)
         if feed is None:
             feed = QueueFeed(queue)
@@ -190,7 +204,11 @@ class Channel(virtual.Channel):
         return bool(self._subscriptions)
 
     def demand_messages(self) -> None:
-        """Resume the claims that have waited for the reader."""
+        """Resume claiming if it has paused while the reader was away.
+
+        If a queue is known to have a message, the current read waits for that claim, even if its
+        timeout is shorter.
+        """
         if self._prefetch.awaits_demand:
             self._prefetch.awaits_demand = False
             if self._prefetch.has_left_backlog:
@@ -210,14 +228,18 @@ class Channel(virtual.Channel):
         return False
 
     def _call_consumer(self, subscription: _Subscription, payload: Payload) -> None:
-        """Pass a message to its callback. A malformed task becomes a dead letter."""
+        """Pass a message to its callback. A malformed task becomes a dead letter.
+
+        Celery does not check the shape of a task's body, so the error would stop each worker that
+        receives the task. Errors of other messages are raised, unless a worker's hub reads them.
+        """
         message = self._receive(payload, no_ack=subscription.no_ack)
         try:
             subscription.callback(message)
         except (AttributeError, LookupError, TypeError, ValueError) as error:
-            if "task" not in message.headers and self._reader.hub is None:
+            is_for_worker = "task" in message.headers or self._reader.hub is not None
+            if not is_for_worker:
                 raise
-            # Celery does not check the body's shape, and each worker in turn would exit.
             self._make_dead_letter(message.delivery_tag, error)
 
     def _receive(self, payload: Payload, *, no_ack: bool) -> virtual.Message:
@@ -260,12 +282,15 @@ class Channel(virtual.Channel):
         self._settle([tag], partial(self._prefetch.settle, action=action))
 
     def _settle(self, tags: Sequence[str | None], settle: _SettleTag) -> None:
-        """Apply ``settle`` to each message, and wait unless a worker's event loop (hub) reads."""
+        """Run ``settle`` for each delivery tag in the store's event loop.
+
+        This waits for the results, unless the reader is a hub, which must not block.
+        """
         if self.closed:
             return
         # A listener's message has no tag.
         calls = [self._begin_settlement(tag, settle) for tag in tags if tag is not None]
-        if self._reader.hub is None:  # a hub must not block, and it starts tasks without waiting
+        if self._reader.hub is None:
             for call in calls:
                 call_store(self._link.store, call.wait)
 
@@ -276,7 +301,11 @@ class Channel(virtual.Channel):
     # -- closing
 
     def close(self) -> None:
-        """Complete the acknowledgements and events, because Celery may replace the process next."""
+        """Stop consuming, return the unacknowledged messages, and end the temporary bindings.
+
+        This waits for pending acknowledgements and events, because a restarting worker replaces its
+        process next.
+        """
         if self.closed:
             return
         self._subscriptions.clear()
@@ -290,5 +319,5 @@ class Channel(virtual.Channel):
     def _clean_up(self, function: Callable[[BaseStore], Awaitable[None]]) -> None:
         """Run a cleanup in the store's event loop and wait for it, ignoring the store's errors."""
         if self._pid == os.getpid():  # a forked child must leave its parent's claims alone
-            with contextlib.suppress(OperationalError):  # a closed store has returned them
+            with contextlib.suppress(OperationalError):  # a closed store has ended its claims
                 call_store(self._link.store, self._link.begin(function).wait)

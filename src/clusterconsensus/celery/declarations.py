@@ -1,7 +1,10 @@
 """The queues and bindings that one channel has declared.
 
-A binding of an ordinary queue stays in the store. That of a temporary queue or of a listener is on
-a lease, so it ends with its channel or its process.
+A *listener* is a queue for broadcasts that exists only in memory. Its *feed* buffers its messages
+until the *reader*, the thread that reads the connection, passes them to a consumer.
+
+A binding of an ordinary queue is *lasting*: it stays in the store. That of a temporary queue or of
+a listener is *leased*, so it ends with its channel or its process.
 """
 
 import asyncio
@@ -39,14 +42,18 @@ class Declarations:
 
     def __init__(self, link: StoreLink, reader: Reader) -> None:
         self.listeners: dict[str, Feed] = {}
+        """The feed of each listener, by the name of its queue."""
         self._link = link
         self._reader = reader
         self._temporary_queues: set[str] = set()
+        """The queues that were declared with ``auto_delete`` or ``exclusive``."""
         self._transient_queues: set[str] = set()
         """The temporary queues that are not durable."""
         self._lasting_bindings: set[Binding] = set()
+        """The lasting bindings that this channel has stored, or has found in the store."""
         self._leased_bindings: dict[Binding, Call[None]] = {}
-        """Each with the call that maintains it."""
+        """The background call that maintains each leased binding. Cancelling it ends the binding.
+        """
 
     def add_temporary_queue(self, queue: str, *, is_durable: bool) -> None:
         """Note that the bindings of a queue must end with the channel."""
@@ -65,6 +72,7 @@ class Declarations:
         """Remove a queue's listener and bindings, except for the leased ones of other channels."""
         bindings = self._own_bindings()
         if queue not in self._temporary_queues and queue not in self.listeners:
+            # An ordinary queue can also have lasting bindings that other channels have stored.
             read = partial(read_all_bindings, access=self._link.access)
             bindings.update(self._link.call_async(read))
         for binding in bindings:
@@ -138,15 +146,21 @@ class Declarations:
     async def _maintain_binding(
         self, store: BaseStore, binding: Binding, feed: Feed | None, tried: Latch
     ) -> None:
-        """Keep a binding on a lease, and pass a listener's messages to its feed."""
+        """Keep a binding in the store until cancelled, and pass a listener's messages to its feed.
+
+        If the lease is lost, the binding is stored again on a new one. ``feed`` is None unless the
+        queue is a listener. ``tried`` is set after the first write, even if that has failed.
+        """
         access = self._link.access
 
         async def hold(lease: Acquisition) -> None:
+            """Write the binding under a key that is unique to this lease, and serve its feed."""
             key = f"{binding.key(access)}#{lease.requested_id:x}".encode()
             put = PutExpiring(key, msgspec.json.encode(binding), lease.requested_id, lease.ttl)
             try:
                 written = await lease.request(put, Applied, None)
                 if binding.receives_commands:
+                    # The worker has missed any ``revoke`` commands from before this binding.
                     revoked_ids = await Revocations(access).read_recent_ids(store)
                     self._reader.revoked_ids.extend(revoked_ids)
             finally:

@@ -1,6 +1,12 @@
-"""The unacknowledged messages of a channel. Each is a queue entry that is held on a lease.
+"""The unacknowledged messages of a channel. This code runs in the store's event loop.
 
-This code runs in the store's event loop.
+A message is an entry of a queue in the store. To *claim* it is to reserve it on a lease, so that it
+returns to the queue if this process dies. To *settle* it is to end the claim: by removing the
+entry, returning it, or making it a dead letter. A *feed* buffers the claimed messages of one queue
+until they are passed to Kombu. Until then, they are *unseen*.
+
+A task with an ETA has a *delay key* in the store, beside its queue entry. Revoking the task deletes
+that key; see ``revocations``.
 """
 
 import asyncio
@@ -65,14 +71,18 @@ class Deliveries:
         self._access = access
         self._fail = fail
         self._acknowledged: deque[str] = deque(maxlen=REMEMBERED_ACKNOWLEDGEMENTS)
-        """The latest acknowledged tags. A new claim can overtake the removal of a lost one."""
+        """The latest acknowledged tags, whose messages must not be delivered again.
+
+        If a claim has expired, this channel can claim the entry again before the acknowledgement
+        has removed it.
+        """
         self.settlements: set[Settlement] = set()
         """The settlements that the store has not confirmed yet."""
 
     # -- claiming
 
     async def fetch(self, store: BaseStore, queue: str) -> Payload | None:
-        """Claim a message if one is available, without a consumer."""
+        """Claim a message for ``basic_get``, or return None if the queue has none available."""
         feed = QueueFeed(queue)
         payload = None
         while payload is None:
@@ -93,9 +103,13 @@ class Deliveries:
         timeout: float | None,
         is_wanted: Callable[[], bool],
     ) -> Payload | None:
-        """Claim an entry and return its message, or None if that must not be delivered.
+        """Claim the next entry of a feed's queue, add it to ``held``, and return its message.
 
         ``is_wanted`` is called after the wait, and returns whether the caller still has room.
+
+        The result is None if the entry must not be delivered: it is already held or acknowledged,
+        cannot be decoded, or is no longer wanted. The caller may then try again. If no entry is
+        available within ``timeout``, this raises ``TimeoutError``.
         """
         queue = self._access.queue_name(feed.queue)
         entry, value = await claim_entry(store, queue, ttl=LEASE_SECONDS, timeout=timeout)
@@ -139,7 +153,7 @@ class Deliveries:
         entry.id_key = messages.delay_key_of(payload)
         if entry.id_key:
             has_delay_key = await entry.has_id_key()
-            if has_delay_key is None:
+            if has_delay_key is None:  # an earlier holder has removed the entry itself
                 return None
             payload["is_revoked"] = not has_delay_key
         return payload
@@ -154,7 +168,8 @@ class Deliveries:
     def requeue(self, delivery: Delivery) -> Settlement:
         """Begin to return a rejected message, so that the later ones run first.
 
-        The move lets those of its priority pass, and the pause those of a lower one.
+        The message moves after the others of its priority. It also stays unavailable for a pause
+        that grows with its deliveries, so that messages of a lower priority can run too.
         """
         if delivery.keeps_position:
             return self.release(delivery)

@@ -34,9 +34,11 @@ class _Sender:
         self._access = access
         self._exchange = exchange
         self._unsent: deque[tuple[str, bytes]] = deque(maxlen=broadcasts.MAX_BUFFERED)
+        """Routing keys, each with an encoded event. If it is full, the oldest are dropped."""
         self._flush_requested = asyncio.Event()
+        """Set to end the pause between two writes early."""
         self._flushes: list[asyncio.Future[None]] = []
-        """Each is done when the events that are unsent now have been written."""
+        """The pending futures that ``flush`` has returned, oldest first."""
         store.spawn(self._run())
 
     def add(self, routing_key: str, value: bytes) -> None:
@@ -75,10 +77,10 @@ class _Sender:
         del self._flushes[:count]
 
     async def _pause(self, seconds: float) -> None:
-        """Collect events, unless a channel or the store is closing."""
+        """Sleep while events accumulate. A flush or the closing of the store ends this early."""
         if self._store.internals.keeper.is_closing:
             return
-        closing = close_notice(self._store)
+        closing = close_notice(self._store)  # a dummy lease that is lost when the store closes
         closing.on_lost(self._flush_requested.set)
         try:
             with contextlib.suppress(TimeoutError):
@@ -88,7 +90,10 @@ class _Sender:
             closing.stop()
 
     async def _send_batch(self) -> bool:
-        """Write the oldest events, and return whether they have filled a batch."""
+        """Write the oldest events, or drop them if no queue is bound to the exchange.
+
+        Return whether they filled a batch, in which case more may remain.
+        """
         batch: broadcasts.Batch = []
         size = 0
         while self._unsent and size < BATCH_BYTES:

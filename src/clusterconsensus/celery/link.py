@@ -1,8 +1,9 @@
-"""The calls of one Kombu connection on its store, and their share in Kombu's retries.
+"""The requests of one Kombu connection to its store, and how they behave when Kombu retries.
 
 After an error, Kombu reconnects and repeats the call as often as the caller's policy says, in two
-nested loops. If each attempt waited for the store's timeout, ``delay`` would block for over a
-minute. So for some seconds after a failure, a connection only probes the store briefly.
+nested loops. If each attempt waited for the store's timeout, a task's ``delay()`` would block for
+over a minute. So for some seconds after a failure, each request begins with a *probe*: a read with
+a short timeout. If the probe fails, the request fails without being sent.
 """
 
 import math
@@ -38,12 +39,15 @@ class Failures:
     """The latest failures of a Kombu connection, which outlast its reconnects."""
 
     probe_until: float = -math.inf
+    """The monotonic time until which requests begin with a probe."""
     reason: str = ""
+    """The text of the latest error, which a failed probe reports again."""
     has_failed_to_connect: bool = False
     """Whether the latest timeout was that of connecting, and no reconnect has followed it."""
     skips_next_check: bool = False
+    """Whether the next ``StoreLink.check_available`` succeeds without contacting the store."""
     unconfirmed_task: object = None
-    """A task that the store may have received."""
+    """The ``task`` of a failed ``StoreLink.send_once``, which the store may have received."""
     unknown_outcome: OutcomeUnknownError | None = None
     """The error with which ``store.retry`` sends that task at most once."""
 
@@ -53,21 +57,28 @@ class Failures:
         self.reason = str(error)
 
     def note_reconnect(self) -> None:
-        """Let one reconnect succeed if Kombu repeats a call that has not reached a channel yet.
+        """Record that Kombu is about to reconnect. If connecting had failed, let it succeed once.
 
-        The call then reports the outage itself. Only the channel can recognise a control command,
-        for which Kombu would otherwise reconnect without a limit.
+        For a control command such as ``revoke``, Kombu reconnects without a limit, so the caller
+        would block for the whole outage. Only a channel can recognise such a command, and raise an
+        error that Kombu does not retry. Skipping one check lets the call reach a channel.
         """
         self.skips_next_check = self.has_failed_to_connect
         self.has_failed_to_connect = False
 
 
 class StoreLink:
-    """The store that a URL selected when a connection was made, and its namespace in ``access``."""
+    """A connection's way to make requests to the store.
+
+    ``access`` has the namespace of the broker's URL, and resolves the URL to a store. That can
+    become another store when environment variables change, as between tests. The link keeps the
+    store with which it was created.
+    """
 
     def __init__(self, access: StoreAccess, failures: Failures) -> None:
         self.access = access
         self._held_store: BlockingStore | None = access.store
+        """The store that the URL selected when the connection was made. None after ``release``."""
         self._failures = failures
 
     @property
@@ -76,7 +87,11 @@ class StoreLink:
         return self.access.store if self._held_store is None else self._held_store
 
     def release(self) -> None:
-        """Let a replaced store close and its member stop, although Kombu keeps closed channels."""
+        """Drop the reference to the store, because the connection has closed.
+
+        Kombu keeps closed channels, and thus this link. The reference would prevent a store that
+        the URL no longer selects from closing, and from stopping its cluster member.
+        """
         self._held_store = None
 
     def check_available(self) -> None:
@@ -137,9 +152,14 @@ class StoreLink:
             raise
 
     def send_once(self, task: object, put: Callable[[], object]) -> None:
-        """Enqueue a task with ``put``, so that Kombu can retry even after an unknown outcome.
+        """Enqueue a task with ``put``, at most once even if Kombu retries the call.
 
-        ``task`` must be equal in those retries, and differ for any other task or queue.
+        If ``put`` fails and the store may have applied it, this method remembers the error and
+        raises ``UnavailableError``, so that Kombu retries. The retry calls ``store.retry`` instead
+        of ``put``, which applies the original request only if it was not applied before.
+
+        ``task`` identifies a retry: it must be equal in retries, and differ for any other task or
+        queue.
         """
         self.probe_after_failure()
         failures = self._failures

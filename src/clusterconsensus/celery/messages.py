@@ -1,4 +1,8 @@
-"""How the broker stores a message: a line of JSON with its metadata, followed by its body."""
+"""How the broker stores a message: a line of JSON with its metadata, followed by its body.
+
+A task with an ETA has a *delay key* in the store, beside its queue entry. Revoking the task deletes
+that key; see ``revocations``.
+"""
 
 import time
 from datetime import datetime, timedelta, timezone
@@ -14,6 +18,7 @@ DELAY_KEY_FIELD = "ticket"
 """The stored field that names the delay key of a task. Released workers read it by this name."""
 
 EARLIEST_ZONE = timezone(timedelta(hours=14))
+"""The time zone that reaches any given local time first."""
 
 TRANSIENT = 1
 """The ``delivery_mode`` of a message that need not be kept."""
@@ -36,7 +41,11 @@ def encode(payload: Payload) -> bytes:
 
 
 def decode(value: bytes) -> Payload:
-    """Return the message that a value holds, or raise ``ValueError``."""
+    """Return the message that a value holds, or raise ``ValueError``.
+
+    The message is marked as a first delivery without a delivery tag, which the consumer of a queue
+    then corrects. Its body is stored as it is, so Kombu must not decode it from base64.
+    """
     metadata, _, body = value.partition(b"\n")
     try:
         payload: Payload = loads(metadata)
@@ -74,7 +83,8 @@ def is_transient_reply(payload: Payload) -> bool:
 def seconds_until_due(payload: Payload) -> float | None:
     """Return the delay of a task, or None if it has no valid ETA.
 
-    Only the worker knows the zone of a naive ETA, so it gets the task early, and waits itself.
+    Only the worker knows the time zone of an ETA that has none. This function assumes the earliest
+    zone, so that the task is never late, and the worker waits for the remaining time.
     """
     try:
         eta = datetime.fromisoformat(payload["headers"].get("eta"))

@@ -50,7 +50,7 @@ def call_store(
             if not (must_wait and waiting.may_pass(error)):
                 raise _error_for_celery(error, is_idempotent=is_idempotent) from error
             if isinstance(error, OutcomeUnknownError) and error.retryable and not is_idempotent:
-                attempt = partial(store.retry, error)  # in its session, so at most once
+                attempt = partial(store.retry, error)  # applies the change only if it is missing
             else:
                 attempt = call
             logger.warning("a request is waiting for the store: %s", error)
@@ -58,7 +58,11 @@ def call_store(
 
 
 def _error_for_celery(error: ConsensusError, *, is_idempotent: bool) -> OperationalError:
-    """Return an error after which Kombu tries again only if that is safe and may help."""
+    """Convert an error of the store into one that Celery knows.
+
+    Kombu retries after ``UnavailableError``, but not after a plain ``OperationalError``. So the
+    former is returned only if a retry may succeed, and cannot send a message twice.
+    """
     if not waiting.is_transient(error):
         return OperationalError(str(error))
     if isinstance(error, OutcomeUnknownError) and not is_idempotent:

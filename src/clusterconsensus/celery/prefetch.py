@@ -1,11 +1,18 @@
 """Decides when a channel claims a message, and from which queue. It runs in the store's event loop.
 
-A *taker* is a task that waits for one message of a queue. The queues share the prefetch count, and
-take turns. An idle queue has one taker, and a queue with a backlog as many as its share allows.
+- To *claim* a message is to reserve it in the store. To *settle* it is to end that claim.
+- A *feed* buffers one queue's claimed messages, which are *unseen* until Kombu receives them.
+- The *reader* is the thread that passes them to Kombu, such as a worker's event loop (*hub*). It is
+  *absent* once it has not read for ``ABSENCE_SECONDS``, and *slow* if its last break was that long.
+- The *room* is the number of further messages that the channel's prefetch count allows.
+- A *taker* is a task that claims one message for a feed, and waits if the queue is empty.
+- A feed is *starved* if it has no taker although there is room.
 
-Takers start on demand: while the connection's reader waits, or when it settles a message. A slow
-reader gets no messages in advance. Nothing shows beforehand that a reader will stay away, so the
-messages that were claimed for it until then return to their queues.
+The feeds share the room, and take turns. An idle queue has one taker. The queues that have a
+*backlog* of available messages each get takers for an equal *share* of the room.
+
+Takers start on demand: while the reader waits, or when it settles a message. A slow reader gets no
+messages in advance. If a reader becomes absent, its unseen messages return to their queues.
 """
 
 import asyncio
@@ -32,14 +39,17 @@ class Prefetch:
         self.awaits_demand = False
         """Whether a feed needs a taker, so that the reader must call ``resume`` when it returns."""
         self.has_left_backlog = False
-        """Whether such a feed's queue had a message that was left to other consumers."""
+        """Whether a starved feed had a backlog when ``awaits_demand`` was last set."""
         self._reader = reader
         self._limit = DEFAULT_PREFETCH
         self._takers: dict[QueueFeed, set[asyncio.Task[None]]] = {}
-        """The feed whose turn is next comes first."""
+        """The running takers of each feed. The feed whose turn is next comes first."""
         self._cancelled_takers: set[asyncio.Task[None]] = set()
+        """The takers of removed feeds, until they have returned any claim in flight and ended."""
         self._refill_timer: asyncio.TimerHandle | None = None
+        """The scheduled call of ``_refill``, if there is one."""
         self._absence_timer: asyncio.TimerHandle | None = None
+        """The scheduled call of ``_check_absence``, if there is one."""
 
     async def set_limit(self, store: BaseStore, count: int) -> None:
         """Set the prefetch count, which all feeds share."""
@@ -71,8 +81,10 @@ class Prefetch:
         await self.release_all(store)
 
     async def _cancel_takers(self, feeds: list[QueueFeed]) -> None:
-        """Remove some feeds and cancel their takers, for whose end ``release_all`` waits."""
-        await asyncio.sleep(0)  # a taker must have begun, to return what was claimed ahead for it
+        """Remove some feeds and cancel their takers, without waiting for the takers to end."""
+        # Let new takers begin. A task that is cancelled before its first step runs no cleanup, so
+        # it would not return the message that ``acknowledge`` has claimed for it.
+        await asyncio.sleep(0)
         for feed in feeds:
             for taker in self._takers.pop(feed, ()):
                 taker.cancel()
@@ -82,7 +94,12 @@ class Prefetch:
     # -- settling, which makes room
 
     async def acknowledge(self, store: BaseStore, tag: str) -> None:
-        """Remove a message. If it is its queue's turn, claim the next one in the same change."""
+        """Remove a message from its queue, and use the room for another one.
+
+        If it is the same feed's turn, one write to the store both removes the message and claims
+        the next. That is impossible for a delayed task, whose removal must also delete a second
+        key, the entry's ``id_key``.
+        """
         delivery = self.deliveries.held.get(tag)
         if delivery is None:
             return
@@ -93,7 +110,8 @@ class Prefetch:
             self._refill_soon(store)
         else:
             self._use_room(store)
-        if self._reader.hub is None:  # a hub does not wait, so spare it a timer for each task
+        # A hub does not wait for this call, so ``confirm`` would only cost a timer for each task.
+        if self._reader.hub is None:
             await confirm(settlement)
 
     async def settle(
@@ -107,7 +125,10 @@ class Prefetch:
             await confirm(settlement)
 
     async def release_all(self, store: BaseStore) -> None:
-        """Return all messages to their positions."""
+        """Return all claimed messages to their positions in their queues.
+
+        This also waits for earlier settlements, and for cancelled takers to return their claims.
+        """
         for feed in self._takers:
             self._release_unseen(feed)
         for delivery in list(self.deliveries.held.values()):
@@ -138,11 +159,14 @@ class Prefetch:
         return [feed for feed, takers in self._takers.items() if not takers]
 
     def _is_below_share(self, feed: QueueFeed) -> bool:
-        """Return whether a feed with a backlog has fewer takers than its share of the room."""
+        """Return whether a feed with a backlog has fewer takers than its share of the room.
+
+        A slow or absent reader gets no messages in advance, so its feeds have no share.
+        """
         if self._reader.is_slow or not self._reader.is_present:
             return False
-        rivals = [each for each in self._takers if each.has_backlog]
-        return feed in rivals and len(self._takers[feed]) < self._room // len(rivals)
+        busy_feeds = [each for each in self._takers if each.has_backlog]
+        return feed in busy_feeds and len(self._takers[feed]) < self._room // len(busy_feeds)
 
     def _has_turn(self, feed: QueueFeed) -> bool:
         """Return whether a feed may start the next taker. Feeds without any taker come first."""
@@ -185,9 +209,13 @@ class Prefetch:
         """Ask the reader to call ``resume`` when it next looks for a message."""
         self.has_left_backlog = any(feed.has_backlog for feed in self._starved_feeds())
         self.awaits_demand = True
-        self._reader.wake()  # it may have returned just now
+        self._reader.wake()  # the reader may have begun to wait before the flag was set
 
     def _refill_soon(self, store: BaseStore) -> None:
+        """Schedule ``_refill`` if a feed is starved, unless it is scheduled already.
+
+        The delay gives ``acknowledge`` time to claim the next message without a separate write.
+        """
         if self._refill_timer is None and self._starved_feeds():
             loop = asyncio.get_running_loop()
             self._refill_timer = loop.call_later(REFILL_SECONDS, self._refill, store)
@@ -195,14 +223,22 @@ class Prefetch:
     def _start_taker(
         self, store: BaseStore, feed: QueueFeed, *, after: HeldEntry | None = None
     ) -> None:
-        """Start a task that claims one message for a feed, once the entry ``after`` is released."""
+        """Start a task that claims one message for a feed.
+
+        ``after`` is an acknowledged entry whose removal also claims the next message. The taker
+        waits for that removal, and then receives that message.
+        """
 
         async def take() -> None:
+            """Claim one message, and then replace this taker with up to two new ones.
+
+            During a backlog, the takers thus double with each round of claims, up to their share.
+            """
             if after is not None:
                 await after.until_released()
             await self._claim_message(store, feed)
             takers.discard(taker)
-            for _ in range(2):  # the takers double with each commit
+            for _ in range(2):
                 if self._is_below_share(feed):
                     self._start_taker(store, feed)
             self._refill_soon(store)
@@ -220,7 +256,7 @@ class Prefetch:
 
         payload = await self.deliveries.claim(store, feed, timeout=None, is_wanted=is_wanted)
         if payload is not None:
-            self._takers[feed] = self._takers.pop(feed)  # its next turn is the last
+            self._takers[feed] = self._takers.pop(feed)  # moves the feed to the end of the order
             self._check_absence_soon(store)
             feed.unseen.append(payload)
             self._reader.wake()
@@ -228,6 +264,7 @@ class Prefetch:
     # -- a reader that stays away
 
     def _check_absence_soon(self, store: BaseStore) -> None:
+        """Schedule a check that the reader collects its messages, unless one is scheduled."""
         if self._absence_timer is None:
             self._absence_timer = asyncio.get_running_loop().call_later(
                 ABSENCE_SECONDS, self._check_absence, store, self._reader.looks
@@ -236,7 +273,8 @@ class Prefetch:
     def _check_absence(self, store: BaseStore, earlier_looks: int) -> None:
         """Return the unseen messages to their queues if the reader is absent, or check again.
 
-        ``earlier_looks`` is the reader's count of looks when this check was scheduled.
+        ``earlier_looks`` is how often the reader had looked for a message when this check was
+        scheduled.
         """
         self._absence_timer = None
         unread_feeds = [feed for feed in self._takers if feed.unseen]
@@ -249,6 +287,6 @@ class Prefetch:
             return
         for feed in unread_feeds:
             self._release_unseen(feed)
-        # These feeds have not had their turns.
+        # Move these feeds to the front, because their turns delivered nothing.
         self._takers = {feed: self._takers[feed] for feed in (*unread_feeds, *self._takers)}
         self._request_resume()

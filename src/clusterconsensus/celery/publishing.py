@@ -1,4 +1,10 @@
-"""Routes a message to the queues and listeners of its exchange."""
+"""Routes a message to the queues and listeners of its exchange.
+
+A *listener* is a queue that exists only in its consumer's memory; see ``broadcasts``.
+
+A task with an ETA has a *delay key* in the store, beside its queue entry. Revoking the task deletes
+that key; see ``revocations``.
+"""
 
 from functools import partial
 
@@ -23,6 +29,7 @@ class Publisher:
 
     def __init__(self, link: StoreLink) -> None:
         self.has_sent_events = False
+        """Whether the channel must flush events when it closes. They are sent in the background."""
         self._link = link
         self._access = link.access
         self._revocations = Revocations(link.access)
@@ -32,8 +39,9 @@ class Publisher:
     ) -> None:
         """Send a message. ``kind`` is the exchange's type, if the connection has declared it."""
         payload["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
+        # Celery's monitoring events have the sender's host name as their only header.
         is_event = kind == "topic" and payload["headers"].keys() == {"hostname"}
-        if not exchange:
+        if not exchange:  # for the default exchange, the routing key is the queue's name
             self._enqueue(payload, routing_key, priority)
         elif is_event:
             self._send_event(payload, exchange, routing_key)
@@ -60,7 +68,8 @@ class Publisher:
             if is_command:
                 self._record_command(payload)
             self._route(payload, exchange, routing_key, priority=0)
-        except UnavailableError as error:  # Kombu would retry these without a limit
+        except UnavailableError as error:
+            # Kombu would retry a control message without a limit. It does not retry this error.
             raise OperationalError(str(error)) from error
 
     def _record_command(self, payload: Payload) -> None:
@@ -93,6 +102,7 @@ class Publisher:
         delay_key = None if delay is None else self._revocations.new_delay_key(task_id, name)
         value = messages.encode(payload | {messages.DELAY_KEY_FIELD: delay_key})
         if messages.is_transient_reply(payload):
+            # ``Queue.put`` cannot make an entry expire, so write the entry's key directly.
             key = new_entry_key(name, priority)
             link.call(partial(link.store.put, key, value, ttl=REPLY_SECONDS))
             return
@@ -100,11 +110,13 @@ class Publisher:
         put = partial(
             stored_queue.put, value, priority=priority, delay=delay or 0, id_key=delay_key
         )
-        if task_id is None:  # an equal message need not be a retry
+        if task_id is None:  # without an id, Kombu's retry looks like a second, equal message
             link.call(put, is_idempotent=False)
         else:
             link.send_once((name, payload), put)
         if delay_key and current_app.current_worker_task:
+            # A running task sends its retry or its chain's next step, whose id may have been
+            # revoked before this delay key existed.
             link.call_async(partial(self._revocations.apply_earlier_revocation, task_id=task_id))
 
 

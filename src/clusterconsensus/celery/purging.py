@@ -1,8 +1,11 @@
 """Empties queues, and removes the delay keys of their tasks.
 
-Delay keys are ordered by task, so only a scan of all of them finds those of entries that were
-removed by other means. A purge command makes that scan once. For its further queues, and for a
-deleted queue, the keys are read from the queue's own messages.
+A task with an ETA has a *delay key* in the store, whose value is the id of its queue entry. The key
+is *stray* if that entry no longer exists.
+
+Delay keys are ordered by task, so finding every stray key takes a scan of the keys of all queues. A
+command such as ``celery purge`` purges several queues in a row, and makes that scan only for the
+first. For the other queues, and for a deleted queue, the keys are read from the queue's messages.
 """
 
 import contextlib
@@ -30,12 +33,19 @@ class Purger:
     def __init__(self, link: StoreLink) -> None:
         self._link = link
         self._queues_of_command: set[str] = set()
+        """The queues that the latest purge command has purged so far."""
         self._purged_at = -math.inf
+        """The monotonic time at which the latest purge ended."""
 
     def purge(self, queue: str) -> int:
-        """Like ``empty``, but also remove the stray keys of all queues, once for a command."""
+        """Remove a queue's waiting messages with their delay keys, and return their number.
+
+        The first purge of a command also removes the stray keys of all queues. Kombu does not
+        report where a command begins, so a pause or a repeated queue counts as a new command.
+        """
         follows_purge = time.monotonic() - self._purged_at < COMMAND_GAP_SECONDS
-        if follows_purge and queue not in self._queues_of_command:
+        continues_command = follows_purge and queue not in self._queues_of_command
+        if continues_command:
             count = self.empty(queue)
         else:
             self._queues_of_command.clear()
@@ -52,7 +62,10 @@ class Purger:
 
 
 async def empty_queue(store: BaseStore, access: StoreAccess, queue: str) -> int:
-    """Do the work of ``Purger.empty``, at a cost that does not depend on other queues."""
+    """Remove a queue's waiting messages with their delay keys, and return their number.
+
+    Only the keys that this queue's messages name are checked, so other queues add no cost.
+    """
     name = access.queue_name(queue)
     delay_keys = await _read_delay_keys(store, access, name)
     count = await store.queue(name).clear()

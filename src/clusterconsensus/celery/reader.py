@@ -1,10 +1,13 @@
 """The handover of messages from the store's event loop to the thread that reads a connection.
 
-The event loop appends messages to feeds, and wakes the reader, which passes them to Kombu. So no
-consumer or message needs a thread of its own.
+That thread is the *reader*. It either calls ``drain_events``, or runs a worker's *hub*, which is
+Kombu's event loop. The store's event loop *claims* (reserves) messages, appends them to buffers
+called *feeds*, and wakes the reader. The reader then *looks* into the feeds, and passes a message
+to Kombu. So no consumer or message needs a thread of its own.
 
-The reader can leave for any length of time, as when the ``solo`` pool runs a task. It records its
-presence here, so that ``prefetch`` claims messages only for a connection that is being read.
+The reader can *leave* for any length of time, as when the ``solo`` pool runs a task. After
+``ABSENCE_SECONDS`` it counts as *absent*. It records its presence here, so that ``prefetch`` claims
+messages only for a connection that is being read.
 """
 
 import contextlib
@@ -63,12 +66,16 @@ class Reader:
         self.is_slow = False
         """Whether the reader became absent the last time that it left."""
         self._left_at = -math.inf
+        """The monotonic time at which the reader last stopped waiting."""
         self._claim_deadline = -math.inf
+        """The monotonic time to which ``expect_message`` has extended the current read."""
         self._deliver_one = deliver_one
         self._sockets: tuple[socket.socket, socket.socket] | None = None
         """The socket that the hub polls, and the one that wakes it."""
         self._arrival = Latch()
+        """Set by ``wake`` to end the wait in ``read``, which then replaces it with a new latch."""
         self._error: Exception | None = None
+        """The first permanent error of the background work. Every later read raises it."""
 
     # -- for the store's event loop
 
@@ -83,8 +90,12 @@ class Reader:
         return self.is_waiting or (self.is_present and not self.is_slow)
 
     def note_ignored_message(self) -> None:
-        """Note that the reader has not reacted to a message for ``ABSENCE_SECONDS``."""
-        if self.hub is not None:  # a hub leaves without notice, as when a timer runs a task
+        """Note that the reader has not reacted to a message for ``ABSENCE_SECONDS``.
+
+        A hub can become busy without calling ``leave``, as when a timer runs a task. So it stops
+        counting as waiting, and is woken to look for a message as soon as it is free.
+        """
+        if self.hub is not None:
             self.is_waiting = False
             self.wake()
 
@@ -93,8 +104,10 @@ class Reader:
         self._arrival.set()
         sockets = self._sockets
         if sockets is not None:
-            with contextlib.suppress(OSError):  # it is closed, or so full that the hub will wake
-                sockets[1].send(b".")
+            _, waker = sockets
+            # The socket may be closed, or full of earlier bytes that will wake the hub anyway.
+            with contextlib.suppress(OSError):
+                waker.send(b".")
 
     def fail(self, error: Exception) -> None:
         """Make the reader raise a permanent error, unless it has an earlier one."""
@@ -124,7 +137,11 @@ class Reader:
         return max(0.0, max(deadline, self._claim_deadline) - time.monotonic())
 
     def expect_message(self) -> None:
-        """Let this read wait for a claim. Rare reads with short timeouts would miss every one."""
+        """Let the current read wait ``CLAIM_SECONDS`` for a message that is about to be claimed.
+
+        Claiming starts only during a read. A caller that reads rarely and with a short timeout
+        would otherwise always leave before the claim completes, and never receive a message.
+        """
         self._claim_deadline = time.monotonic() + CLAIM_SECONDS
 
     def leave(self) -> None:
@@ -150,10 +167,15 @@ class Reader:
         self._sockets = None
 
     def _on_readable(self) -> None:
-        """Discard the bytes that woke the hub, deliver a message, and ask for another call."""
+        """Deliver one message when the hub was woken, and wake it again if there may be more.
+
+        This returns to the hub after each message, because the ``solo`` pool acknowledges its tasks
+        between the hub's calls.
+        """
         assert self._sockets is not None
-        self._sockets[0].recv(4096)
-        if self._look():  # only once, because the solo pool acknowledges between the calls
+        polled, _ = self._sockets
+        polled.recv(4096)  # discards the bytes that ``wake`` has sent
+        if self._look():
             self.wake()
 
     def _look(self) -> bool:
@@ -166,7 +188,7 @@ class Reader:
             raise OperationalError(f"the broker has stopped: {self._error}") from self._error
         while self.revoked_ids:
             worker_state().revoked.add(self.revoked_ids.popleft())
-        if not self.is_waiting:
+        if not self.is_waiting:  # the reader returns now, or looks for the first time
             self.is_slow = self.looks > 0 and not self.is_present
         self.looks += 1
         self.is_waiting = True

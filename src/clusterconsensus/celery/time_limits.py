@@ -1,4 +1,9 @@
-"""Keeps a time limit from failing a task that has returned, and only waits to store its result."""
+"""Keeps a time limit from failing a task that has returned, and only waits to store its result.
+
+During an outage of the store, such a task can wait beyond its limit. A *soft* limit raises an
+exception in the task's process. At a *hard* limit, the worker's main process records a failure in
+the result backend, and then kills the task's process.
+"""
 
 import time
 from collections.abc import Callable
@@ -17,7 +22,7 @@ _pools: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 
 
 def repeat_after_time_limit(action: Callable[[], object]) -> None:
-    """Complete an idempotent action, even if a soft time limit or gevent's interrupts it."""
+    """Call an idempotent action, and again whenever a soft limit or gevent's timeout stops it."""
     while True:
         try:
             action()
@@ -30,7 +35,9 @@ def repeat_after_time_limit(action: Callable[[], object]) -> None:
 def wait_for_late_result(wait_for_store: Callable[[], object]) -> None:
     """If the store is unavailable, give a process above its hard limit time to store its result.
 
-    Celery kills that process only after the backend has recorded the failure.
+    The worker calls this before it records the failure, so the process is still alive.
+    ``wait_for_store`` must block until the store responds. If that takes long, there was an outage,
+    and the process needs a moment to retry its write.
     """
     began = time.monotonic()
     wait_for_store()
@@ -40,15 +47,16 @@ def wait_for_late_result(wait_for_store: Callable[[], object]) -> None:
 
 
 def kill_if_overdue(task_id: str, time_limit_error: BaseException) -> None:
-    """Kill the prefork process of a task whose hard time limit an outage has delayed.
+    """Send SIGKILL to a task's prefork process if an outage has delayed its hard time limit.
 
-    The task may have returned meanwhile. After Celery's SIGTERM, its process would take a lock of
-    the pool every 0.1 s. SIGKILL follows after the same time, and can thus deadlock the worker.
+    Celery would send SIGTERM, and SIGKILL 0.1 s later. But the task may have returned during the
+    outage, and after SIGTERM its process then takes a lock of the pool every 0.1 s. If SIGKILL
+    arrives while it holds that lock, the worker deadlocks. Killing it directly avoids this.
     """
-    tries = [request for request in _pools if request.id == task_id and request.time_start]
-    if not tries:
+    started = [request for request in _pools if request.id == task_id and request.time_start]
+    if not started:
         return
-    running = tries[-1]
+    running = started[-1]  # the retries of a task have the same id
     limit_seconds = time_limit_error.args[0]
     running_seconds = time.time() - running.time_start
     if running_seconds > limit_seconds + OUTAGE_RETRY_SECONDS:
@@ -58,5 +66,7 @@ def kill_if_overdue(task_id: str, time_limit_error: BaseException) -> None:
 @signals.task_received.connect  # type: ignore[untyped-decorator]  # Celery has no annotations
 def _remember_pool(sender: Any, request: Any, **_: object) -> None:
     """Record the pool of a received task, for ``kill_if_overdue``."""
-    if sender.hub:  # without one, the pool reads its processes' reports in another thread
+    # ``sender`` is the worker's consumer, and ``hub`` its event loop. Without a hub, the pool reads
+    # its processes' reports in another thread.
+    if sender.hub:
         _pools[request] = sender.pool

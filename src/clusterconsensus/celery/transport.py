@@ -41,9 +41,12 @@ class Transport(virtual.Transport):
         self.reader = Reader(self._deliver_one)
 
     def establish_connection(self) -> Self:
+        """Connect to the store that the URL selects now, and check that it is available."""
         if detect_environment() == "eventlet":
             raise ImproperlyConfigured("eventlet patches the store's thread: use the gevent pool")
-        if self.channels:  # they belong to the store that ``verify_connection`` has rejected
+        if self.channels:
+            # Kombu reuses this transport after ``verify_connection`` has returned False.
+            # The remaining channels belong to the previous store.
             self.close_connection(self)
             self.reader = Reader(self._deliver_one)
         self.link = StoreLink(_access_of(self.client), _failures_of(self.client))
@@ -52,9 +55,13 @@ class Transport(virtual.Transport):
         return self
 
     def verify_connection(self, connection: Self) -> bool:
-        """Return whether the URL still selects the same store. Kombu pools connections by URL."""
+        """Return whether Kombu may keep using this connection, instead of reconnecting.
+
+        Kombu pools connections by URL, but the same URL can select another store after environment
+        variables have changed, as between tests.
+        """
         if any(channel.has_consumers for channel in self.channels):
-            return True  # a reconnect would end them without an error
+            return True  # a reconnect would silently cancel the consumers
         return self.link.store is self.link.access.store
 
     def as_uri(self, uri: str | None, include_password: bool = False, mask: str = "**") -> str:
@@ -68,7 +75,10 @@ class Transport(virtual.Transport):
         self.link.release()
 
     def _collect(self, connection: Self | None) -> None:
-        """Kombu calls this after an error, before it reconnects with a new transport."""
+        """Clean up after an error, before Kombu reconnects with a new transport.
+
+        Kombu passes None if this transport has no established connection.
+        """
         if connection is None:
             _failures_of(self.client).note_reconnect()
         else:
@@ -81,7 +91,11 @@ class Transport(virtual.Transport):
         self.reader.attach_hub(loop)
 
     def _deliver_one(self) -> bool:
-        """Let all channels claim messages. Deliver one, and return whether one had arrived."""
+        """Pass at most one message to its consumer, and return whether there was one.
+
+        First, every channel resumes claiming messages from its queues. Channels that listen for
+        broadcasts have priority, so that a backlog of tasks cannot delay a control command.
+        """
         for channel in self.channels:
             channel.demand_messages()
         commands_first = sorted(self.channels, key=lambda channel: not channel.has_listeners)
@@ -89,8 +103,12 @@ class Transport(virtual.Transport):
 
 
 def _failures_of(client: Connection) -> Failures:
-    """Return a connection's failures. Kombu replaces its transport when it reconnects."""
-    # They refer to the connection through a traceback, so a weak dictionary would keep it alive.
+    """Return the record of a connection's latest failures, and create it on first use.
+
+    The record is an attribute of the connection, because Kombu replaces the transport when it
+    reconnects. A weak dictionary would leak: the record's error refers to the connection through
+    its traceback.
+    """
     failures: Failures = vars(client).setdefault("clusterconsensus_failures", Failures())
     return failures
 
@@ -102,7 +120,9 @@ def _access_of(client: Connection) -> StoreAccess:
             "the broker's option global_keyprefix has no effect: to separate applications that "
             "share a store, add ?namespace=NAME to the URL"
         )
-    if client.alt:  # Kombu's failover replaces the host name, so check the whole list
+    if client.alt:
+        # Kombu has split the URL at semicolons into failover URLs, and ``hostname`` is only the
+        # current one. Join them again, so that the whole list is validated.
         return access_for(";".join(client.alt) + ";")
     return access_for(client.hostname)
 
