@@ -24,7 +24,10 @@ _PLAIN = SIMPLE | {list, dict}
 
 
 class Conversion:
-    """The conversion of a result or a progress. ``what`` names it in messages."""
+    """The conversion of a result or a progress.
+
+    ``what`` names the value in messages, and ``kind`` is its annotation.
+    """
 
     def __init__(self, what: str, kind: Any) -> None:
         self.what = what
@@ -107,7 +110,8 @@ class ArgumentConversion(Conversion):
         lost = sent - arrived
         if self._has_untyped_part:
             return [each.__name__ for each in lost]
-        # An exact annotation selects the container, and can name the base class of a scalar.
+        # The annotation specifies every type, so two changes are intended: a container becomes the
+        # annotated container, and a scalar of a subclass becomes its annotated base class.
         bases = [each for each in arrived if not is_record(each)]
         converted_on_purpose = (tuple, bytearray, memoryview, *SETS, *bases)
         return [each.__name__ for each in lost if not issubclass(each, converted_on_purpose)]
@@ -118,6 +122,7 @@ def _refuse_unannotated(value: object) -> None:
 
 
 _check_plain = json.JSONEncoder(default=_refuse_unannotated).encode
+"""Raises ``TypeError`` if a value has a part that the ``json`` module cannot encode."""
 
 
 def _types_in(value: object) -> Iterator[type]:
@@ -151,7 +156,10 @@ def _has_untyped_part(kind: Any) -> bool:
 
 
 def _decode_iterable(kind: Any, data: Any) -> Any:
-    """Decode the items of an ``Iterable[T]``, which msgspec leaves as plain data, if they fit."""
+    """Decode a type that msgspec does not support, as its ``dec_hook``.
+
+    An ``Iterable[T]`` or a similar type is decoded as ``list[T]``, unless that fails or loses data.
+    """
     if get_origin(kind) in (Iterable, Reversible, Container) and get_args(kind):
         with contextlib.suppress(TypeError, msgspec.DecodeError):
             decoder = msgspec.json.Decoder(
@@ -178,4 +186,5 @@ def _in_json_form(value: object) -> object:
 
 
 def _key_text(key: object) -> object:
+    """Return a dict key that is None or a number as its JSON text, and any other key unchanged."""
     return json.dumps(key) if key is None or isinstance(key, int | float) else key

@@ -1,8 +1,19 @@
 """Runs tasks in a worker, and ends those that no worker will finish.
 
+A task has a *record* with its state, and an *entry* in a queue. The queue *delivers* the entry to a
+worker, which holds it during one *try* (or attempt). Each delivery has a higher fencing *token*,
+and the record stores that of the latest try. A write of a record names the revision that was read,
+and ends in a *conflict* if the record has changed since.
+
+A *dead letter* is a failed entry that the queue keeps, so that it can be requeued. To *abandon* a
+task is to fail it because no worker can finish it. An *orphan* is an unfinished task whose entry is
+gone or is a dead letter; a periodic *sweep* fails those. To *close* a finished task is to report
+its outcome and delete its auxiliary keys (``Records.close``).
+
 A task's time limit covers only its function, so that the writes before and after it are never
 interrupted. Unless the limit stops the task, ``Jobs`` releases the entry ``MARGIN_SECONDS`` after
-it. That counts from the delivery, so a slow start shortens such an attempt, by at most half.
+the limit. The time until that release counts from the delivery, so a slow start shortens such an
+attempt, by at most half.
 """
 
 from __future__ import annotations
@@ -85,6 +96,7 @@ class TaskTry(Generic[TaskT]):
     delivered: float = 0.0
     """When this worker received the entry, in ``steady_seconds``."""
     limit: TimeLimit | None = None
+    """Set when the function starts in a thread, if it has a time limit."""
 
     @property
     def held(self) -> bool:
@@ -106,6 +118,7 @@ class Execution(ABC, Generic[TaskT]):
     logger: ClassVar[logging.Logger]
     abandoned_error: ClassVar[type[Exception]]
     limit_name: ClassVar[str]
+    """What error messages call the time limit."""
     resets_tries: ClassVar[bool] = False
     """Whether only the record counts failures, so that the queue counts only lost workers."""
     reruns_records: ClassVar[bool] = False
@@ -128,7 +141,8 @@ class Execution(ABC, Generic[TaskT]):
     def tries_of(self, record: Record, charged: int) -> tuple[int, int]:
         """Return the number of this try, and the most tries that the task may have.
 
-        ``charged`` is the count of its entry. The number is 0 if the queue enforces the limit.
+        ``charged`` is the number of tries that the queue has counted against the task's entry. The
+        returned try number is 0 if the queue itself enforces the limit.
         """
 
     @abstractmethod
@@ -137,7 +151,11 @@ class Execution(ABC, Generic[TaskT]):
 
     @abstractmethod
     async def postpone(self, run: TaskTry[None], error: Exception) -> str:
-        """Leave a task to a newer worker, or else return the reason for abandoning it."""
+        """Leave a task that ``resolve`` has refused to another worker, which may have newer code.
+
+        Return an empty string if the task was postponed, or else the reason for abandoning it. An
+        exception makes the queue deliver the entry again.
+        """
 
     @abstractmethod
     def begin(self, run: TaskTry[TaskT]) -> tuple[Callable[[], Any], bool]:
@@ -157,10 +175,17 @@ class Execution(ABC, Generic[TaskT]):
 
     @abstractmethod
     def on_end(self, record: Record, task: TaskT | None) -> None:
-        """Announce a saved outcome while its exception is handled. ``task`` can be None."""
+        """Announce an outcome that has been saved.
+
+        For a failure, this runs while the exception is being handled, so a log can show its
+        traceback. ``task`` is None if the record was not resolved to a task.
+        """
 
     def for_retry(self, record: Record, error: BaseException, *, is_last: bool) -> Record | None:
-        """Return the record after a failed attempt, or None if no attempt is left."""
+        """Return the record after a failed attempt, or None if no attempt is left.
+
+        ``is_last`` means that the queue allows the entry no further try.
+        """
         retries = record.retries + 1
         if is_last or retries >= self.limits_of(record).max_attempts:
             return None
@@ -178,7 +203,11 @@ class Execution(ABC, Generic[TaskT]):
     # -- running
 
     async def perform(self, entry: Entry[Ticket], *, in_loop: bool = False) -> None:
-        """Run the task of an entry. An exception means that the entry must be delivered again."""
+        """Run the task of an entry. An exception means that the entry must be delivered again.
+
+        With ``in_loop``, the task's function is awaited in the store's event loop. Otherwise it is
+        called in this thread.
+        """
         delivered = steady_seconds()
         run = await self._while_held(entry, lambda: self._start(entry))
         if run is None:
@@ -187,7 +216,8 @@ class Execution(ABC, Generic[TaskT]):
         call, is_async = self.begin(run)
         running_job = current_job.get()
         if running_job is not None:
-            running_job.announce()  # ``begin`` has set the backoff, which a crash must use too
+            # Report the backoff that ``begin`` has set, so that it also applies after a crash.
+            running_job.announce()
         has_returned = False
         try:
             if in_loop:
@@ -215,7 +245,9 @@ class Execution(ABC, Generic[TaskT]):
         if seconds is None:
             return None
         reason = f"the task exceeded its {self.limit_name} of {seconds:g} s"
-        if not limits.stops:  # it must expire before the entry is released, even after a slow start
+        # The entry's release is timed from its delivery. After a slow start, shorten the limit so
+        # that it still expires before that release.
+        if not limits.stops:
             lateness = max(0.0, steady_seconds() - run.delivered - MARGIN_SECONDS / 2)
             seconds -= min(lateness, seconds / 2)
         return _RemainingLimit(seconds, reason, limits.stops)
@@ -261,11 +293,18 @@ class Execution(ABC, Generic[TaskT]):
     async def _start(self, entry: Entry[Ticket]) -> TaskTry[TaskT] | None:
         """Mark the task of an entry as running; return None if this delivery must not run it.
 
-        The loop reads the record again after a conflict, and after abandoning the task.
+        The task does not run if its record has expired, the delivery is obsolete, or a caller has
+        cancelled it. It is postponed or abandoned if this worker cannot resolve it, and abandoned
+        if a worker died in its last try.
+
+        Each pass of the loop decides from one version of the record. After a conflict, the next
+        pass reads the record again. That also follows ``_abandon``, whose write can conflict with
+        the late outcome of an earlier try.
         """
         records = self.records
         id = entry.value.id
-        local_copy = await records.load_if_new(id)  # if it is stale, each write below is refused
+        # The first pass can use a quick local read: if that is stale, its write conflicts.
+        local_copy = await records.load_if_new(id)
         while True:
             record, revision = local_copy or await records.load(id)
             local_copy = None
@@ -282,26 +321,33 @@ class Execution(ABC, Generic[TaskT]):
             # A task with a single try must not run again, even if an outage ends that try.
             if max_tries == 1:
                 count_outage(entry)
-            fenced = replace(record, token=entry.token + 1)  # it makes this delivery obsolete
+            # An abandoned task runs again when its entry is delivered. Abandoning it with a higher
+            # token makes this delivery obsolete, so that the next pass returns None.
+            record_to_abandon = replace(record, token=entry.token + 1)
             try:
                 task = self.resolve(record)
             except Exception as error:
-                reason = await self.postpone(TaskTry(record, revision, None, entry), error)
-                if not reason:
+                unresolved = TaskTry(record, revision, task=None, entry=entry)
+                reason = await self.postpone(unresolved, error)
+                was_postponed = not reason
+                if was_postponed:
                     return None
-                await self._abandon(fenced, revision, reason, entry)
+                await self._abandon(record_to_abandon, revision, reason, entry)
                 continue
             _require_held(entry)
-            if record.token == entry.token:  # a request that timed out has started it
+            if record.token == entry.token:
+                # This delivery has already saved the start, in a write whose response was lost.
                 return TaskTry(record, revision, task, entry)
             if _has_lost_last_try(record, tries, max_tries):
                 reason = f"its worker was lost in try {tries - 1}"
-                await self._abandon(fenced, revision, reason, entry)
+                await self._abandon(record_to_abandon, revision, reason, entry)
                 continue
-            running = self._running(record, entry.token)
+            running = self._running_record(record, entry.token)
             new_revision = await records.start(running, revision, entry.id, is_first=record.is_new)
             if new_revision:
-                _require_held(entry)  # or it may have been cancelled during a slow response
+                # If the entry was lost during a slow response, the task counted as waiting, and a
+                # caller may have cancelled it.
+                _require_held(entry)
                 return TaskTry(running, new_revision, task, entry)
 
     async def _is_obsolete(self, entry: Entry[Ticket], record: Record) -> bool:
@@ -314,7 +360,7 @@ class Execution(ABC, Generic[TaskT]):
         entry_id = await self.records.entry_id(record.queue_name, record.id)
         return entry_id not in ("", entry.id)
 
-    def _running(self, record: Record, token: int) -> Record:
+    def _running_record(self, record: Record, token: int) -> Record:
         """Return the record of an attempt that this process starts now."""
         now = self.now()
         worker = f"{socket.gethostname()[:50]}:{os.getpid()}"
@@ -327,7 +373,11 @@ class Execution(ABC, Generic[TaskT]):
         )
 
     async def _retry(self, run: TaskTry[TaskT], error: BaseException) -> bool:
-        """Save a failed attempt and return True, unless it was the last one."""
+        """Save a failed attempt for a retry; return False if the caller must end the task instead.
+
+        The result is also True if this attempt no longer owns the record, which then stays as it
+        is.
+        """
 
         async def save() -> bool:
             # A request to cancel conflicts with the write, and can then rule out the retry.
@@ -375,9 +425,10 @@ class Execution(ABC, Generic[TaskT]):
             _log_end(saved, seconds)
 
     async def _save_outcome(self, run: TaskTry[TaskT], forms: list[Record]) -> Record | None:
-        """Save and return the first form of an outcome that fits; None if the task was lost.
+        """Save an outcome and return it, or None if this attempt no longer owns the record.
 
-        Refused forms are removed from the list, so that a repeated call skips them.
+        ``forms`` holds versions of the outcome, from the complete one to the smallest. Those that
+        the store refuses are removed from the list, so that a repeated call skips them.
         """
         while True:
             outcome = forms[0]
@@ -390,8 +441,9 @@ class Execution(ABC, Generic[TaskT]):
                 del forms[0]
                 continue
             stored, _ = await self.records.load(outcome.id)
-            if stored is not None and _outcome(stored) == _outcome(outcome):
-                await self._close(stored)  # a request that timed out has saved it
+            if stored is not None and _outcome_identity(stored) == _outcome_identity(outcome):
+                # The conflict was with this attempt's own write, whose response was lost.
+                await self._close(stored)
                 self.on_end(outcome, run.task)
                 return outcome
             if not await self._reload(run):
@@ -400,7 +452,10 @@ class Execution(ABC, Generic[TaskT]):
     async def _end(
         self, record: Record, revision: int, entry: Entry[Ticket] | None, task: TaskT | None = None
     ) -> bool:
-        """Save and announce an outcome, unless the record has changed."""
+        """Save and announce an outcome; return False after a conflict.
+
+        If the caller holds the task's ``entry``, the same change removes that where possible.
+        """
         if entry is not None and await self.records.acknowledge(record, revision, entry):
             if record.needs_report:
                 await self._close(record)
@@ -412,22 +467,26 @@ class Execution(ABC, Generic[TaskT]):
         return True
 
     async def _close(self, record: Record) -> None:
-        with contextlib.suppress(ConsensusError):  # a sweep repeats it
+        """Close a finished task. If the store fails, leave that to a later sweep."""
+        with contextlib.suppress(ConsensusError):
             await self.records.close(record.queue_name, record.id)
 
     async def _while_held(
         self, entry: Entry[Ticket], step: Callable[[], Work[ValueT]], note: str = ""
     ) -> ValueT:
-        """Repeat a step while the store is unavailable or full, as long as the entry is held."""
+        """Repeat a step while the store is unavailable or full, as long as the entry is held.
+
+        The first failure logs a warning, which includes ``note``.
+        """
         has_logged = False
         while True:
             try:
                 return await step()
             except ConsensusError as error:
-                may_pass = error.retryable or isinstance(
+                is_temporary = error.retryable or isinstance(
                     error, (OutcomeUnknownError, QuotaExceededError)
                 )
-                if not (may_pass and entry.held):
+                if not (is_temporary and entry.held):
                     raise
                 if not has_logged:
                     text = "task %r is waiting for the store%s: %s"
@@ -440,7 +499,8 @@ class Execution(ABC, Generic[TaskT]):
     def fail_blocked(self, claim: JobReport, error: Exception) -> bool:
         """Save the failure of an attempt that has blocked or crashed its process.
 
-        If the task has ended, remove its entry, close it and return True.
+        That process has ended, and ``claim`` describes the entry that it held. If the attempt was
+        the task's last, remove the entry, close the task and return True.
         """
         record, revision = drive(self.records.load(claim.id))
         if record is not None and (record.status, record.token) == ("RUNNING", claim.token):
@@ -458,11 +518,12 @@ class Execution(ABC, Generic[TaskT]):
         self, record: Record, revision: int, claim: JobReport, error: Exception
     ) -> None:
         """Retry, cancel or fail a running task whose process has crashed or was killed."""
-        is_last = isinstance(claim.failure, Reject)
+        is_last = isinstance(claim.failure, Reject)  # the queue allows no further try
         if isinstance(error, ChildProcessError) and not self.resets_tries:
             # The queue counts this crash, so the record changes only after the last try.
             tries, max_tries = self.tries_of(record, claim.tries)
-            if is_last or tries >= max_tries:  # not ``_abandon``: its entry would run it again
+            if is_last or tries >= max_tries:
+                # After ``_abandon``, another delivery of the entry would run the task again.
                 lost = self.abandoned_error(f"{error} in its last try")
                 await self._fail(record, revision, lost, entry=None)
             return
@@ -476,7 +537,12 @@ class Execution(ABC, Generic[TaskT]):
             await self._fail(record, revision, error, entry=None)
 
     async def inspect(self, id: str) -> tuple[Record | None, int]:
-        """Return a record and its revision, corrected by what has happened to its entry."""
+        """Return a record and its revision, corrected by what has happened to its entry.
+
+        An entry can change without a write of the record, for example when its worker dies or its
+        queue is cleared. If the task turns out to be an orphan, this also saves its failure. The
+        result for a missing record is ``(None, 0)``.
+        """
         records = self.records
         while True:
             record, revision = await records.load(id)
@@ -484,19 +550,21 @@ class Execution(ABC, Generic[TaskT]):
                 return record, revision
             queue = records.queue(record.queue_name)
             entry_id = record.dead_letter or await records.entry_id(record.queue_name, id)
-            status = await records.done(queue.status(entry_id))
+            entry_status = await records.done(queue.status(entry_id))
             if record.finished_at:
                 # A client of 0.9.0 requeues a task without reopening its record.
-                if record.dead_letter and status in ("waiting", "taken"):
+                if record.dead_letter and entry_status in ("waiting", "taken"):
                     record = replace(record.reopened(), dead_letter=entry_id)
                 return record, revision
-            if status == "taken":
+            if entry_status == "taken":
                 return record, revision
-            if status == "waiting":  # also if its worker was lost
+            if entry_status == "waiting":  # also if its worker was lost
                 return replace(record, status="READY"), revision
+            # The entry is gone or is a dead letter. That makes the task an orphan, unless a worker
+            # has finished it since the record was read.
             _, latest_revision = await records.load(id)
-            if latest_revision == revision:  # or it has just finished, and needs no write
-                await self._fail_orphan(record, revision, entry_id, is_removed=status is None)
+            if latest_revision == revision:
+                await self._fail_orphan(record, revision, entry_id, is_removed=entry_status is None)
 
     async def _fail_orphan(
         self, record: Record, revision: int, entry_id: str, *, is_removed: bool
@@ -517,15 +585,18 @@ class Execution(ABC, Generic[TaskT]):
             await self._abandon(record, revision, reason, entry=None)
 
     async def holder_of(self, new: Record) -> tuple[Record | None, str, Revisions]:
-        """Return the unfinished task in the queue of a new one that has the same unique key.
+        """Find the unfinished task that has the same queue and unique key as a new task.
 
-        If there is none, return the key that the new task must take, and the conditions for that.
-        The first choice is the key that all queues share, because 0.9.0 knows only that one.
+        If there is one, return ``(its record, its unique key, {})``. Otherwise return ``(None, a
+        free unique key, revisions)``. The new task may take that key only while the keys in
+        ``revisions`` are unchanged.
 
-        The result is the task or None, the unique key, and the revisions that must be unchanged.
+        Two keys are checked. The first is shared by all queues, and is preferred because version
+        0.9.0 knows no other. The second is specific to the queue, for when a task of another queue
+        holds the first.
         """
         records = self.records
-        free = []
+        free_keys = []
         revisions: dict[bytes, int] = {}
         queue_hash = hashlib.sha256(new.queue_name.encode()).hexdigest()[:32]
         for unique in (new.unique, f"{new.unique}-{queue_hash}"):
@@ -538,10 +609,10 @@ class Execution(ABC, Generic[TaskT]):
                 revisions[records.key(id)] = revision
             revisions[key] = found.mod_revision if found else 0
             if record is None or record.finished_at:
-                free.append(unique)
+                free_keys.append(unique)
             elif record.queue_name == new.queue_name:
                 return record, unique, {}
-        return None, free[0], revisions
+        return None, free_keys[0], revisions
 
     def cancelled(self, record: Record) -> Record:
         """Return a record that has ended without an outcome."""
@@ -577,16 +648,20 @@ class Execution(ABC, Generic[TaskT]):
                 self.logger.error("task %s (%r) has failed: %r", record.id, record.path, str(error))
 
     async def close_orphans(self) -> None:
-        """End the tasks that have lost their entry, so that they expire even if nobody asks."""
+        """Fail and close all orphans, so that they expire even if no caller reads them."""
         for name in await self.records.busy_queues():
             for id in await self.records.orphans(name):
                 with contextlib.suppress(QuotaExceededError):  # a later sweep may find room
-                    await self.inspect(id)
+                    await self.inspect(id)  # saves the failure
                     await self.records.close(name, id)
 
 
 async def _await_within(limit: _RemainingLimit, job: Callable[[None], Work[None]]) -> None:
-    """Run an async job, cancel it at its limit, and report a hang if it ignores that."""
+    """Run an async job, cancel it at its limit, and report a hang if it ignores that.
+
+    A limit that stops the task is also registered with the ``RunningJob``, through which the worker
+    supervises it. The job hangs if it still runs ``STAY_SECONDS`` after such a limit.
+    """
     timeout = asyncio.timeout(limit.seconds)
     running_job = current_job.get() if limit.stops else None
     if running_job is not None:
@@ -610,9 +685,14 @@ async def _await_within(limit: _RemainingLimit, job: Callable[[None], Work[None]
 
 
 def _has_lost_last_try(record: Record, tries: int, max_tries: int) -> bool:
-    """Return whether a task's worker has died in the last try that the task may have."""
+    """Return whether a task's worker has died in the last try that the task may have.
+
+    ``tries`` includes the try that is about to start. A try that failed normally has set the status
+    to READY, so another status means that its worker died. Where tasks share a process, another
+    task may have caused that, so a task that may be repeated gets at least ``LEAST_DEATHS`` tries.
+    """
     has_own_process = isinstance(RunningJob.observer, ProcessJob)
-    if max_tries != 1 and not has_own_process:  # another task may have killed the worker
+    if max_tries != 1 and not has_own_process:
         max_tries = max(max_tries, LEAST_DEATHS)
     return record.status != "READY" and tries > max_tries
 
@@ -627,6 +707,6 @@ def _require_held(entry: Entry[Ticket]) -> None:
         raise LeaseLostError(f"the entry of task {entry.value.id} was lost before the task started")
 
 
-def _outcome(record: Record) -> object:
+def _outcome_identity(record: Record) -> object:
     """Return the fields that identify an outcome, and that closing its record does not change."""
     return record.token, record.status, record.errors

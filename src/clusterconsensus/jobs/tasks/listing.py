@@ -2,6 +2,10 @@
 
 Records are stored by id and have no index. But a waiting task has an entry, a running one a claim,
 and a failed one a dead letter. A listing writes nothing.
+
+A queue's keys for one entry all end with the entry's *name*. Its *claim* makes the entry
+unavailable: with a lease while a worker holds it, and without one while it is delayed. Its *tries*
+key counts the deliveries, or describes the failure of a *dead letter*, which is a failed entry.
 """
 
 from __future__ import annotations
@@ -113,7 +117,8 @@ class TaskPage:
             raise ValueError(f"limit must be an integer from 1 to {MAX_LISTED}, got {limit!r:.80}")
         self._status = status
         self.limit = limit
-        self._after = _position(after) if after else (b"", b"")
+        self._after = _parse_cursor(after) if after else (b"", b"")
+        """The queue and the entry name after which the page starts; empty for the first page."""
 
     async def read(self, store: KeyStore, queues: Iterable[bytes]) -> list[ListedTask]:
         """Return the page's tasks from some queues."""
@@ -184,12 +189,16 @@ async def _held_entries(store: KeyStore, keys: QueueKeys, after: bytes) -> list[
 
 
 async def _read_keys(store: KeyStore, keys: Sequence[bytes]) -> dict[bytes, KeyValue]:
+    """Read keys in one request, and return those that exist."""
     found = await store.ask_all([Range(key) for key in keys]) if keys else []
     return {kv.key: kv for each in found for kv in each.kvs}
 
 
 def _as_dead_letter(record: Record, failure: Failure) -> Record:
-    """Return a record with its queue's failure, which no worker may have saved yet."""
+    """Return the record of a task whose entry is a dead letter.
+
+    If no worker has saved the task's end, its error and time come from the queue's ``failure``.
+    """
     if record.finished_at:
         return record
     time = datetime.fromtimestamp(failure.time, UTC)
@@ -201,7 +210,7 @@ def _cursor(queue: bytes, name: bytes) -> str:
     return base64.urlsafe_b64encode(queue + b"/" + name).decode().rstrip("=")
 
 
-def _position(cursor: str) -> tuple[bytes, bytes]:
+def _parse_cursor(cursor: str) -> tuple[bytes, bytes]:
     """Return the queue and the name of the entry that a cursor encodes."""
     with contextlib.suppress(ValueError, TypeError):
         found = _POSITION.fullmatch(base64.urlsafe_b64decode(cursor + "=="))

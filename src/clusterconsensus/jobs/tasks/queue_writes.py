@@ -17,10 +17,11 @@ from clusterconsensus.store.recipes.dead_letters import DeadLetter
 
 
 async def append_if(store: KeyStore, change: AppendMany) -> bool:
-    """Add one entry if the change's ``revisions`` hold, and return whether they did."""
+    """Add one entry unless a key in ``change.revisions`` has changed; return whether it did."""
     with contextlib.suppress(UnsupportedOperationError):
         result = await store.internals.atomic(change, Appended)
         if result.succeeded:
+            # Local consumers must give back prefetched entries that the new one precedes.
             await Consumer.make_way(store, change.queue, result.name)
         return result.succeeded
     # Older members lack that operation, so a transaction writes the same keys.
@@ -30,6 +31,7 @@ async def append_if(store: KeyStore, change: AppendMany) -> bool:
         )
     [entry] = change.entries
     keys = QueueKeys(change.queue)
+    # This read only fetches the store's revision, which orders the entry within its priority.
     revision = (await store.range(keys.top + b"/", limit=1)).revision
     name = entry_name(change.priority, revision, store.chance.getrandbits(64))
     puts = [Put(keys.entries + name, entry.value), *(Put(*each) for each in entry.writes(name))]
@@ -49,7 +51,11 @@ def add_dead_letter(queue: str, letter: DeadLetter, lease: int) -> Transaction:
 
 
 def reset_tries(queue: str, entry_id: str, token: int) -> Transaction:
-    """Return the change that makes a queue forget an entry's tries, if a claim still holds it."""
+    """Return the change that makes a queue forget an entry's tries.
+
+    It applies only while the worker still holds the entry: ``token`` is the revision in which that
+    worker's claim was written.
+    """
     keys = QueueKeys(queue.encode())
     name = entry_id.encode()
     return Transaction((written_in(keys.claims + name, token),), (Delete(keys.tries + name),))

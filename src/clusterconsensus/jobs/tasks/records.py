@@ -8,6 +8,10 @@ stays until ``close`` has reported the outcome, so that a sweep can do that if t
 
 A *unique key* holds the id of a task. It counts only while that task is unfinished, so it cannot
 get stuck, and no other task can take it before that. A task in another queue uses a second key.
+
+A *dead letter* is the entry of a failed task, which its queue keeps so that it can be requeued. The
+record of a failure is *kept* longer than other results, if there is room. A key under ``kept``
+holds the size of each such record.
 """
 
 from __future__ import annotations
@@ -69,8 +73,9 @@ class Records(StoreCalls):
     ) -> None:
         super().__init__(store, loop)
         self.name = name
+        """The prefix of all keys, and of the store's names of the queues."""
         self._ttl = ttl
-        self._pointers = f"{name}/unfinished/"
+        self._pointer_prefix = f"{name}/unfinished/"
         self._queues: dict[str, Queue[Ticket]] = {}
 
     def key(self, id: str, kind: str = "results") -> bytes:
@@ -89,7 +94,7 @@ class Records(StoreCalls):
 
     def pointer(self, queue_name: str, id: str) -> bytes:
         """Return the key that holds the id of an unfinished task's entry."""
-        return f"{self._pointers}{quote(queue_name, safe='')}/{id}".encode()
+        return f"{self._pointer_prefix}{quote(queue_name, safe='')}/{id}".encode()
 
     # -- adding
 
@@ -122,7 +127,7 @@ class Records(StoreCalls):
     async def add_if(
         self, record: Record, delay: float, revisions: Revisions, puts: Mapping[bytes, bytes]
     ) -> bool:
-        """Enqueue a task and set further keys, unless one of some keys has changed."""
+        """Enqueue a task and write ``puts``; return False if a key in ``revisions`` has changed."""
         change = AppendMany(
             self.queue_name(record.queue_name).encode(),
             (self._new_entry(record, puts),),
@@ -142,7 +147,7 @@ class Records(StoreCalls):
     async def load(
         self, id: str, consistency: Consistency = "linearizable"
     ) -> tuple[Record | None, int]:
-        """Return a record and its revision."""
+        """Return a record and its revision, or ``(None, 0)`` if there is no such task."""
         if not _ID.fullmatch(id):
             return None, 0
         found = await self.done(self.store.entry(self.key(id), consistency=consistency))
@@ -166,24 +171,28 @@ class Records(StoreCalls):
         names: list[str] = []
         after = None
         while True:
-            page = await self.done(self.store.range(self._pointers, limit=1, after=after))
+            page = await self.done(self.store.range(self._pointer_prefix, limit=1, after=after))
             if not page.kvs:
                 return names
             queue_prefix = page.kvs[0].key.decode().rpartition("/")[0]
-            names.append(unquote(queue_prefix.removeprefix(self._pointers)))
+            names.append(unquote(queue_prefix.removeprefix(self._pointer_prefix)))
             after = f"{queue_prefix}/~"  # sorts after every id
 
     async def orphans(self, queue_name: str) -> list[str]:
-        """Return the ids of tasks with a pointer but no entry. A busy queue may hide a few."""
+        """Return the ids of tasks that have a pointer, but whose entry is gone or a dead letter.
+
+        The search ends when it has explained the surplus of pointers over entries. That number is
+        an estimate while the queue changes, so a call can miss a few tasks.
+        """
         queue = self.queue(queue_name)
         prefix = self.pointer(queue_name, "")
         # Usually there are no more pointers than entries, which makes a search unnecessary.
         size_before = await self.done(queue.size())
         page = await self.done(self.store.range(prefix, limit=1))
         size_after = await self.done(queue.size())
-        expected = page.count - max(size_before, size_after)
+        surplus = page.count - max(size_before, size_after)
         ids: list[str] = []
-        while len(ids) < expected and page.kvs:
+        while len(ids) < surplus and page.kvs:
             for pointer in page.kvs:
                 status = await self.done(queue.status(pointer.value.decode()))
                 if status in (None, "dead"):
@@ -194,7 +203,10 @@ class Records(StoreCalls):
     # -- changing
 
     async def write(self, id: str, revision: int, *writes: Operation) -> int | None:
-        """Make writes unless a record has changed, and return their revision."""
+        """Apply writes if a task's record is still at ``revision``, where 0 means missing.
+
+        Return the new revision, or None if the record has changed.
+        """
         unchanged = written_in(self.key(id), revision)
         result = await self.done(self.store.transaction([unchanged], writes))
         return result.revision if result.succeeded else None
@@ -208,10 +220,12 @@ class Records(StoreCalls):
         resets_tries: bool = False,
         is_first: bool = False,
     ) -> int | None:
-        """Save the start or the failure of an attempt, as ``write`` does.
+        """Save an unfinished record: at the start of an attempt, or to wait for the next one.
 
-        With ``resets_tries``, the queue forgets the tries of the entry. ``is_first`` means that the
-        stored record is new, so its other keys are as they were enqueued.
+        Return the new revision, or None if the record has changed. The same change restores the
+        pointer, which a requeued task may lack, and deletes what earlier attempts have left.
+        ``is_first`` skips both, for a task that is still as it was enqueued. With ``resets_tries``,
+        the queue forgets the tries of the entry.
         """
         id = record.id
         queue = record.queue_name
@@ -223,7 +237,7 @@ class Records(StoreCalls):
             writes.append(Delete(self.key(id, "kept")))
         if record.errors and record.unique:  # a requeued task takes its key back, if that is free
             writes.append(take_if_free(self.key(record.unique, "unique"), id.encode()))
-        if not record.is_from_framework:
+        if not record.is_from_framework:  # Django's tasks have no progress
             writes.append(Delete(self.key(id, "progress")))
         if resets_tries:
             reset = queue_writes.reset_tries(self.queue_name(queue), entry_id, record.token)
@@ -233,7 +247,9 @@ class Records(StoreCalls):
     async def acknowledge(self, record: Record, revision: int, entry: Entry[Ticket]) -> bool:
         """Save an outcome and remove its entry in one change; return whether that succeeded.
 
-        Only a record that ``needs_report`` must then be closed.
+        The change also deletes the keys that the task no longer needs. A record that
+        ``needs_report`` keeps its pointer and its unique key, and the caller must then ``close``
+        it.
         """
         id = record.id
         ttl = await self._lifetime(record)
@@ -268,6 +284,7 @@ class Records(StoreCalls):
         if record.status != "FAILED" or ttl is None or ttl >= KEPT_SECONDS:
             return ttl
         queue = self.queue(record.queue_name)
+        # A task whose entry was removed cannot be requeued, so its record is not kept longer.
         was_removed = record.dead_letter and not await self.done(queue.status(record.dead_letter))
         if not was_removed and await self._reserve_room(record):
             return KEPT_SECONDS
@@ -290,8 +307,12 @@ class Records(StoreCalls):
     async def close(self, queue_name: str, id: str) -> None:
         """Report the outcome of a finished task and delete its other keys, also if it has expired.
 
-        A failed task stays open until its entry has been acknowledged. Its unique key expires with
-        it, and counts again if its dead letter is requeued.
+        A failure is reported as a dead letter. The outcome of a scheduled task is reported to its
+        schedule. Nothing changes while a failed task's entry is still in the queue, because the
+        dead letter can only be added after that.
+
+        A failed task keeps its unique key, which counts again if the dead letter is requeued. Both
+        get the lease of the record, so that they expire with it.
         """
         found = await self.done(self.store.entry(self.key(id)))
         writes: list[Operation] = [
@@ -329,7 +350,8 @@ class Records(StoreCalls):
         letter = _dead_letter(record, entry_id)
         addition = queue_writes.add_dead_letter(self.queue_name(record.queue_name), letter, lease)
         updated = replace(record, is_abandoned=True, dead_letter=entry_id)
-        if record.is_from_framework:  # Django subtracts them from a requeued entry's tries
+        # Django subtracts ``retries`` from the entry's tries, which restart when it is requeued.
+        if record.is_from_framework:
             updated.retries = 0
         put = Put(self.key(record.id), updated.encode().encode(), lease)
         return Transaction(addition.compare, (*addition.success, put))
@@ -347,7 +369,7 @@ class Records(StoreCalls):
 
 
 def listed(items: Iterable[T]) -> list[T]:
-    """Return the items of a generator that checks them. Its error gets a note with the index."""
+    """Collect items in a list. If producing one fails, add its index to the error as a note."""
     found: list[T] = []
     try:
         found.extend(items)
@@ -366,7 +388,9 @@ def checked_json(what: str, value: object, limit: int = MAX_JSON_BYTES) -> str:
 
 
 def _dead_letter(record: Record, entry_id: str) -> DeadLetter:
+    """Return the dead letter of a failed task, with its last worker and its number of tries."""
     workers = record.worker_ids
     host = workers[-1] if workers else ""
+    # Django's records list the worker of each try; those of ``Jobs.task`` only the latest.
     tries = max(len(workers), record.retries + 1) if workers else 0
     return DeadLetter(entry_id, record.ticket(), record.cause(), record.finished_at, host, tries)

@@ -2,6 +2,10 @@
 
 The tasks of a queue have different limits, and a worker may not know them all. So a task's record
 counts its failures, and the queue only counts the workers that were lost since the last one.
+
+A *miss* is the delivery of a task to a worker that cannot run it, because the worker lacks the
+function or the arguments do not fit. The task is then postponed for another worker. ``execution``
+defines the other terms.
 """
 
 from __future__ import annotations
@@ -57,7 +61,7 @@ MAX_MISS_SECONDS = 300.0
 BRIEF_BYTES = 300
 """The length of an error, as JSON, that fits into the room that each record reserves."""
 
-_UNKNOWN = Limits(
+_UNKNOWN_TASK_LIMITS = Limits(
     time_limit=None, stop_at_limit=False, max_attempts=MAX_LOSSES, backoff=0, max_backoff=0
 )
 """The limits of a task that this process has not registered."""
@@ -104,10 +108,14 @@ class Tasks:
         self.queues: dict[str, dict[str, int]] = {}
         """The options that the tasks of each queue have given for it."""
         self.context_of = context_of
+        """Returns the current ``Jobs.context``, within which each function runs."""
         self._plan = plan
+        """The jobs that a worker will run. Each queue of tasks is registered there as one job."""
         self._store_of = store_of
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._execution_on = lru_cache(2)(  # a blocking store, and the async one within it
+        """The event loop of an async store, once ``bind`` has been called."""
+        # The cache has room for two stores: a blocking one, and the async one that it wraps.
+        self._execution_on = lru_cache(maxsize=2)(
             lambda store, loop: TaskExecution(self, Records(store, NAME, ttl=None, loop=loop))
         )
 
@@ -116,7 +124,10 @@ class Tasks:
         return self._execution_on(store or self._store_of(), self._loop)
 
     def call(self, what: str, work: Callable[[TaskExecution], Work[Any]]) -> Any:
-        """Run the public method ``what`` on a blocking store, or return its coroutine otherwise."""
+        """Run ``work`` to its end on a blocking store, or return its coroutine on an async one.
+
+        ``what`` is the name of the calling public method, for the error message.
+        """
         if self._plan.is_blocking:
             return drive(work(self.execution()))
         if not is_in_event_loop():  # a task would be lost with a coroutine that is never awaited
@@ -183,7 +194,10 @@ class Tasks:
         self._loop = None if self._plan.is_blocking else asyncio.get_running_loop()
 
     def _loops(self, name: str) -> Loops:
-        """Return the loops of a queue for a run that starts now, in the current event loop."""
+        """Return the consumer loops of a queue, and bind the tasks to the running event loop.
+
+        The runner calls this each time that the jobs are started.
+        """
         self.bind()
         loops: Loops = wrapped(self.queue(name)).internals
         return loops
@@ -191,7 +205,7 @@ class Tasks:
     def limits_of(self, ticket: Ticket) -> Limits:
         """Return the limits of a task."""
         definition = self.by_name.get(ticket.path)
-        return _UNKNOWN if definition is None else definition.limits
+        return _UNKNOWN_TASK_LIMITS if definition is None else definition.limits
 
     def is_async(self, entry: Entry[Ticket]) -> bool:
         """Return whether the task of an entry needs no thread."""
@@ -206,7 +220,7 @@ class Tasks:
 
 
 class TaskExecution(Execution[_Call]):
-    """The steps for registered functions."""
+    """The ``Execution`` for functions that were registered with ``Jobs.task``."""
 
     logger = logger
     abandoned_error = TaskAbandonedError
@@ -224,14 +238,16 @@ class TaskExecution(Execution[_Call]):
         return self.tasks.limits_of(ticket)
 
     def tries_of(self, record: Record, charged: int) -> tuple[int, int]:
-        """Return the number of this try and the task's limit; 0 if the queue enforces the limit.
+        """Return the number of this try, and the most tries that the task may have.
 
-        ``charged`` is the queue's count of the entry's tries.
+        ``charged`` is the queue's count of the entry's tries. The returned try number is 0 if the
+        queue itself enforces the limit.
         """
         max_tries = self.limits_of(record).max_attempts
         if max_tries >= MAX_LOSSES:  # the queue's own limit is reached first
             return 0, max_tries
-        # ``postpone`` resets the queue's count, but keeps the status RUNNING of a lost worker.
+        # If a miss followed the death of a worker, ``postpone`` has reset the queue's count. Only
+        # the status RUNNING still shows that lost try.
         has_uncounted_loss = record.status == "RUNNING" and record.misses > 0
         tries = charged + 1 if has_uncounted_loss else charged
         return tries, max_tries
@@ -245,7 +261,7 @@ class TaskExecution(Execution[_Call]):
     async def postpone(self, run: TaskTry[None], error: Exception) -> str:
         """Delay a task that this worker cannot run. After too many misses, return why it fails.
 
-        A *miss* is a delivery to such a worker. The result is empty if the task was delayed.
+        The result is empty if the task was delayed.
         """
         record = run.record.reopened()
         entry = run.entry
@@ -255,7 +271,9 @@ class TaskExecution(Execution[_Call]):
         logger.warning("task %s (%r) is postponed: %.500r", record.id, record.path, error)
         errors = [{"cause": _brief(describe(error, "postponed: "))}]
         ready = replace(record, misses=record.misses + 1, token=entry.token, errors=errors)
-        if entry.tries == 1 and not record.misses:  # otherwise RUNNING stands for a lost worker
+        # After an earlier delivery, the status RUNNING means that a worker was lost. It must then
+        # stay, so that ``tries_of`` counts that try.
+        if entry.tries == 1 and not record.misses:
             ready.status = "READY"
         await self.records.start(ready, run.revision, entry.id, resets_tries=True)
         postpone(entry, min(2.0**record.misses, MAX_MISS_SECONDS))
@@ -264,8 +282,9 @@ class TaskExecution(Execution[_Call]):
     def started(self, record: Record, worker: str) -> Record:
         """Return the record to save when a worker begins a try.
 
-        It names only that worker, so that it does not grow. ``misses`` starts again at 0, because
-        this worker can run the task.
+        The worker replaces those of earlier tries in ``worker_ids``, so that retries do not make
+        the record grow. ``misses`` counts consecutive deliveries to workers that could not run the
+        task. This worker can run it, so that count is reset.
         """
         return replace(record, worker_ids=[worker], misses=0)
 
@@ -275,6 +294,7 @@ class TaskExecution(Execution[_Call]):
         limits = call.definition.limits
         retries = run.record.retries
         if retries + 1 < limits.max_attempts:
+            # Exponential backoff with jitter. The cap on the exponent prevents an overflow.
             longest = min(limits.backoff * 2.0 ** min(retries, 100), limits.max_backoff)
             call.delay = longest * wrapped(self.records.store).chance.uniform(0.5, 1)
         set_backoff(run.entry, call.delay, call.delay)
@@ -284,7 +304,12 @@ class TaskExecution(Execution[_Call]):
         return self._in_context(run), call.definition.is_async
 
     def _in_context(self, run: TaskTry[_Call]) -> Callable[[], object]:
-        """Return a function that runs a task within ``Jobs.context``, and returns its value."""
+        """Return a function that runs a task within ``Jobs.context``, and returns its value.
+
+        The context wraps *jobs*, which take one argument and whose results are discarded. So the
+        task's function is adapted to a job that leaves its result in ``value``. In an event loop,
+        the returned function is async.
+        """
         function: Callable[..., Any] = run.task.definition.function
         is_async = run.task.definition.is_async
         args, kwargs = run.task.arguments
@@ -303,7 +328,7 @@ class TaskExecution(Execution[_Call]):
         )
 
         async def in_loop() -> object:
-            await job(run)  # type: ignore[misc]
+            await job(run)  # type: ignore[misc]  # the job is async here
             return value
 
         def in_thread() -> object:
@@ -342,14 +367,20 @@ class TaskExecution(Execution[_Call]):
         return super().cancelled(_without_next_try(record))
 
     def failed(self, record: Record, error: BaseException) -> Record:
+        """Return a record that has ended with an error, which replaces any earlier errors."""
         record = _without_next_try(record)
         cause = describe(error)
-        if isinstance(error, TaskAbandonedError):  # a reader saves it, even in a full store
+        # Reading the result of an orphan saves this error. That must work in a full store too, so
+        # the text must fit into the room that the record has reserved.
+        if isinstance(error, TaskAbandonedError):
             cause = _brief(cause)
         return replace(record, status="FAILED", finished_at=self.now(), errors=[{"cause": cause}])
 
     def for_retry(self, record: Record, error: BaseException, *, is_last: bool) -> Record | None:
-        """Return the record for the next try, or None if none follows. ``RetryLater`` uses none."""
+        """Return the record for the next try, or None if the task must end.
+
+        ``RetryLater`` does not count as a failed try.
+        """
         if record.is_cancelled or isinstance(error, PermanentError):
             return None
         if isinstance(error, RetryLater):
@@ -369,7 +400,14 @@ class TaskExecution(Execution[_Call]):
         postpone(run.entry, delay)
 
     def outcomes(self, run: TaskTry[_Call], record: Record) -> list[Record]:
-        """Return an outcome in full, then without details, and then as a failure to save it."""
+        """Return the versions of an outcome to try in order, until the store accepts one.
+
+        The first is complete. The second has no progress and shortened errors. If there is a return
+        value, the third is a failure to save it.
+
+        After a request to cancel, the task ends as cancelled if its function has seen the request
+        or has failed.
+        """
         writer = run.task.running.internals
         failed_after_request = run.record.is_cancelled and record.status == "FAILED"
         if writer.has_seen_cancellation or failed_after_request:
@@ -382,14 +420,18 @@ class TaskExecution(Execution[_Call]):
 
     def on_end(self, record: Record, task: _Call | None) -> None:
         """Log a final failure, with the traceback of the exception that is being handled."""
-        # Without a running try, the caller logs the reason.
+        # ``running.id`` is empty for a failure outside a try, which ``Execution._fail`` logs.
         if record.status == "FAILED" and task is not None and task.running.id:
             text = "task %s (%r) has failed: %r"
             logger.error(text, record.id, record.path, record.cause(), exc_info=sys.exception())
 
 
 def _without_next_try(record: Record) -> Record:
-    """Return a record that does not count the retry for which its task is waiting, if any."""
+    """Return a record that does not count the retry for which its task is waiting, if any.
+
+    A finished task reports ``retries + 1`` tries. If it ends while it waits for a retry, that would
+    include a try that never ran.
+    """
     is_retrying = record.status == "READY" and record.retries > 0
     return replace(record, retries=record.retries - 1) if is_retrying else record
 

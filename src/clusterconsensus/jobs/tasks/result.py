@@ -83,9 +83,10 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
         self.cursor = cursor
         """Its position in ``Jobs.results``, as URL-safe text; empty if it was not listed."""
         self._tasks = tasks
-        self._new_entry = entry_id
+        self._enqueued_entry_id = entry_id
         """The entry that ``enqueue`` has added, until the first wait."""
         self._record = record
+        """The task's state when it was last read. The properties are derived from it."""
 
     def __repr__(self) -> str:  # without the value, which may be large or secret
         return f"<TaskResult {self.id} of {self.name!r}: {self.status}>"
@@ -195,7 +196,7 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
         """
 
         async def wait(execution: TaskExecution) -> object:
-            await execution.records.in_loop(lambda store: self._wait(store, timeout, caller))
+            await execution.records.in_loop(lambda store: self._wait(store, timeout, waiting_task))
             if self.status == "succeeded":
                 return self.value
             end = f"failed: {self.error}" if self.status == "failed" else "was cancelled"
@@ -203,7 +204,7 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
 
         if not self._record.result_ttl:
             raise ValueError(f"task {self.name!r} has result_ttl=0, so wait() has no result")
-        caller = subtask_wait.get()
+        waiting_task = subtask_wait.get()
         return self._tasks.call("wait", wait)
 
     @overload
@@ -262,15 +263,21 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
         return True
 
     async def _wait(
-        self, store: AsyncStore, timeout: float | None, caller: SubtaskWait | None
+        self, store: AsyncStore, timeout: float | None, waiting_task: SubtaskWait | None
     ) -> None:
-        """Wait for the task's end, also through outages. ``caller`` is set within another task."""
+        """Wait for the task's end, also through outages.
+
+        If another task is the caller, ``waiting_task`` logs warnings while no worker starts this
+        one.
+        """
         deadline = Deadline(timeout)
         execution = self._tasks.execution(store)
-        outage = ""
-        warnings = None
-        if caller is not None:
-            warnings = asyncio.create_task(caller.warn(execution.records, self._record, self))
+        outage_note = ""
+        warning_task = None
+        if waiting_task is not None:
+            warning_task = asyncio.create_task(
+                waiting_task.warn(execution.records, self._record, self)
+            )
         try:
             async with asyncio.timeout(deadline.request_timeout):
                 while True:
@@ -279,27 +286,33 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
                     except ConsensusError as error:
                         if not is_transient(error):
                             raise
-                        outage = f"; the store had failed: {error}"
+                        outage_note = f"; the store had failed: {error}"
                     async with deadline.limit():
                         await asyncio.sleep(OUTAGE_RETRY_SECONDS)
         except TimeoutError:
             raise WaitTimeoutError(
                 f"task {self.id} ({self.name!r}) had not ended after {timeout:g} s; it was last "
-                f"seen {self.status}{outage}"
+                f"seen {self.status}{outage_note}"
             ) from None
         finally:
-            if warnings:
-                warnings.cancel()
+            if warning_task:
+                warning_task.cancel()
 
     async def _watch(self, execution: TaskExecution, deadline: Deadline) -> None:
-        """Watch the record, and also the entry, which can leave its queue without a worker."""
+        """Return when the task has ended, with its final state in ``_record``.
+
+        This watches the record and also the queue entry, because the entry can be removed without a
+        write of the record. A success is taken from the watch's event. Whenever a watch ends for
+        another reason, the task is read again.
+        """
         records = execution.records
         store = records.store
         key = records.key(self.id)
         entries = records.queue(self.queue).entries
 
         async def entry_change(start: _WatchStart) -> int:
-            await asyncio.sleep(WATCH_AFTER_SECONDS)  # so that a short task costs one watch
+            # A short task ends during this pause, which saves the second watch.
+            await asyncio.sleep(WATCH_AFTER_SECONDS)
             return await next_change(store, entries + start.entry, b"", start.revision)
 
         while True:
@@ -316,7 +329,7 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
                 return
 
     async def _read_start(self, execution: TaskExecution) -> _WatchStart | None:
-        """Read the task, and return where a watch must start; None if the task has ended."""
+        """Update ``_record``, and return where a watch must start; None if the task has ended."""
         records = execution.records
         found, pointer = await records.store.ask_all(
             [Range(records.key(self.id)), Range(records.pointer(self.queue, self.id))]
@@ -328,18 +341,21 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
         await self._read(execution)  # any other status also depends on the entry
         if self._record.finished_at:
             return None
+        # The pointer key holds the entry's id. If a client of 0.9.0 has requeued the task, that id
+        # is in ``dead_letter`` instead.
         entry = pointer.kvs[0].value if pointer.kvs else b""
         return _WatchStart(found.revision, self._record.dead_letter.encode() or entry)
 
     def _take_start_at_enqueue(self, store: AsyncStore, deadline: Deadline) -> _WatchStart | None:
         """Return where to watch a task that was just enqueued, or None if it must be read first.
 
-        The name of a new entry holds its revision and its time. Only the first wait uses that.
+        The id of a new entry encodes the revision and the time of the enqueue, so a watch can start
+        there without a read. This call clears the saved id, so only the first wait does that.
         """
-        entry = self._new_entry.encode()
-        self._new_entry = ""
-        is_short = deadline.timeout is not None and deadline.timeout < SHORT_WAIT_SECONDS
-        if is_short or not self._record.is_new:
+        entry = self._enqueued_entry_id.encode()
+        self._enqueued_entry_id = ""
+        is_short_wait = deadline.timeout is not None and deadline.timeout < SHORT_WAIT_SECONDS
+        if is_short_wait or not self._record.is_new:
             return None
         parsed = parse_timed_name(entry)
         if parsed is None:
@@ -363,14 +379,20 @@ class TaskResult(Generic[ValueT, AnyStoreT]):
 
 
 class _ReadingWaits(asyncio.Semaphore):
-    """Makes a store's waits take turns. Reads that pile up would time out, and start over."""
+    """The limit on how many ``wait`` calls read from one store at a time.
+
+    Without it, the reads of many waits would pile up, time out and start over.
+    """
 
     def __init__(self) -> None:
         super().__init__(MAX_READING_WAITS)
 
 
 async def read(execution: TaskExecution, id: str) -> tuple[Record | None, int]:
-    """Return the current record of a task with its progress, and its revision."""
+    """Return the current record of a task with its progress, and its revision.
+
+    The result is ``(None, 0)`` if the record is gone, or the task succeeded with ``result_ttl=0``.
+    """
     records = execution.records
     while True:
         record, revision = await execution.inspect(id)
@@ -382,6 +404,8 @@ async def read(execution: TaskExecution, id: str) -> tuple[Record | None, int]:
         found = await records.done(records.store.get(records.key(id, "progress")))
         if found:
             return replace(record, progress=json.loads(found)), revision
+        # Either the task has reported no progress, or its try has just ended and deleted it. In the
+        # second case the record has changed, and is read again.
         _, latest_revision = await records.load(id)
-        if latest_revision == revision:  # or its end has just deleted the progress
+        if latest_revision == revision:
             return record, revision

@@ -68,26 +68,34 @@ class RunningTask:
 
 
 class ProgressWriter:
-    """Watches the record of a try and writes its progress, in the event loop of the store."""
+    """Watches the record of a try and writes its progress, in the event loop of the store.
+
+    Both run in the background through ``accompany``, which starts a coroutine after a delay, and
+    ends it when the worker no longer holds the task's queue entry. If the program calls a task's
+    function directly, ``run`` and ``records`` are None, and nothing is watched or written.
+    """
 
     def __init__(self, run: TaskTry[Any] | None, records: Records | None) -> None:
         self.progress: object = None
+        """The latest value that the function has reported, which may not be saved yet."""
         self.is_cancel_requested = False
+        """Whether the watch has found a caller's request to cancel in the record."""
         self.has_seen_cancellation = False
         """Whether the function has read ``is_cancelled`` as True."""
         self._entry = run.entry if run else None
-        self._is_writing = False
+        self._has_started_writer = False
         if run and records:  # a direct call has neither
             self._records = Records(wrapped(records.store), records.name, ttl=None)
             self._record = run.record
             self._revision = run.revision
+            """The record's last known revision. Progress is saved only while that is current."""
             accompany(run.entry, WATCH_SECONDS, self._watch)
 
     def report(self, progress: object) -> None:
-        """Replace the progress. Callable from any thread."""
+        """Replace the progress; the first call starts the writer. Callable from any thread."""
         self.progress = progress
-        if self._entry and not self._is_writing:
-            self._is_writing = True
+        if self._entry and not self._has_started_writer:
+            self._has_started_writer = True
             accompany(self._entry, 0, self._write)
 
     async def _write(self) -> None:

@@ -41,17 +41,23 @@ class Signature:
             for parameter in self._signature.parameters.values()
         }
         annotation = self._signature.return_annotation
+        # ``_type_of`` resolves the annotations of parameters, so the result is wrapped in one.
         returned = Parameter("result", Parameter.KEYWORD_ONLY, annotation=annotation)
         self.result = Conversion(f"the result of task {name!r}", _type_of(function, returned))
+        """The conversion of the function's return value."""
 
     def dump(self, args: Sequence[object], kwargs: Mapping[str, object]) -> Arguments:
-        """Return the arguments of a call as they are stored."""
+        """Return the arguments of a call as they are stored: a list of unnamed ones, and a dict.
+
+        A positional argument is stored under its parameter's name, unless that parameter is
+        positional-only or the call has values for ``*args``.
+        """
         bound = self._converted(args, kwargs, Conversion.convert)
         names = list(bound.arguments)
         kinds = [self._signature.parameters[name].kind for name in names]
         unnamed = list(bound.args)
         named = bound.kwargs
-        if Parameter.VAR_POSITIONAL not in kinds:  # values for ``*args`` fix all positions
+        if Parameter.VAR_POSITIONAL not in kinds:
             count = kinds.count(Parameter.POSITIONAL_ONLY)
             named.update(zip(names[count:], unnamed[count:], strict=False))
             del unnamed[count:]
@@ -69,7 +75,7 @@ class Signature:
         return self._converted(args, kwargs, Conversion.load)
 
     def call_of(self, record: Record) -> Arguments:
-        """Like ``load``, but pass each argument by position or by name, as the caller did.
+        """Return the arguments of a stored call, by position or by name as the caller passed them.
 
         ``record.positional`` is the number of arguments that the caller passed by position. If the
         record lacks it, or a decorator accepts no names, as many as possible are positional.
@@ -109,7 +115,9 @@ class Signature:
 def _positional_count(record: Record, names: list[str]) -> int:
     """Return how many arguments to pass by position, given the names of the first parameters.
 
-    If this version has other parameters than the caller's, the count ends at the first difference.
+    ``record.args`` are always positional. The caller's other positional arguments are the first
+    items of ``record.kwargs``. The caller may have had another version of the function, so those
+    count only as long as their names match this version's parameters.
     """
     count = len(record.args)
     for name, stored_name in zip(names[count : record.positional], record.kwargs, strict=False):
@@ -123,10 +131,11 @@ def _argument_type(function: Function, parameter: Parameter) -> Any:
     """Return the type of the value that a call binds to a parameter."""
     kind = _type_of(function, parameter)
     if parameter.kind is Parameter.VAR_POSITIONAL:
-        return tuple[kind, ...]  # type: ignore[valid-type]
+        return tuple[kind, ...]  # type: ignore[valid-type]  # built at run time
     if parameter.kind is Parameter.VAR_KEYWORD:
-        return dict[str, kind]  # type: ignore[valid-type]
-    is_raw = getattr(kind, "__origin__", kind) is Raw  # it works in no union, even if annotated
+        return dict[str, kind]  # type: ignore[valid-type]  # built at run time
+    # msgspec does not support ``Raw`` in a union, even within ``Annotated``.
+    is_raw = getattr(kind, "__origin__", kind) is Raw
     if parameter.default is None and not is_raw:  # as in ``name: str = None``
         with contextlib.suppress(TypeError):  # Python 3.11 needs hashable metadata
             return Optional[kind]  # noqa: UP045 - not every annotation supports ``|``
@@ -134,6 +143,7 @@ def _argument_type(function: Function, parameter: Parameter) -> Any:
 
 
 def _type_of(function: Function, parameter: Parameter) -> Any:
+    """Return the evaluated annotation of a parameter, or ``Any`` if it has none."""
     if parameter.annotation is parameter.empty:
         return Any
     try:

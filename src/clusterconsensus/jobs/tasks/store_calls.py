@@ -34,7 +34,7 @@ class StoreCalls:
 
     def __init__(self, store: Any, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self.store: BaseStore = store
-        """It has the type of an async store, whose methods a blocking one shares."""
+        """A blocking or an async store. It is typed as async, since both have the same methods."""
         self.is_blocking = isinstance(store, BlockingWrapper)
         self._loop = loop
 
@@ -61,4 +61,4 @@ class StoreCalls:
         if is_in_event_loop():
             await asyncio.sleep(seconds)
         else:
-            time.sleep(seconds)  # noqa: ASYNC251
+            time.sleep(seconds)  # noqa: ASYNC251 - this thread has no event loop

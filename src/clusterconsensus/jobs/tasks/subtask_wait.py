@@ -21,20 +21,28 @@ FIRST_SECONDS = 10.0
 REPEAT_SECONDS = 60.0
 
 MAX_TIMERS = 1000
-"""How many delays that have ended are searched for that of the subtask."""
+"""The most expired timers of a queue that are read to find out if a subtask's delay has ended."""
 
 
 class SubtaskWait:
-    """The waits of one try. Together they log one warning a minute at most."""
+    """The warnings for one try of a task that waits for other tasks, its *subtasks*.
+
+    All waits of the try together log at most one warning a minute.
+    """
 
     def __init__(self, caller: Record) -> None:
         self._caller = caller
+        """The record of the waiting task."""
         self._quiet_until = -math.inf
+        """The earliest time for the next warning, by the store's clock."""
         self._check_at = WeakKeyDictionary[object, float]()
         """The next check of each awaited result, so that repeated short waits count as one."""
 
     async def warn(self, records: Records, subtask: Record, result: object) -> None:
-        """Warn periodically while a subtask is ready but not started, until this is cancelled."""
+        """Warn periodically while a subtask is ready but not started, until this is cancelled.
+
+        ``result`` is the awaited ``TaskResult``. It only identifies repeated waits for one subtask.
+        """
         now = records.store.now
         while True:
             check_at = self._check_at.setdefault(result, now() + FIRST_SECONDS)
@@ -63,7 +71,11 @@ subtask_wait = ContextVar[SubtaskWait | None]("clusterconsensus.subtask_wait", d
 
 
 async def _is_ready(records: Records, task: Record) -> bool:
-    """Return whether a task is in its queue, and neither running nor delayed."""
+    """Return whether a task is in its queue, and neither running nor delayed.
+
+    A queue marks an entry as unavailable with a *claim* key. A worker's claim has a lease. A
+    delayed entry has a claim without one, and a timer key that sorts by the end of the delay.
+    """
     store = records.store
     keys = QueueKeys(records.queue_name(task.queue_name).encode())
     name = (await records.entry_id(task.queue_name, task.id)).encode()

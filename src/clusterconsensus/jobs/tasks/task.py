@@ -47,15 +47,18 @@ class Task(Registered, Generic[StoreT, Params, ValueT, ReturnT]):
         """The name under which its calls are stored."""
         self.internals = tasks
         self._definition = definition
+        # The options for enqueuing. ``using`` changes them in a copy of this object.
         self._delay = 0.0
         self._priority = 100
         self._unique = ""
+        """A hash of the task's name and its ``unique`` option; empty without that option."""
 
     def __repr__(self) -> str:
         return f"<Task {self.name}>"
 
     def __call__(self, /, *args: Params.args, **kwargs: Params.kwargs) -> ReturnT:
-        return self._definition.function(*args, **kwargs)  # type: ignore[return-value]
+        function = self._definition.function
+        return function(*args, **kwargs)  # type: ignore[return-value]  # stored without its type
 
     @property
     def queue(self) -> Any:
@@ -163,7 +166,7 @@ class Task(Registered, Generic[StoreT, Params, ValueT, ReturnT]):
 
         async def enqueue(execution: TaskExecution) -> list[TaskResult[Any, Any]]:
             queue = self._definition.queue
-            priority = 100 - self._priority  # as in a record
+            priority = 100 - self._priority  # in a record, a higher priority runs first
             with naming_tasks(created):
                 await execution.records.add_many(create_records(), queue, priority, self._delay)
             return [TaskResult(self.internals, record) for record in created]
@@ -178,7 +181,7 @@ class Task(Registered, Generic[StoreT, Params, ValueT, ReturnT]):
             id=secrets.token_hex(16),
             path=definition.name,
             queue_name=definition.queue,
-            priority=100 - self._priority,
+            priority=100 - self._priority,  # in a record, a higher priority runs first
             run_after=None,
             args=stored_args,
             kwargs=stored_kwargs,
