@@ -61,23 +61,32 @@ _log = logging.getLogger("clusterconsensus.store")
 
 
 class _FailureLog:
-    """The log of one storage's failures. A limiter that falls back to memory drops their cause."""
+    """A log of one storage's failures, with at most one line in ``LOG_SECONDS``.
+
+    A limiter that falls back to memory discards the storage's exception, so the storage logs it.
+    A *lazy* store starts at its first use, and calls can time out while it is still starting.
+    """
 
     def __init__(self) -> None:
         self._logged_at = -math.inf
+        """The ``time.monotonic()`` of the latest log line."""
         self._unreported_timeout: _StillStartingError | None = None
+        """The latest timeout during the store's start, held back until that start has ended."""
 
     def report_start(self, error: BaseException | None) -> None:
-        """Log why a lazy store's start has failed, or else that a call has timed out during it."""
+        """Log the ``error`` that ended a lazy store's start, or else a timeout during the start."""
         cause = error or self._unreported_timeout
         self._unreported_timeout = None
         if cause is not None:
             self._write(cause)
 
     def report(self, error: BaseException) -> None:
-        """Log an error, unless one was logged within the last minute."""
+        """Log a call's error, but hold a timeout during the start back for ``report_start``.
+
+        Logging that timeout now would suppress the start's own error, which explains more.
+        """
         if isinstance(error, _StillStartingError):
-            self._unreported_timeout = error  # the start's own error would explain more
+            self._unreported_timeout = error
         else:
             self._write(error)
 
@@ -96,9 +105,13 @@ class _StillStartingError(NoMasterError):
 
 
 class _Counters:
-    """The methods of both storages, with one counter for each window.
+    """The implementation of both storages, with one counter in the store for each window.
 
-    They may start in a calling thread; see ``calling_thread``.
+    As in ``limits``, a *hit* is a request that counts towards a limit, and a *window* is a period
+    of ``expiry`` seconds. Sliding windows are numbered from the Unix epoch.
+
+    ``Storage`` may start these coroutines in its caller's thread, outside any event loop. Code that
+    needs the store's event loop first awaits ``enter_loop``, which moves the coroutine there.
     """
 
     def __init__(self, store: BaseStore, timeout: float | None, failures: _FailureLog) -> None:
@@ -137,7 +150,7 @@ class _Counters:
         start.result()  # raises the error of a failed start
 
     def _counter(self, key: str, ttl: int | None = None) -> Counter:
-        name = _key_of(key).removeprefix(b"counter/")  # the recipe adds this prefix
+        name = _key_of(key).removeprefix(b"counter/")  # ``store.counter`` adds this prefix again
         return self._store.counter(name, ttl=ttl)
 
     async def check(self) -> bool:
@@ -157,7 +170,7 @@ class _Counters:
             page = await self._request(self._store.ask, query)
             if not page.kvs:
                 return deleted
-            after_page = page.kvs[-1].key + b"\0"
+            after_page = page.kvs[-1].key + b"\0"  # the smallest key after the page's last one
             result = await self._request(self._store.change, Delete(start, after_page))
             assert isinstance(result, DeleteResult)
             deleted += result.deleted
@@ -221,6 +234,7 @@ class _Counters:
             if int(previous * weight) + current + amount > limit:
                 return False  # so a flood of refused hits writes nothing
             # Add first and decide by the sum, so that concurrent hits count each other.
+            # The counter lasts for two windows, because the next one reads it as ``previous``.
             total = await self.incr(f"{key}/{window}", 2 * expiry, amount)
             weight = window + 1 - self._position(expiry)
             is_same_window = weight > 0
@@ -302,7 +316,11 @@ class Storage(limits.storage.Storage, limits.storage.SlidingWindowCounterSupport
     def _call(
         self, method: Callable[..., Coroutine[Any, Any, ResultT]], *arguments: object
     ) -> ResultT:
-        """Run a method of ``_Counters`` to its end, and log its failure."""
+        """Run an async method of ``_Counters``, block until it returns, and log its failure.
+
+        A blocking store wraps an async one, whose coroutines it runs through its *bridge*.
+        ``call_blocking`` permits that even in a thread with an event loop, as slowapi requires.
+        """
         async_store = wrapped(self._store)
         counters = _Counters(async_store, self._timeout, self._failures)
 
@@ -318,7 +336,11 @@ class Storage(limits.storage.Storage, limits.storage.SlidingWindowCounterSupport
             raise
 
     def _wait_for_start(self, store: LazyStore) -> None:
-        """Start a lazy store within the timeout. The bridge would start it without one."""
+        """Start a store that opens at its first use, and wait at most the limiter's timeout.
+
+        A request would also start the store, but would wait for that without this timeout. After a
+        timeout, the start continues in the store's event loop, and ``report`` runs when it ends.
+        """
 
         def report() -> None:
             self._failures.report_start(start.error)
@@ -366,7 +388,8 @@ def _key_of(key: str) -> bytes:
     """Return the store's key for a limiter's key, which is hashed if it is too long."""
     name = key.encode(errors="surrogatepass")
     if len(name) > MAX_KEY_BYTES:
-        name = b"\xff" + hashlib.sha256(name).hexdigest().encode()  # no text begins with that byte
+        # UTF-8 never contains 0xff, so a hashed key cannot collide with a short one.
+        name = b"\xff" + hashlib.sha256(name).hexdigest().encode()
     return _PREFIX + name
 
 

@@ -13,6 +13,7 @@ class Config(AppConfig):
     name = "clusterconsensus.django"
 
     def ready(self) -> None:
+        """Import the task framework if a backend of this app is used, which registers the check."""
         backends = getattr(settings, "TASKS", {}).values()
         is_used = any(each.get("BACKEND", "").startswith(self.name) for each in backends)
         if is_used and django.VERSION >= (6,):  # before that, the backport may be missing

@@ -1,7 +1,7 @@
-"""Reads one entry of ``CACHES``, and finds what does not mean what it says.
+"""Reads one entry of ``CACHES``, and collects its invalid, ignored and misleading settings.
 
-Whatever a project can run with is only a warning, because an error stops ``migrate`` and the
-worker. No message quotes ``LOCATION``, which may hold a password.
+A problem that leaves the cache usable is only a warning, because an error stops ``migrate`` and
+the worker. No message quotes ``LOCATION``, which may hold a password.
 """
 
 from __future__ import annotations
@@ -36,17 +36,20 @@ class CacheSettings:
         options: dict[str, Any] = DEFAULT_OPTIONS | params.get("OPTIONS", {})
         self.problems: list[checks.CheckMessage] = []
         self.store: str | None = options["STORE"]
+        """The dotted path of the store, or None for the default store."""
         self.name = self._read_name(location)
         self._check_keys(params, options)
 
         given = options | {"TIMEOUT": params.get("TIMEOUT", _DEFAULTS["TIMEOUT"])}
-        for key in _OLD_KEYS:
+        for key in _OLD_KEYS:  # as in Django, the old lower-case spelling takes precedence
             if key in params:
                 given[key.upper()] = params[key]
         self.timeout = self._read_number("TIMEOUT", given["TIMEOUT"])
+        """The default lifetime of an entry in seconds, or None if entries do not expire."""
         self.limits = {
             argument: self._read_limit(key, given[key]) for key, argument in _LIMITS.items()
         }
+        """The keyword arguments for ``store.cache``."""
 
     def _read_name(self, location: object) -> str | bytes | None:
         """Return ``LOCATION`` as the name of the cache, or None if it is invalid."""
@@ -75,7 +78,8 @@ class CacheSettings:
 
     def _read_limit(self, key: str, value: object) -> int:
         """Return an option as an argument of ``store.cache``."""
-        if key == "CULL_FREQUENCY" and value in (0, "0"):  # Django's way to say "all entries"
+        # In Django, a full cache evicts 1/CULL_FREQUENCY of its entries, and 0 means all of them.
+        if key == "CULL_FREQUENCY" and value in (0, "0"):
             return 1
         limit = self._read_number(key, value)
         return _UNLIMITED if limit is None else int(min(limit, _UNLIMITED))

@@ -40,6 +40,7 @@ def _cache_problems(
         message_class = type(problem)
         yield message_class(problem.msg, obj=label, id=problem.id)
 
+    # Aliases with the same store and LOCATION are one cache, so their limits should agree.
     first = _aliases_of(cache, by_alias)[0]
     if cache.name is not None and by_alias[first].limits != cache.limits:
         text = f"it shares its LOCATION with CACHES[{first!r}], whose different OPTIONS also apply"

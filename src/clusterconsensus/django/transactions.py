@@ -1,6 +1,9 @@
 """Defers a task until all database transactions that are open in this thread have committed.
 
-Django keeps the callbacks, and drops those of a transaction or savepoint that is rolled back.
+The *action* is the function that writes the tasks to the store. Each database connection with an
+open transaction gets an ``on_commit`` callback, and the last callback to be called runs the action.
+Django drops the callbacks of a transaction or savepoint that is rolled back, so the action then
+never runs. An ``alias`` in this module names a backend in ``TASKS``, not a database.
 """
 
 from __future__ import annotations
@@ -20,13 +23,16 @@ logger = logging.getLogger("clusterconsensus.django")
 _registered: WeakKeyDictionary[Connection, WeakValueDictionary[str, _Callback]] = (
     WeakKeyDictionary()
 )
-"""The callbacks of each connection that Django has not dropped. Its own list is hidden while it
-runs them. A callback is in no reference cycle, so a rollback removes it from here at once."""
+"""The callbacks of each connection, by the id of their first task, for ``_log_skipped_callbacks``.
+
+Django's own list is not accessible while Django runs the callbacks. The references here are weak,
+and a callback is in no reference cycle, so it disappears as soon as a rollback drops it.
+"""
 
 
 @dataclass(eq=False)
 class _Callback:
-    """The commit of one database. The callback of the last one in ``waiting`` runs the action."""
+    """The ``on_commit`` callback of one connection, for the action that enqueues ``tasks``."""
 
     alias: str
     tasks: list[Record]
@@ -51,12 +57,14 @@ class _Callback:
 
 def _log_skipped_callbacks(connection: Connection) -> None:
     """Log the tasks of the callbacks that Django skips after one has raised an error."""
-    # The traceback keeps them alive, so they are removed, or a later error would log them again.
+    # The error's traceback keeps the callbacks alive, so their weak references would stay in
+    # ``_registered``. Remove them, or a later error would log the same tasks again.
     callbacks = _registered.pop(connection, None)
     if callbacks is None:
         return
     for callback in callbacks.values():
-        if connection in callback.waiting:
+        was_skipped = connection in callback.waiting
+        if was_skipped:
             log_loss(callback.tasks, "an earlier task of its transaction raised an error")
 
 
@@ -93,7 +101,7 @@ def pending(alias: str, id: str) -> Record | None:
 
 
 def run_pending() -> None:
-    """Run the actions as if their transactions had committed, which that of a test never does."""
+    """Enqueue this thread's deferred tasks now. Tests need this, as ``TestCase`` never commits."""
     for callback in list(_callbacks()):
         callback()
 

@@ -1,4 +1,8 @@
-"""The time limit, the attempts and the backoff of each task, from the options of its backend."""
+"""The time limit, the attempts and the backoff of each task, from the options of its backend.
+
+A ``Ticket`` is the value of a task's queue entry, and has its id and dotted path. A worker has a
+*claim* on the entry while it runs the task. Once that is released, the queue can deliver it again.
+"""
 
 from __future__ import annotations
 
@@ -25,17 +29,25 @@ class TaskLimits:
     def __init__(self, backend: BaseTaskBackend) -> None:
         self._alias = backend.alias
         self.common: Limits = options_of(backend)
+        """The limits of every task that ``PER_TASK`` does not list."""
         self.by_path = task_limits(backend)
+        """The limits of the tasks in ``PER_TASK``, by their dotted paths."""
         all_limits = [self.common, *self.by_path.values()]
         self.max_attempts = max(each.max_attempts for each in all_limits)
+        """The highest ``MAX_ATTEMPTS`` of any task."""
         self.stops = any(each.stops for each in all_limits)
+        """Whether any task has a ``TIME_LIMIT`` together with ``STOP_AT_LIMIT``."""
 
     def of(self, ticket: Ticket) -> Limits:
         """Return the limits of a task."""
         return self.by_path.get(ticket.path, self.common)
 
     def apply(self, jobs: Jobs[Any], on_timeout: OnTimeout) -> None:
-        """Make jobs enforce the limits. ``on_timeout`` fails a task whose process has died."""
+        """Install the hooks through which a worker's ``jobs`` follow each task's time limit.
+
+        ``on_timeout`` saves the failure of a task that has blocked or crashed its process. Because
+        it also handles crashes, a supervised worker needs the hooks even without time limits.
+        """
         has_limits = self.common.time_limit or self.by_path
         is_supervised = RunningJob.observer is not None  # a parent process can report a crash
         if has_limits or is_supervised:

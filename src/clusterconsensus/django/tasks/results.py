@@ -1,4 +1,4 @@
-"""Converts between records and Django's tasks, results and errors."""
+"""Converts between Django's tasks, results and errors, and a task's stored state, its *record*."""
 
 from __future__ import annotations
 
@@ -86,7 +86,10 @@ def result_of(record: Record, task: Task) -> TaskResult:
 
 
 def failed(record: Record, error: BaseException) -> Record:
-    """Return a record that has ended with an error."""
+    """Return a copy of a record that has failed now, with ``error`` added to its errors.
+
+    To limit the record's size, a long traceback loses its middle, and old errors are dropped.
+    """
     text = "".join(traceback.format_exception(error))
     if len(text) > MAX_TRACEBACK_CHARACTERS:
         half = MAX_TRACEBACK_CHARACTERS // 2

@@ -40,7 +40,8 @@ class Command(BaseCommand):
         backend = backend_of(options["backend"])
         try:
             records = records_of(backend)
-            Execution(backend, records).sweep()  # a task that has lost its entry has failed too
+            # A task whose queue entry is gone will never run. Mark it as failed, to include it.
+            Execution(backend, records).sweep()
             if options["retry"]:
                 self._rerun_named(records, options["retry"])
                 return
@@ -62,7 +63,7 @@ class Command(BaseCommand):
             raise CommandError(f"no failed task has the id {printable(', '.join(refused))}")
 
     def _rerun(self, records: Records, ids: list[str]) -> list[str]:
-        """Enqueue failed tasks again, and return the other ids."""
+        """Enqueue failed tasks again, and print their number. Return the ids that were refused."""
         refused = [id for id in ids if not records.rerun(id)]
         self.stdout.write(f"Tasks enqueued again: {len(ids) - len(refused)}")
         return refused
