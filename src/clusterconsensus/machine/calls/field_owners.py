@@ -1,6 +1,9 @@
-"""Names the record type of each field in a signature, whose ``Fields`` lack that.
+"""Encodes which record type, such as a dataclass, owns each field in a method's signature.
 
-Without it, another version must infer which default belongs to which of two fields of one name.
+A signature's ``Fields`` map each key to its defaults, without naming the record types. With
+``Order(id, count=1)`` and ``Refund(count=0)``, they have the keys ``id`` and ``count``, and two
+defaults for ``count``. The *owners* ``[("Order", [0, 1]), ("Refund", [1])]`` list the positions of
+each type's keys, so that another version need not guess which default belongs to which type.
 """
 
 from __future__ import annotations
@@ -25,10 +28,12 @@ def encode_owners(*annotations: Any) -> bytes:
 
 
 def records_of(fields: Fields, owners: bytes) -> Records:
-    """Assign the fields of a signature to their record types, except those that share a name.
+    """Return the encoded defaults of a signature by record name and key.
 
     ``owners`` is a result of ``encode_owners``. For each key, ``fields`` has one default per record
     type, in the same order as ``owners``.
+
+    Record types that share a name are left out, because they cannot be told apart.
     """
     keys = list(fields)
     unassigned = {key: list(defaults) for key, defaults in fields.items()}

@@ -1,8 +1,17 @@
 """Writes every default of a call that is not a plain constant to the replicated log.
 
-``defaults`` has already added the values that a record accepts like given ones. This module saves
-all others in an ``Attachment``. It reads them from the converted arguments, so it need not
-understand the code that has computed them.
+A later version of the class can then replay the call with the same values, even if a factory such
+as ``lambda: deque(maxlen=3)`` has changed.
+
+``defaults`` has already added to the call's data the values that a record accepts like given ones.
+This module saves all others in an ``Attachment``, which is logged beside the call. It reads them
+from the converted arguments, so it need not understand the code that has computed them.
+
+A *record* is a value with named fields, such as a dataclass; a *model* is a record of pydantic. A
+*hook* is code that runs when a record is built, such as a validator. *Plain data* is what a codec
+decodes: dicts, lists and scalars. A value is *given* if it is in the call's plain data. A *path*
+locates a record in a call, and consists of *steps*: ``(0, "items", 2)`` stands for
+``args[0].items[2]``.
 """
 
 from __future__ import annotations
@@ -60,34 +69,42 @@ class LoggedDefaults:
         self._method = method
         annotations = method.annotations.values()
         self._recorded_types = types_in(*annotations, with_bounds=True)
-        self._fields: dict[type, list[Field]] = {}
-        self._parameters = {
+        """The types whose plain constants ``recorded_defaults`` covers, so calls need not."""
+        self._logged_fields: dict[type, list[Field]] = {}
+        """The cached results of ``fields_of``."""
+        self._saved_parameters = {
             field.name: save(field.plain_default, field.annotation)
             for field in method.optional_parameters.values()
             if not _is_described(method, field)
         }
+        """The parameter defaults that the signature lacks; None for one that cannot be saved."""
         self._warned: set[str] = set()
+        """The fields and parameters that a warning has already named."""
         kinds = record_types_in(*annotations)
-        self.exist = bool(self._parameters) or any(map(self.fields_of, kinds))
+        self.exist = bool(self._saved_parameters) or any(map(self.fields_of, kinds))
         """Whether any call of the method can need an attachment."""
         self.has_hooks = any(map(runs_own_code, kinds))
         """Whether the application's code runs while the arguments are converted."""
 
     def fields_of(self, kind: type) -> list[Field]:
         """Return the fields of a record type whose defaults are logged."""
-        if kind not in self._fields:
+        if kind not in self._logged_fields:
             is_recorded = kind in self._recorded_types
-            self._fields[kind] = [
+            self._logged_fields[kind] = [
                 field
                 for field in record_fields(kind) or ()
-                if field.has_default and not (is_recorded and _is_plain(field))
+                if field.has_default and not (is_recorded and _has_plain_default(field))
             ]
-        return self._fields[kind]
+        return self._logged_fields[kind]
 
     def collect(
         self, args: Sequence[object], named: Mapping[str, object], bound: Arguments
     ) -> Attachment:
-        """Return the defaults that the plain arguments of a call have got in ``bound``."""
+        """Return the attachment for one call, and warn of each default that cannot be saved.
+
+        ``args`` and ``named`` are the call's plain data, which shows what was omitted. ``bound``
+        holds the converted arguments, which show the values that the omitted fields have got.
+        """
         collector = _Collector(self)
         for step, value in self._method.given_values(args, named, bound).items():
             plain = args[step] if isinstance(step, int) else named[step]
@@ -97,7 +114,7 @@ class LoggedDefaults:
                 self.warn(f"a field in argument {step}", "its records refer to each other")
         given = {*self._method.signature.positional[: len(args)], *named}
         parameters = {}
-        for name, saved in self._parameters.items():
+        for name, saved in self._saved_parameters.items():
             if name in given:
                 continue
             if saved is None:
@@ -133,8 +150,12 @@ def logged_defaults_of(method: Method) -> LoggedDefaults:
     return LoggedDefaults(method)
 
 
-def _is_plain(field: Field) -> bool:
-    """Return whether a default is a constant or an empty container of its annotated type."""
+def _has_plain_default(field: Field) -> bool:
+    """Return whether a default is a constant or an empty container of its annotated type.
+
+    Such a default is recorded once for many calls, and needs no attachment. ``int = 1`` and an
+    empty list qualify. ``[1]`` does not, nor does ``float = 0``, which would be decoded as 0.0.
+    """
     if field.plain_default is msgspec.UNSET:
         return True
     if callable(field.factory) and not constant_of(field):
@@ -155,7 +176,7 @@ def _is_described(method: Method, parameter: Field) -> bool:
     value = parameter.plain_default
     if type(value) in SIMPLE or is_sentinel(value):
         return True
-    return parameter.name in method.signature.defaults and _is_plain(parameter)
+    return parameter.name in method.signature.defaults and _has_plain_default(parameter)
 
 
 class _Collector:
@@ -164,8 +185,10 @@ class _Collector:
     def __init__(self, defaults: LoggedDefaults) -> None:
         self._defaults = defaults
         self._saver = Saver()
-        self._seen: set[int] = set()
+        self._visited_ids: set[int] = set()
         self.found: dict[tuple[object, ...], OmittedFields] = {}
+        """The result of the walk. Each key is ``(class name, is_in_data, *saved values)``, so that
+        records with equal defaults share one item."""
 
     def visit(self, value: object, plain: object, path: Path, *, is_below_hook: bool) -> None:
         """Collect the logged defaults of all records in a value.
@@ -174,21 +197,21 @@ class _Collector:
         ``is_below_hook`` means that an enclosing record runs its own code, which may have reordered
         a list, so that ``plain`` belongs to another item.
         """
-        if value is plain or is_flat(value) or id(value) in self._seen:
+        if value is plain or is_flat(value) or id(value) in self._visited_ids:
             return
-        self._seen.add(id(value))
+        self._visited_ids.add(id(value))
         kind: type = type(value)
         given = _plain_parts(kind, plain)
         omitted: list[Field] = []
         if record_fields(kind):
             may_have_moved = is_below_hook and isinstance(path[-1], int)
             if given and may_have_moved and not _holds_given_values(value, given):
-                given = None
+                given = None  # the data belongs to another item
             omitted = self._omitted_fields(value, given)
-            self._add(value, omitted, path, is_in_data=given is not None)
+            self._save_omitted(value, omitted, path, is_in_data=given is not None)
             is_below_hook = is_below_hook or runs_own_code(kind)
         elif isinstance(value, SETS):
-            self._warn_of_members(value, given or {})
+            self._warn_of_set_items(value, given or {})
         logged = {field.key for field in omitted}
         for step, part in parts_of(value):
             if type(part) not in SIMPLE and step not in logged:
@@ -196,14 +219,22 @@ class _Collector:
                 self.visit(part, data, (*path, step), is_below_hook=is_below_hook)
 
     def _omitted_fields(self, record: Any, given: Mapping[Step, object] | None) -> list[Field]:
-        """Return the fields that may hold a logged default."""
-        fields = self._defaults.fields_of(type(record))
-        keys = set(given or ())
-        if is_model(type(record)):  # a validator may have added or removed keys
-            keys = record.model_fields_set if given is None else keys & record.model_fields_set
-        return [field for field in fields if field.key not in keys]
+        """Return the fields of a record whose defaults are logged, except those that were given.
 
-    def _add(self, record: object, fields: list[Field], path: Path, *, is_in_data: bool) -> None:
+        ``given`` is the record's plain data, or None if that is unknown. Then every field counts as
+        omitted, unless the record is a model, which tracks the fields that were set.
+        """
+        fields = self._defaults.fields_of(type(record))
+        given_keys = set(given or ())
+        if is_model(type(record)):  # a validator may have added or removed keys
+            given_keys = (
+                record.model_fields_set if given is None else given_keys & record.model_fields_set
+            )
+        return [field for field in fields if field.key not in given_keys]
+
+    def _save_omitted(
+        self, record: object, fields: list[Field], path: Path, *, is_in_data: bool
+    ) -> None:
         """Save the values of a record's omitted fields in ``found``, or warn if that fails.
 
         ``is_in_data`` says whether the path also leads to the record in the call's plain data.
@@ -222,8 +253,12 @@ class _Collector:
             omitted = self.found.setdefault(key, OmittedFields(name, values, [], is_in_data))
             omitted.paths.append(path)
 
-    def _warn_of_members(self, members: Set[object], given: Mapping[Step, object]) -> None:
-        """Warn of the omitted fields of a set's records, to which no path leads."""
+    def _warn_of_set_items(self, members: Set[object], given: Mapping[Step, object]) -> None:
+        """Warn if records in a set omit a field whose default should be logged.
+
+        A set has no positions, so an attachment cannot refer to its records. ``given`` holds their
+        plain data.
+        """
         for kind in {type(member) for member in members}:
             for field in self._defaults.fields_of(kind):
                 items = (_plain_parts(kind, item) or {} for item in given.values())
@@ -232,7 +267,11 @@ class _Collector:
 
 
 def _plain_parts(kind: type, plain: object) -> Mapping[Step, object] | None:
-    """Return the parts of a value's plain data by step, or None if the data has another shape."""
+    """Return the parts of a value's plain data by step, or None if the data has another shape.
+
+    For example, ``[3, 4]`` gives ``{0: 3, 1: 4}`` if ``kind`` is a list, and ``{"x": 3, "y": 4}``
+    if it is a named tuple with those fields.
+    """
     if is_root_model(kind):
         return {"root": plain}
     if isinstance(plain, dict):

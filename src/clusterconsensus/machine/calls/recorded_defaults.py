@@ -1,8 +1,13 @@
 """Records the defaults of the version that received a call, once for each group of calls.
 
+A *group* is the calls that a member submits together. Another version of the class reads these
+defaults to give omitted fields their original values. A *record* is a value with named fields, such
+as a dataclass; a *model* is a record of pydantic.
+
 A default is in the method's ``Signature`` if that describes it fully, and otherwise in its
-``Defaults``, perhaps as unknown. That suffices for plain constants. For other defaults, it serves
-only the calls that lack an attachment, such as those of earlier releases.
+``Defaults``, perhaps as unknown. That suffices for plain constants. Other defaults are attached to
+each call (see ``logged_defaults``), so their description here serves only calls without an
+attachment, such as those of earlier releases.
 """
 
 from __future__ import annotations
@@ -44,10 +49,11 @@ class Default(msgspec.Struct, frozen=True, array_like=True):
     """The default of a field in one version of a class."""
 
     data: bytes = NO_DEFAULT
+    """The encoded value. It is empty if the default is unknown, or if there is none."""
     is_exact: bool = False
     """Whether ``rebuild`` returns exactly the default."""
     options: tuple[Option, ...] = ()
-    """The options of collections, which ``data`` lacks."""
+    """The ``maxlen`` of its deques and the factories of its defaultdicts, which ``data`` lacks."""
 
 
 ABSENT = Default(is_exact=True)
@@ -60,19 +66,23 @@ decode_defaults = msgspec.msgpack.Decoder(Defaults).decode
 
 
 def must_log(kind: type, field: Field, value: object) -> bool:
-    """Return whether another member could give an omitted field of a record type another value."""
+    """Return whether to add ``value``, which an omitted field has got, to the call's data.
+
+    That is needed if another member could compute another value: if it is not the field's declared
+    constant, or if the import may have computed that constant, as in ``started: float = time()``.
+    """
     if stays_omitted(value):
-        return False
+        return False  # a collection that the call's data cannot carry, such as a bounded deque
     if encode_value(value) != constant_of(field):
         return True
     if is_model(kind) and type(value) in SIMPLE:
-        return False  # a partial update relies on ``model_fields_set``
+        return False  # the model would mark the field as set, which breaks partial updates
     is_time_or_id = type(value) in TIMES_AND_IDS and bool(value)
     return is_time_or_id and type(value) in types_in(field.annotation)
 
 
 def default_of(field: Field, *, is_constant: bool = False) -> Default:
-    """Describe the value that a field has if it was omitted, and ``must_log`` left it so.
+    """Describe a field's default, for calls whose logged data omits that field.
 
     The result is an empty ``Default`` if the value is unknown. This may call the field's factory.
 
@@ -87,6 +97,8 @@ def default_of(field: Field, *, is_constant: bool = False) -> Default:
         value = field.factory() if callable(field.factory) else field.plain_default
         data = encode_value(value)
         options = tuple(options_in(value))
+        # A factory's result is normally added to each call, and needs no description. If a call
+        # cannot carry it, describe it here, provided that a second result is equal.
         if not is_constant and cannot_be_given(field, value):
             is_constant = data == encode_value(field.factory())
         if is_constant:
@@ -96,7 +108,11 @@ def default_of(field: Field, *, is_constant: bool = False) -> Default:
 
 
 def defaults_in(*annotations: Any) -> tuple[Defaults, Defaults]:
-    """Return all defaults of the records in annotations, and those that ``Fields`` cannot give."""
+    """Return the defaults of the records in annotations, as ``(all, those to record)``.
+
+    The second item has only the keys that a call may omit, and that the signature's ``Fields`` do
+    not describe fully: for example, the default is inexact, or several record types have that key.
+    """
     found: Defaults = {}
     fields = fields_in(*annotations)
     incomplete = set()
@@ -111,7 +127,10 @@ def defaults_in(*annotations: Any) -> tuple[Defaults, Defaults]:
 
 
 def rebuild(field: Field, data: bytes) -> object:
-    """Decode a default. It stays plain if its annotation would change it, as in ``float = 0``."""
+    """Decode a field's encoded default, and convert it to the annotated type if that is lossless.
+
+    Python does not convert defaults, so that of ``price: float = 0`` must remain the integer 0.
+    """
     with suppress(Exception):  # validators may raise anything
         value = convert(msgspec.msgpack.decode(data), field.annotation)
         if encode_value(value) == data:
@@ -120,19 +139,25 @@ def rebuild(field: Field, data: bytes) -> object:
 
 
 def constant_of(field: Field) -> bytes:
-    """Return the encoded default of a field, or nothing if a factory may compute it."""
-    is_empty = (get_origin(field.factory) or field.factory) in _EMPTY_FACTORIES
-    return encode_value(field.factory()) if is_empty else field.full_default
+    """Return the encoded default of a field, or ``b""`` if it is not known to be a constant."""
+    has_empty_factory = (get_origin(field.factory) or field.factory) in _EMPTY_FACTORIES
+    return encode_value(field.factory()) if has_empty_factory else field.full_default
 
 
 def may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
-    """Return whether a field of the named record may belong to another in a signature.
+    """Return whether the field ``key`` of record ``name`` may have been in another record before.
 
-    A signature names no records, but it lists their fields in order.
+    ``written`` holds the fields in another version's signature, and ``own`` this version's. A
+    signature may not name its records, but it lists their fields record by record, so the preceding
+    key hints at a field's owner. A move is suspected if that key belongs neither to the record
+    ``name``, nor to the record whose key precedes the field in this version.
     """
 
     def preceding_record(keys: list[str]) -> str:
-        """Return the record that has the nearest earlier key which both versions know."""
+        """Return this version's record for the nearest key before ``key`` that both versions have.
+
+        If there is no such key, return the first record.
+        """
         common = [each for each in keys[: keys.index(key)] if each in written and each in own]
         preceding_key = common[-1] if common else next(iter(own))
         record_name, _ = own[preceding_key][0]
@@ -144,7 +169,11 @@ def may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
 
 
 def _may_be_omitted(kind: type, field: Field) -> bool:
-    if field.plain_default is ...:  # a ``TypedDict`` or ``NamedTuple`` marks no field as required
-        is_marked = get_origin(field.annotation) is NotRequired  # also in a postponed annotation
+    """Return whether the data of a record of type ``kind`` is valid without a field."""
+    # ``...`` marks a key of a ``TypedDict``, or a field of a ``NamedTuple`` without a default.
+    # ``is_required`` is never set for those.
+    if field.plain_default is ...:
+        # ``__optional_keys__`` misses ``NotRequired`` if annotations are postponed.
+        is_marked = get_origin(field.annotation) is NotRequired
         return is_marked or field.key in getattr(kind, "__optional_keys__", ())
     return not field.is_required

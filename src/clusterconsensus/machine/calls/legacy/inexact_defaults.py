@@ -2,6 +2,9 @@
 
 That release does not log such defaults in full. It compares these descriptions to notice a change,
 so they must stay the same.
+
+An *option* is a setting of a collection that its encoding lacks: the ``maxlen`` of a deque, or the
+factory of a defaultdict.
 """
 
 from __future__ import annotations
@@ -31,18 +34,25 @@ _decode = msgspec.msgpack.Decoder().decode
 
 
 def is_safe_to_call(factory: object) -> bool:
-    """Return whether a factory builds a collection, or only reads data as ``lambda: ALL`` does."""
-    if not isinstance(factory, LambdaType):
+    """Return whether a default factory seems free of side effects, so that it may be sampled.
+
+    That holds for a scalar or collection type, also as ``list[str]`` or in a ``partial``; for a
+    function that mentions ``defaultdict``; and for one that only names such types or their
+    instances, as ``lambda: list(ALL)`` does. It does not hold for ``lambda: next(counter)``.
+    """
+    if not isinstance(factory, LambdaType):  # the type of all Python functions, also with ``def``
         return (get_origin(factory) or getattr(factory, "func", factory)) in _PLAIN_TYPES
     code = factory.__code__
     if "defaultdict" in code.co_names:
         return True
+    # Unlike a lambda, a ``def`` may assign to the globals that it names.
     may_assign = code.co_names and factory.__name__ != "<lambda>"
+    # Closures, parameters and nested functions can reach objects that ``co_names`` does not list.
     may_hide_code = code.co_freevars or code.co_argcount or any(map(iscode, code.co_consts))
     if may_assign or may_hide_code:
         return False
     scope = vars(builtins) | factory.__globals__
-    used = [scope.get(name, ...) for name in code.co_names]
+    used = [scope.get(name, ...) for name in code.co_names]  # ``...`` fails the test below
     return all((each if type(each) is type else type(each)) in _PLAIN_TYPES for each in used)
 
 
@@ -55,7 +65,12 @@ def cannot_be_given(field: Field, value: object) -> bool:
 
 
 def options_in(value: object, key: str = "") -> Iterator[Option]:
-    """Yield the options of the collections in a value, which its encoding lacks."""
+    """Yield the options of the collections in a value, which its encoding lacks.
+
+    Each comes with the key of the innermost field that holds it, or "" outside any record. So
+    ``deque(maxlen=3)`` yields ``("", 3)``. A factory is described by its encoded result, or by
+    ``NO_DEFAULT`` if it is not safe to call.
+    """
     option = option_of(value)
     if is_safe_to_call(option):
         yield key, encode_value(option())
@@ -71,7 +86,11 @@ def options_in(value: object, key: str = "") -> Iterator[Option]:
 
 
 def are_same_options(old: Collection[Option], new: Collection[Option], keys: set[str]) -> bool:
-    """Compare the options of two versions of a default, in the nested fields that have ``keys``."""
+    """Return whether two versions of a default have the same options in the fields of ``keys``.
+
+    Factories are compared in order. A result that is missing or unknown (empty) in either version
+    counts as unchanged.
+    """
 
     def results(options: Collection[Option]) -> list[bytes]:
         """Return the encoded results of the dicts' factories."""

@@ -1,6 +1,8 @@
 """Finds the changed defaults that 0.9.0 neither logged nor recorded. Serves only its logs.
 
-That release left out ``list[str]`` and other empty defaults, and named all other constants.
+That release logged nothing about an empty default from a factory such as ``list[str]``, whereas its
+signatures hold all other constants. So if a signature has no default for a field that now defaults
+to ``["new"]``, a call that omits the field may have meant ``[]``.
 """
 
 from __future__ import annotations
@@ -18,10 +20,13 @@ _EMPTY = (encode_value([]), encode_value({}), encode_value(False))
 
 
 def lost_defaults(fields: Fields, records: Records, kinds: list[type], own: Defaults) -> Defaults:
-    """Return, as unknown, the defaults that a signature lacks and that have changed.
+    """Find the fields whose default may have been empty in 0.9.0, and is another constant now.
+
+    Each gets an empty ``Default``, which means unknown, so that a call that omits it is refused.
 
     Arguments:
-        fields, records: The contents of the signature.
+        fields: The encoded defaults in the logged signature, by field key.
+        records: The defaults by record type, if that signature lists them.
         kinds: The types that this version of the method takes.
         own: The defaults of these types.
     """
@@ -29,9 +34,9 @@ def lost_defaults(fields: Fields, records: Records, kinds: list[type], own: Defa
     for kind in kinds:
         for field in record_fields(kind) or ():
             key = field.key
-            is_in_one_record = fields.get(key) == [NO_DEFAULT] and len(own[key]) == 1
-            is_named = any(defaults.get(key) for defaults in records.values())
-            if is_named or not is_in_one_record:
+            is_unique_without_default = fields.get(key) == [NO_DEFAULT] and len(own[key]) == 1
+            has_recorded_default = any(defaults.get(key) for defaults in records.values())
+            if has_recorded_default or not is_unique_without_default:
                 continue
             if _could_be_empty(field) and not may_have_moved(kind.__name__, key, fields, own):
                 lost[key] = [(kind.__name__, Default())]

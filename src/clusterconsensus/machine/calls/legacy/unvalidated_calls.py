@@ -1,8 +1,9 @@
-"""Judges the calls of external clients in logs below ``CHECKED_LEVEL``. Serves only old logs.
+"""Tells invalid calls from a changed class, in logs below the feature level ``CHECKED_LEVEL``.
 
-Those members logged such calls unvalidated, so one that does not fit may always have been invalid.
-It indicates a changed class if no call of its method fits, or if an unused method may be its new
-name.
+A call *fits* if the current class has its method and accepts its arguments. Members below that
+level logged the calls of external clients unvalidated, so one that does not fit may always have
+been invalid. It is only a *suspect*, and is excused if another call of the same method fits.
+Otherwise it indicates a changed class if the method still exists, or seems to have been renamed.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class UnvalidatedCalls:
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self.suspects: dict[str, Suspect] = {}
-        """The first such call of each method name."""
+        """For each method name, the first call that does not fit. ``check`` clears it."""
         self.fitting: set[str] = set()
         """The names of the methods that have a call which fits."""
 
@@ -40,13 +41,19 @@ class UnvalidatedCalls:
         return not self.fitting.issuperset(self.suspects)
 
     def note_earlier_call(self, change: Sequence[Any]) -> None:
-        """Count a call from before the snapshot as evidence that its method is unchanged."""
+        """Count a call from before the snapshot as evidence that its method is unchanged.
+
+        ``change`` is ``[method name, arguments, named arguments]``. It counts only if it fits.
+        """
         with suppress(Exception):
             resolve(self._machine, change)
             self.fitting.add(change[0])
 
     def check(self) -> None:
-        """Raise ``ReplayError`` if a suspect indicates a changed class."""
+        """Raise ``ReplayError`` if a suspect indicates a changed class; else forget the suspects.
+
+        A missing method counts as renamed if a method without fitting calls accepts its arguments.
+        """
         methods = methods_of(type(self._machine))
         unused = [method for name, method in methods.items() if name not in self.fitting]
         for name, suspect in self.suspects.items():
