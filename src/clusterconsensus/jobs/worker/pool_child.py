@@ -1,4 +1,10 @@
-"""One process of a worker with ``--processes``: reports its job to ``pool_parent``."""
+"""One process of a worker with ``--processes``: reports its job to ``pool_parent``.
+
+The process runs one job at a time. It also *settles* the *claims* of dead processes, which the
+parent sends it: it fails or releases the work that they had reserved in the store. It *retires*,
+which is a planned exit, after ``--max-jobs`` or at the parent's request. Its direct parent process
+is a *keeper* (``pool_keeper``), which adopts the orphans among its descendants.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +36,7 @@ if not IS_WINDOWS:
     from clusterconsensus.jobs.worker import pool_keeper, pool_parent
     from clusterconsensus.store.shared.process.launcher import attach_paths
 
-_PARENT = """import sys
+_PARENT_SCRIPT = """import sys
 sys.path.append(sys.argv[1])
 from clusterconsensus.jobs.worker.pool_parent import main
 sys.exit(main(sys.argv[2:]))"""
@@ -40,13 +46,19 @@ class PoolConnection:
     """The connection to the parent process."""
 
     _runner: Runner
+    """Runs the program's queues and schedules. It is set when the store has opened."""
 
     def __init__(self, connection: socket.socket, locks: int, role: str) -> None:
+        """Read the parent's first line, which has claims to settle, and begin to observe jobs.
+
+        ``locks`` is the descriptor of the file through which the worker's processes coordinate
+        their jobs. ``role`` selects whether this one runs the queues or the schedules.
+        """
         os.set_inheritable(locks, False)
         self._socket = connection
         self._lines = connection.makefile("rb")
-        self._claims = msgspec.json.decode(self._lines.readline(), type=list[JobReport])
-        self._lock = threading.Lock()
+        self._inherited_claims = msgspec.json.decode(self._lines.readline(), type=list[JobReport])
+        self._send_lock = threading.Lock()
         runs_schedules = role == pool_parent.SCHEDULES
         self.job = ProcessJob(
             Permit(locks),
@@ -54,15 +66,20 @@ class PoolConnection:
             report=self.report,
             has_descendants=_has_descendants,
         )
+        """The state of the current job, if any. The object lasts as long as the process."""
         threads_child.observe_jobs(self.job)
 
     @contextlib.asynccontextmanager
     async def serving(
         self, jobs: Jobs[Any], on_stop: Callable[[], None], stop_seconds: float
     ) -> AsyncIterator[None]:
-        """Run jobs during the block. ``on_stop`` is called for each stop signal of the parent."""
+        """Run the jobs during the block, and report them to the parent.
+
+        ``on_stop`` is called in another thread for each stop request of the parent. The parent
+        kills this process if the worker's stop takes longer than ``stop_seconds``.
+        """
         plan = jobs.internals
-        plan.claims = self._claims
+        plan.claims = self._inherited_claims
         plan.process_job = self.job
         plan.on_start = partial(self._on_start, stop_seconds=stop_seconds)
         self.job.permit.on_closed = partial(self._on_retired, plan)
@@ -101,13 +118,16 @@ class PoolConnection:
         plan.on_end(None)
 
     def _listen(self, on_stop: Callable[[], None]) -> None:
-        """Follow the parent's messages in a thread, and kill this process when the parent dies."""
+        """Follow the parent's messages in a thread, and kill this process when the parent dies.
+
+        The parent sends ``RETIRE`` and further claims only after ``_on_start`` has set ``_runner``.
+        """
         with contextlib.suppress(ConnectionError):
             for line in self._lines:
                 message = msgspec.json.decode(line, type=list[JobReport] | str | None)
                 if message is None:
                     on_stop()
-                elif message == pool_parent.RETIRE:  # like the claims, only after ``started``
+                elif message == pool_parent.RETIRE:
                     self._runner.retire()
                 elif isinstance(message, list):
                     self._runner.settle(message)
@@ -122,13 +142,17 @@ class PoolConnection:
 
     def report(self, **fields: object) -> None:
         """Send the state of the job, which also shows that the process is not blocked."""
-        with self._lock, contextlib.suppress(OSError):  # the parent has died
+        with self._send_lock, contextlib.suppress(OSError):  # the parent has died
             running_job = self.job.running_job
             run = None if running_job is None else self._describe(running_job)
             self._socket.sendall(msgspec.json.encode({"run": run, **fields}) + b"\n")
 
     def _describe(self, running_job: RunningJob) -> dict[str, object]:
-        """Return the fields of a ``pool_parent.JobState``."""
+        """Return the fields of a ``pool_parent.JobState``.
+
+        A job has a ``final_report`` once this process is exiting because of it, and leaves its
+        claim to another process.
+        """
         job = self.job
         max_silence = sys.float_info.max  # JSON has no infinity
         if job.has_stopping_limit:
@@ -160,5 +184,5 @@ def find_pool() -> PoolConnection | None:
 def start_pool(size: int) -> NoReturn:
     """Turn this process into the parent, which runs the same command line in each child."""
     import_path = str(Path(__file__).parents[3])
-    parent = [sys.executable, "-P", "-c", _PARENT, import_path, str(size)]
+    parent = [sys.executable, "-P", "-c", _PARENT_SCRIPT, import_path, str(size)]
     threads_child.become([*parent, *threads_child.command_line()])

@@ -29,7 +29,11 @@ KILL_SECONDS = 10.0
 
 
 class JobTree(process_tree.ProcessTree):
-    """The child and its descendants, without shared members."""
+    """The child and its descendants, without shared members.
+
+    A *shared member* is a cluster member in a process of its own. It serves the whole host, so it
+    must outlive the child that happened to start it.
+    """
 
     def scan(self) -> list[int]:
         return [pid for pid in super().scan() if not _is_member(pid)]
@@ -81,17 +85,23 @@ def keep(command: list[str], parent: socket.socket) -> None:
 
 
 def _forward_signals(pid: int, tree: JobTree, parent: socket.socket, signals: socket.socket) -> int:
-    """Send the parent's signals to the child until that exits, and return its exit status."""
+    """Send the parent's signals to the child until that exits, and return its exit status.
+
+    If the parent dies, the child is killed. ``signals`` receives the keeper's own signals, which
+    are not forwarded: they only wake the loop, so that it notices the child's exit.
+    """
     while (status := reap().get(pid)) is None:
         readable, _, _ = select.select([signals, parent], [], [])
-        if signals in readable:  # the keeper's own signals only wake it, as SIGCHLD must
+        if signals in readable:
             signals.recv(64)
             continue
         numbers = b""
         with contextlib.suppress(ConnectionError):
             numbers = parent.recv(64)
         if not process_tree.IS_LINUX:
-            tree.scan()  # while the descendants still have their ancestor
+            # Only Linux lets the keeper adopt orphans. Elsewhere, record the descendants before a
+            # signal ends the child, through which they are found.
+            tree.scan()
         if not numbers:  # the parent has died
             os.kill(pid, signal.SIGKILL)
             _, wait_status = os.waitpid(pid, 0)

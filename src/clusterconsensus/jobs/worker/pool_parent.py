@@ -1,12 +1,20 @@
 """The parent of a worker with ``--processes``. It starts the children, and ends their overdue jobs.
 
-The worker command becomes this small program, which keeps its process id, and runs again as each
-child. A child runs either the queues or the schedules, one job at a time, below a ``pool_keeper``.
-When a child has died with a job, another one settles that job's claim.
+The worker command becomes this small script, which keeps its process id, and runs again as each
+child. Only the children import the user's code, the *program*. A child's *role* is to run either
+the queues or the schedules, one job at a time. Between the parent and each child is a *keeper*
+(``pool_keeper``): a process that relays signals, and kills the descendants that the child leaves.
 
-``pool_child`` sends lines of JSON: ``run`` describes its job, ``started`` its program,
-``is_exiting`` precedes its exit, ``is_retiring`` says that this exit is planned, and ``has_failed``
-stops the worker. The parent sends lines with claims, ``null`` for each stop, and ``RETIRE``.
+A *job* handles one entry of a queue, or one *tick*: a due run of a schedule. Its *claim* reserves
+that work in the store, and expires unless the job's process renews it. After that process has died,
+another one *settles* the claim: it counts a failed try, or releases the work.
+
+A child *retires* when it exits as planned: it has reached ``--max-jobs``, or is no longer needed. A
+child is *blocked* when its job keeps it from reporting. Points in time are in ``steady_seconds``,
+and a negative exit status is minus the number of the fatal signal.
+
+``pool_child`` sends lines of JSON, which ``_Message`` describes. The parent sends lines with claims
+to settle, ``null`` for each stop request, and ``RETIRE``.
 """
 
 from __future__ import annotations
@@ -28,7 +36,7 @@ from clusterconsensus.util import process_tree
 from clusterconsensus.util.clock import steady_seconds
 
 VARIABLE = "_CLUSTERCONSENSUS_POOL"
-"""Has the keeper's process id, the descriptors of the socket and of the locks, and the role."""
+"""The environment variable that connects a child: ``KEEPER_PID:SOCKET_FD:LOCK_FILE_FD:ROLE``."""
 
 QUEUES = "queues"
 SCHEDULES = "schedules"
@@ -55,8 +63,9 @@ EXIT_SECONDS = 5.0
 """How long a retiring child may take to exit after closing its store. Python waits for threads."""
 
 START_ROUNDS = 3
-"""A pool that was never complete gives up after this many failed starts without progress. One is
-too few, because first imports can collide, as when each creates the same tables."""
+"""The worker stops after this many failed starts without progress, unless all its children have
+once been ready. One is too few, because first imports can collide, as when each creates the same
+tables."""
 
 SILENT_SECONDS = 1.0
 """A child that is silent for this long is blocked, and cannot log where its job hangs."""
@@ -86,31 +95,47 @@ class JobState(TypedDict):
     ends_at: float | None
     """When the child must be killed, in ``steady_seconds``; None without a time limit."""
     max_silence: float
+    """The seconds for which the job may block its process without endangering its claim."""
     is_overdue: bool
+    """Whether the child itself has found that the job exceeded its time limit, or is exiting
+    because the job lost its claim."""
 
 
 class _Message(TypedDict, total=False):
     """One line from a child. A flag is either true or missing."""
 
     run: JobState | None
+    """The running job, or None. Every line has this field."""
     started: Program
+    """Sent once, when the child has opened its store."""
     max_lateness: float | None
     """The seconds for which any tick can wait without being skipped."""
     members: list[str]
     """The socket paths of the program's shared members, in hexadecimal."""
     can_retire: bool
+    """The child understands ``RETIRE``."""
     is_retiring: bool
+    """The child's coming exit is planned."""
     is_exiting: bool
+    """The child has closed its store, and is about to exit."""
     has_failed: bool
+    """The child cannot run its jobs because of an error, which stops the whole worker."""
 
 
 class _Child:
-    """One worker process, and its keeper. ``others`` are the parent's sockets."""
+    """The parent's view of one worker process, and of its keeper."""
 
     def __init__(self, role: str, command: list[str], locks: int, others: list[socket.socket]):
+        """Fork a keeper, which starts the child with ``command``.
+
+        ``locks`` is the descriptor of the file through which the children coordinate their jobs.
+        ``others`` are the parent's other sockets, which the fork closes.
+        """
         self.role = role
         self.socket, child_end = socket.socketpair()
+        """Carries the lines of JSON to and from the child."""
         self.keeper, keeper_end = socket.socketpair()
+        """Carries signal numbers to the keeper, and the child's exit status back."""
         with child_end, keeper_end:
             self.keeper_pid = os.fork()
             if not self.keeper_pid:
@@ -120,31 +145,41 @@ class _Child:
         self.is_ready = False
         """Whether it has loaded the program."""
         self.is_exiting = False
+        """Whether it has announced its exit."""
         self.is_retiring = False
+        """Whether it was asked to retire, or has announced that it retires."""
         self.can_retire = False
         """Whether it knows ``RETIRE``, unlike a child of 0.9.0 after a rollback."""
-        self.signals: set[int] = set()
+        self.pending_signals: set[int] = set()
         """The forwarded signals that wait for the program's handlers."""
         self.created_at = steady_seconds()
         self.started_at = math.inf
+        """When it opened its store; infinite until then."""
         self.is_stopping = False
+        """Whether the parent has asked it to stop."""
         self.run: JobState | None = None
+        """Its running job, as last reported."""
         self.busy_since = math.inf
+        """Since when it has had a job; infinite while it has none."""
         self.overload = 0.0
         """The seconds by which its recent jobs have exceeded ``CROWDED_SHARE``."""
         self.is_lingering = False
         """Whether it was killed because it had retired, but did not exit."""
         self._exit_seconds = 0.0
+        """For how long it has been exiting after it retired."""
         self.kill_at = math.inf
+        """When to send it SIGKILL; infinite while no kill is scheduled."""
         self.was_killed = False
-        self.culprit = ""
-        """The title of the job for which it was killed."""
-        self.reason = ""
+        """Whether the parent has killed it, or begun to, for its job or during a stop."""
+        self.culprit_title = ""
+        """The title of the job for which it was killed; otherwise empty."""
+        self.blocking_error = ""
         """The error of that job, if it was killed only for blocking."""
-        self.handed: dict[float, list[Claim]] = {}
-        """The claims that it got while it could start jobs, by time."""
-        self._silence = 0.0
-        self._unread = b""
+        self.handed_claims: dict[float, list[Claim]] = {}
+        """The claims of dead children that it was sent after its start, by the time of sending."""
+        self._silent_seconds = 0.0
+        """The time since its last message."""
+        self._partial_line = b""
 
     @property
     def is_serving(self) -> bool:
@@ -162,10 +197,10 @@ class _Child:
         """Whether it has opened its store."""
         return self.started_at < math.inf
 
-    def unsettled(self) -> dict[float, list[Claim]]:
-        """Return the claims of dead children that it got too recently to have surely settled."""
+    def recent_claims(self) -> dict[float, list[Claim]]:
+        """Return those ``handed_claims`` that the child may not have had the time to settle."""
         oldest = steady_seconds() - SETTLE_SECONDS
-        return {time: claims for time, claims in self.handed.items() if time > oldest}
+        return {time: claims for time, claims in self.handed_claims.items() if time > oldest}
 
     def send(self, message: object) -> None:
         with contextlib.suppress(OSError):  # it has exited
@@ -177,9 +212,10 @@ class _Child:
             self.keeper.sendall(bytes([number]))
 
     def stop(self, number: int = signal.SIGTERM) -> None:
-        """Ask the child to stop. Only one that cannot read messages yet gets the signal.
+        """Ask the child to stop, and also send it the signal ``number`` if it is still loading.
 
-        Another may have got the signal with its process group, and would count two stops.
+        A ready child gets only the message. It may already have received the signal with its
+        process group, and would take another one as the request to interrupt its job.
         """
         self.is_stopping = True
         self.send(None)
@@ -190,13 +226,13 @@ class _Child:
         """Update the child's state from its new messages, and return them merged into one."""
         with contextlib.suppress(OSError):  # nothing more has arrived
             while data := self.socket.recv(1 << 16, socket.MSG_DONTWAIT):
-                self._unread += data
-        *lines, self._unread = self._unread.split(b"\n")
+                self._partial_line += data
+        *lines, self._partial_line = self._partial_line.split(b"\n")
         merged: _Message = {}
         for line in lines:
             merged |= json.loads(line)
             self.is_ready = True
-            self._silence = 0.0
+            self._silent_seconds = 0.0
             self.run = merged["run"]
             self.busy_since = min(self.busy_since, steady_seconds()) if self.run else math.inf
         return merged
@@ -211,8 +247,11 @@ class _Child:
         # With this upper limit, a long tick is soon forgotten.
         self.overload = min(max(0.0, overload), 2 * OVERLOAD_SECONDS)
 
-    def check_exit(self, elapsed: float) -> None:
-        """Kill the child if it has retired but does not exit, because its successor waits."""
+    def kill_if_lingering(self, elapsed: float) -> None:
+        """Kill a retired child whose exit has taken ``EXIT_SECONDS``.
+
+        Its replacement starts only after that exit. ``elapsed`` is the time since the last call.
+        """
         if not (self.is_retiring and self.is_exiting) or self.is_lingering:
             return
         self._exit_seconds += elapsed
@@ -224,9 +263,13 @@ class _Child:
             self.is_lingering = True
             self.send_signal(signal.SIGKILL)
 
-    def check(self, elapsed: float) -> None:
-        """End the child if its job is overdue, or is about to lose its claim."""
-        self._silence += elapsed
+    def kill_if_due(self, elapsed: float) -> None:
+        """Carry out a scheduled kill, or schedule one if the child's job must end.
+
+        A job must end when it is overdue, or has blocked the process for so long that its claim
+        could expire. ``elapsed`` is the time since the last call.
+        """
+        self._silent_seconds += elapsed
         now = steady_seconds()
         if now >= self.kill_at:
             self.was_killed = True
@@ -236,38 +279,46 @@ class _Child:
         if run is None or run["ends_at"] is None or self.was_killed:
             return
         is_overdue = now >= run["ends_at"]
-        is_blocked = self._silence >= SILENT_SECONDS
-        endangers_claim = is_blocked and self._silence >= run["max_silence"]
+        is_blocked = self._silent_seconds >= SILENT_SECONDS
+        endangers_claim = is_blocked and self._silent_seconds >= run["max_silence"]
         if not (is_overdue or endangers_claim):
             return
         self.was_killed = True
-        self.kill_at = now  # the next check sends the signal
-        self.culprit = run["claim"]["title"]
+        self.kill_at = now  # the next call sends SIGKILL
+        self.culprit_title = run["claim"]["title"]
         if not is_overdue:
-            self.reason = (
-                f"the job blocked its process for {self._silence:.0f} s; "
+            self.blocking_error = (
+                f"the job blocked its process for {self._silent_seconds:.0f} s; "
                 "a longer block needs a higher ttl"
             )
         if is_blocked:
-            log(f"{self.culprit} has blocked its process for {self._silence:.0f} s; ending it")
+            log(
+                f"{self.culprit_title} has blocked its process for {self._silent_seconds:.0f} s; "
+                "ending it"
+            )
             self.send_signal(threads_parent.DUMP_SIGNAL)
-            self.kill_at += BEAT_SECONDS  # the time for the dump
+            self.kill_at += BEAT_SECONDS  # lets the child print its stacks first
 
     def orphaned_claims(self, status: int) -> list[Claim]:
-        """Return the claims that another child must settle after this one's exit, and log why."""
+        """Return the claims that another child must settle after this one's exit, and log why.
+
+        They are the claim of its own job, and those that it may not have settled for other dead
+        children. ``status`` is its exit status.
+        """
         claims = [
-            claim | {"is_logged": True} for each in self.unsettled().values() for claim in each
+            claim | {"is_logged": True} for each in self.recent_claims().values() for claim in each
         ]
         if self.run is None:
             return claims
         claim = self.run["claim"]
-        # The culprit may have ended just before the kill. The next job then uses no try.
-        claim["is_alone"] = self.culprit in ("", claim["title"])
-        claim["reason"] = self.reason or claim["reason"]
+        # ``is_alone`` makes the job's try count as failed. That would be wrong if the child was
+        # killed for an earlier job, which ended just before the signal arrived.
+        claim["is_alone"] = self.culprit_title in ("", claim["title"])
+        claim["reason"] = self.blocking_error or claim["reason"]
         if self.was_killed:
-            log(f"{claim['title']} was ended: its process {_describe(status)}")
+            log(f"{claim['title']} was ended: its process {_describe_exit(status)}")
         elif not self.run["is_overdue"]:
-            claim["crash"] = f"its process {_explain(status)}"
+            claim["crash"] = f"its process {_describe_crash(status)}"
             log(f"{claim['title']} has crashed: {claim['crash']}")
         return [*claims, claim]
 
@@ -277,36 +328,46 @@ class _Pool:
 
     def __init__(self, size: int, command: list[str]) -> None:
         self._size = size
+        """The number of children for the queues. Those for the schedules are additional."""
         self._command = command
-        self._signals = pool_keeper.signal_socket()
+        self._signal_socket = pool_keeper.signal_socket()
         threads_parent.catch_signals()
-        process_tree.prctl(process_tree.PR_SET_CHILD_SUBREAPER, 1)
-        self._inherited = process_tree.ProcessTree().scan()
+        process_tree.prctl(process_tree.PR_SET_CHILD_SUBREAPER, 1)  # adopt orphaned descendants
+        self._inherited_pids = process_tree.ProcessTree().scan()
         """The processes that the command had started before it became this program."""
         self._locks = _anonymous_file()
+        """The descriptor of the file that the children lock, as for a queue's concurrency limit."""
         self._children: list[_Child] = []
         self._program: Program | None = None
-        """The latest child's ``started``. Until the first has sent it, there are no others."""
-        self._claims: list[Claim] = []
+        """The latest description of the program. While it is None, only the first child runs."""
+        self._orphaned_claims: list[Claim] = []
+        """The claims of dead children that have not been sent to another child yet."""
         self._member_paths: set[str] = set()
+        """The socket paths of the shared members; see ``_keep_members_alive``."""
         self._member_sockets: list[socket.socket] = []
-        self._stops: list[int] = []
+        self._stop_signals: list[int] = []
         """The stop signals so far. The second interrupts the jobs, and the third kills."""
-        self._forwarded: set[int] = set()
-        self._undelivered: set[int] = set()
+        self._forwarded_signals: set[int] = set()
+        """All signals so far that were meant for the program, such as SIGHUP."""
+        self._undelivered_signals: set[int] = set()
         """The forwarded signals that no child has got yet. New children inherit them."""
         self._status: int | None = None
-        """The exit status so far, once the worker is stopping."""
-        self._start_at = 0.0
+        """The worker's exit status so far; None until the worker begins to stop."""
+        self._next_start_at = 0.0
+        """The earliest time for starting a child. Failures postpone it."""
         self._backoff = BACKOFF_SECONDS
+        """The seconds by which the next early exit postpones that time."""
         self._occupied_at: dict[int, float] = {}
         """For each number of processes, when ticks last occupied that many at once."""
-        self._tick_patience = math.inf
-        """How long each tick may delay the others, if all are due and none may be skipped."""
+        self._tick_budget = math.inf
+        """The seconds for which each tick may delay the others, if all schedules are due at once
+        and no tick may be skipped."""
         self._was_complete = False
         """Whether all children have once had the program loaded together."""
         self._most_ready = 0
+        """The highest number of children that have had the program loaded together."""
         self._failed_rounds = 0
+        """The rounds of failed starts since that number last rose."""
 
     def run(self) -> int:
         """Run the children until a stop, and return the exit status, or minus a signal."""
@@ -314,33 +375,33 @@ class _Pool:
         checked_at = steady_seconds()
         while self._children or self._status is None:
             readable, _, _ = select.select(self._sockets(), [], [], BEAT_SECONDS)
-            if self._signals in readable:
-                for number in self._signals.recv(64):
+            if self._signal_socket in readable:
+                for number in self._signal_socket.recv(64):
                     self._on_signal(number)
-            # Time during which this process was paused is no silence of its children.
+            # The cap keeps a pause of this process from counting as silence of its children.
             elapsed = min(steady_seconds() - checked_at, BEAT_SECONDS)
             checked_at = steady_seconds()
             for child in list(self._children):
                 child.update_overload(elapsed)
                 if child.socket in readable or child.keeper in readable:
                     self._on_messages(child)
-                if child.keeper in readable:
+                if child.keeper in readable:  # a keeper sends nothing but the exit status
                     self._on_exit(child)
                 else:
-                    child.check(elapsed)
-                    child.check_exit(elapsed)
-                    self._forward(child)
+                    child.kill_if_due(elapsed)
+                    child.kill_if_lingering(elapsed)
+                    self._deliver_signals(child)
             if self._status is None:
-                self._hand_over()
-                self._keep_members()
+                self._hand_over_claims()
+                self._keep_members_alive()
                 self._resize()
-        if len(self._stops) > 2:  # the third stop signal kills the parent too
-            return -self._stops[2]
+        if len(self._stop_signals) > 2:  # the third stop signal kills the parent too
+            return -self._stop_signals[2]
         return self._status
 
     def _sockets(self) -> list[socket.socket]:
         return [
-            self._signals,
+            self._signal_socket,
             *(end for each in self._children for end in (each.socket, each.keeper)),
         ]
 
@@ -349,33 +410,36 @@ class _Pool:
         if number == signal.SIGCHLD:
             pool_keeper.reap()  # the keepers, and adopted orphans
         elif number in threads_parent.STOPS:
-            self._stops.append(number)
+            self._stop_signals.append(number)
             self._stop(0, number)
         else:
-            self._forwarded.add(number)
-            self._undelivered.add(number)
+            self._forwarded_signals.add(number)
+            self._undelivered_signals.add(number)
             for child in self._children:
-                child.signals.add(number)
+                child.pending_signals.add(number)
 
-    def _forward(self, child: _Child) -> None:
+    def _deliver_signals(self, child: _Child) -> None:
         """Send a child its pending signals, once the program's handlers are in place."""
-        is_first = self._program is None  # it gets them at once, as a worker without a parent does
-        while child.signals and (child.is_serving or is_first):
-            number = child.signals.pop()
+        # The first child gets signals even while it loads, as a worker without a parent does.
+        is_first = self._program is None
+        while child.pending_signals and (child.is_serving or is_first):
+            number = child.pending_signals.pop()
             child.send_signal(number)
-            self._undelivered.discard(number)
+            self._undelivered_signals.discard(number)
 
     def _stop(self, status: int, number: int | None = None) -> None:
         """Stop all children, because of the signal ``number`` if one is given.
 
-        The first status other than 0 becomes the worker's exit status.
+        The first stop signal gives the jobs their grace period, the second interrupts them, and the
+        third kills the children. A child is also killed when the program's ``stop_seconds`` have
+        passed. The first ``status`` other than 0 becomes the worker's exit status.
         """
         self._status = self._status or status
-        must_kill = len(self._stops) > 2
-        ends_grace = number is not None and len(self._stops) > 1
+        must_kill = len(self._stop_signals) > 2
+        ends_grace = number is not None and len(self._stop_signals) > 1
         for child in self._children:
             if must_kill:
-                child.kill_at = 0
+                child.kill_at = 0  # at once
             elif ends_grace or not child.is_stopping:
                 child.stop(number or signal.SIGTERM)
             if self._program is not None:
@@ -392,7 +456,7 @@ class _Pool:
                 # A tick may wait for each other schedule, and for the start of a process for it.
                 wait_per_schedule = max_wait / max(1, self._program["schedules"])
                 start_seconds = child.started_at - child.created_at
-                self._tick_patience = wait_per_schedule - start_seconds
+                self._tick_budget = wait_per_schedule - start_seconds
         for path in fields.get("members", ()):
             self._member_paths.add(os.fsdecode(bytes.fromhex(path)))
         child.is_exiting |= "is_exiting" in fields
@@ -405,18 +469,23 @@ class _Pool:
         """Take over the claims of a child that has exited, and decide whether the pool goes on."""
         was_stable = steady_seconds() - child.started_at >= STABLE_SECONDS
         status = self._remove(child)
-        self._claims += child.orphaned_claims(status)
-        if child.is_lingering:
+        self._orphaned_claims += child.orphaned_claims(status)
+        if child.is_lingering:  # it had retired, so its kill is no failure
             return
         is_first = self._program is None
-        died_of_users_signal = -status in self._forwarded
+        died_of_users_signal = -status in self._forwarded_signals
         was_planned = child.is_stopping or (child.is_retiring and status == 0)
         if is_first or (child.is_serving and died_of_users_signal):
-            self._stop(status)  # as a worker without a parent would end
+            # The program has failed to start, or does not handle the user's signal. Either would
+            # also end a worker without a parent.
+            self._stop(status)
         elif self._status is not None:  # the worker is stopping
-            is_excused = child.culprit or not child.is_ready or died_of_users_signal
+            # An unclean exit fails the worker, unless the child was killed for its job, was still
+            # loading, or died of the user's signal.
+            is_excused = child.culprit_title or not child.is_ready or died_of_users_signal
             self._stop(1 if status and not is_excused else 0)
         elif not (child.is_ready or self._was_complete or died_of_users_signal):
+            # It died while loading, and the program has never run in all children at once.
             self._on_failed_start(status)
         elif child.run is None and not was_planned:
             self._on_idle_exit(status, was_stable=was_stable)
@@ -426,48 +495,60 @@ class _Pool:
         self._children.remove(child)
         with child.socket, child.keeper, contextlib.suppress(OSError, ValueError):
             return int(child.keeper.recv(64))
-        # The keeper was killed, so this process has adopted its tree.
+        # No status has arrived, so the keeper was killed, and this process has adopted its
+        # descendants. Kill them in its place.
         keepers = [each.keeper_pid for each in self._children]
-        pool_keeper.JobTree(excluded=keepers + self._inherited).kill()
+        pool_keeper.JobTree(excluded=keepers + self._inherited_pids).kill()
         return -signal.SIGKILL
 
     def _on_failed_start(self, status: int) -> None:
         """Retry a child that did not load the program, or give up after ``START_ROUNDS``."""
-        if steady_seconds() >= self._start_at:  # children that fail together count once
+        if steady_seconds() >= self._next_start_at:  # children that fail together count once
             self._failed_rounds += 1
         if self._failed_rounds < START_ROUNDS:
             self._on_idle_exit(status, was_stable=False)
             return
         log(
-            f"a further worker process {_explain(status)} at each start; stopping the worker. "
+            f"a further worker process {_describe_crash(status)} at each start; "
+            "stopping the worker. "
             "Every process imports the program, so the import must not take a port or a lock: "
             "move that out of the import, or use --threads"
         )
         self._stop(1)
 
     def _on_idle_exit(self, status: int, *, was_stable: bool) -> None:
-        """Delay the next start if a child without a job has exited soon after it started."""
+        """Update the backoff after the unplanned exit of a child that had no job.
+
+        ``was_stable`` means that the child ran for ``STABLE_SECONDS``, which resets the backoff. An
+        earlier exit postpones the next start, and doubles the backoff.
+        """
         now = steady_seconds()
-        is_last_failure_old = now - self._start_at > MAX_BACKOFF_SECONDS + STABLE_SECONDS
+        is_last_failure_old = now - self._next_start_at > MAX_BACKOFF_SECONDS + STABLE_SECONDS
         if was_stable or is_last_failure_old:
             self._backoff = BACKOFF_SECONDS
-        if now >= self._start_at and not was_stable:  # children that fail together count once
-            self._start_at = now + self._backoff
+        if now >= self._next_start_at and not was_stable:  # children that fail together count once
+            self._next_start_at = now + self._backoff
             self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
         if status or not was_stable:
-            delay = max(0.0, self._start_at - now)
-            log(f"a worker process {_explain(status)}; starting another in {delay:.1f} s")
+            delay = max(0.0, self._next_start_at - now)
+            log(f"a worker process {_describe_crash(status)}; starting another in {delay:.1f} s")
 
-    def _hand_over(self) -> None:
-        """Give the claims to an idle child, which is quicker than a new one."""
+    def _hand_over_claims(self) -> None:
+        """Send the orphaned claims to an idle child, which settles them sooner than a new one."""
         for child in self._children:
-            if self._claims and child.is_idle:
-                child.send(self._claims)
-                child.handed = child.unsettled() | {steady_seconds(): self._claims}
-                self._claims = []
+            if self._orphaned_claims and child.is_idle:
+                child.send(self._orphaned_claims)
+                child.handed_claims = child.recent_claims() | {
+                    steady_seconds(): self._orphaned_claims
+                }
+                self._orphaned_claims = []
 
-    def _keep_members(self) -> None:
-        """Stay connected to the shared members while no child is, or they would soon stop."""
+    def _keep_members_alive(self) -> None:
+        """Hold connections to the shared members while no child has its store open.
+
+        A *shared member* is a cluster member in a process of its own, which serves the whole host.
+        It stops soon after its last client has left, as could happen while children are replaced.
+        """
         if any(each.has_started and not each.is_exiting for each in self._children):
             while self._member_sockets:
                 self._member_sockets.pop().close()
@@ -497,7 +578,7 @@ class _Pool:
                 wanted = min(self._program["schedules"], peak + 1)  # one is free for the next tick
             else:
                 wanted = self._size if self._program["queues"] else 0
-            if now >= self._start_at:
+            if now >= self._next_start_at:
                 for _ in range(wanted - len(children)):
                     self._start(role)
             _retire_surplus(children, wanted)
@@ -511,18 +592,20 @@ class _Pool:
     def _sample_peak_occupancy(self, children: list[_Child]) -> int:
         """Record how many processes the ticks occupy now, and return the peak to provide for.
 
-        A process is occupied by one long tick, or by short ones that add up. The peak is that of
-        the last ``SPARE_SECONDS``, or of all time if ticks cannot wait for a new process.
+        ``children`` are those that run the schedules. One is *occupied* if it delays other ticks:
+        by one long tick, or by short ones that add up. The peak is that of the last
+        ``SPARE_SECONDS``. If a tick could be skipped while a new process starts, it is the peak of
+        all time, so that no process retires.
         """
         now = steady_seconds()
         shortest_measurable = BEAT_SECONDS  # the longest pause between two samples
-        long_seconds = min(LONG_TICK_SECONDS, max(shortest_measurable, self._tick_patience))
+        long_seconds = min(LONG_TICK_SECONDS, max(shortest_measurable, self._tick_budget))
         occupied = sum(now - each.busy_since >= long_seconds for each in children)
-        short_ticks_matter = self._tick_patience < shortest_measurable
+        short_ticks_matter = self._tick_budget < shortest_measurable
         if short_ticks_matter and all(each.overload >= OVERLOAD_SECONDS for each in children):
             occupied = len(children)
         self._occupied_at[occupied] = now
-        restart_could_skip_tick = self._tick_patience < LONG_TICK_SECONDS
+        restart_could_skip_tick = self._tick_budget < LONG_TICK_SECONDS
         if restart_could_skip_tick:
             return max(self._occupied_at)
         return max(count for count, time in self._occupied_at.items() if now - time < SPARE_SECONDS)
@@ -535,12 +618,12 @@ class _Pool:
             log(f"failed to start a worker process: {error}")
             if self._program is None:
                 self._stop(1)
-            self._start_at = steady_seconds() + STABLE_SECONDS
+            self._next_start_at = steady_seconds() + STABLE_SECONDS
         else:
             self._children.append(child)
-            child.send(self._claims)
-            child.signals = set(self._undelivered)
-            self._claims = []
+            child.send(self._orphaned_claims)
+            child.pending_signals = set(self._undelivered_signals)
+            self._orphaned_claims = []
 
 
 def _retire_surplus(children: list[_Child], wanted: int) -> None:
@@ -552,7 +635,9 @@ def _retire_surplus(children: list[_Child], wanted: int) -> None:
         if child.can_retire:
             child.is_retiring = True
             child.send(RETIRE)
-        elif wanted == 0:  # its role has no jobs, so a stop cannot cut one short
+        elif wanted == 0:
+            # A child of an older version can only be stopped, which could cut short a job that
+            # has just begun. That is safe here, because the program has no jobs for its role.
             child.stop()
 
 
@@ -588,16 +673,18 @@ def _anonymous_file() -> int:
     return descriptor
 
 
-def _describe(status: int) -> str:
+def _describe_exit(status: int) -> str:
     if status >= 0:
         return f"exited with status {status}"
     name = next((each.name for each in signal.Signals if each == -status), f"signal {-status}")
     return f"was killed by {name}"
 
 
-def _explain(status: int) -> str:
+def _describe_crash(status: int) -> str:
     """Describe an exit that this process has not caused."""
-    return _describe(status) + (", perhaps for lack of memory" if -status == signal.SIGKILL else "")
+    return _describe_exit(status) + (
+        ", perhaps for lack of memory" if -status == signal.SIGKILL else ""
+    )
 
 
 def main(arguments: list[str]) -> int:

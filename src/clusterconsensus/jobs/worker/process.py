@@ -1,4 +1,14 @@
-"""A process of a worker: finds its parent, runs the jobs, and stops at a signal."""
+"""A process of a worker: finds its parent, runs the jobs, and stops at a signal.
+
+The *parent* is a supervising process: ``pool_parent`` with ``--processes``, or ``threads_parent``
+if jobs in threads stop at their time limits. Other workers have none. A process *becomes* the
+parent through ``exec``, which never returns, and the parent runs the same command again as its
+child.
+
+The *program* is the user's code. A *runner* has the *loops* of one ``Jobs``, each of which runs the
+jobs of a queue or schedule in turn. A job *hangs* if it keeps running after its time limit should
+have stopped it. The *grace period* is the time that running jobs get to finish at a stop.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +101,11 @@ def check_shareable(jobs: Jobs[Any]) -> None:
 
 
 def _check_gevent(jobs: Jobs[Any], parent: ParentConnection | None) -> None:
-    """Refuse greenlets that would call a blocking store, or wait on a parent's unpatched socket."""
+    """Raise ``OptionError``, or warn, if gevent has patched what the worker needs.
+
+    Patched threads are greenlets, which must not call a blocking store. Neither may they wait on
+    the socket to the parent, if that was created before the program applied the patch.
+    """
     is_blocking = jobs.internals.is_blocking
     has_unpatched_socket = parent is not None and not _BEGAN_UNDER_GEVENT
     if uses_gevent() and (is_blocking or has_unpatched_socket):
@@ -158,18 +172,23 @@ class _Worker:
         self._jobs = jobs
         self._parent = parent
         self._reloader = reloader
-        self._later = later
+        self._later_jobs = later
+        """Further jobs on the same store, to which the caller adds while the worker runs."""
         self._plan = jobs.internals
+        """The settings and callbacks with which ``jobs`` is run."""
         self._stopping = asyncio.Event()
-        self._signals = {"own": 0, "parent": 0}
-        """Counted separately, because a signal to the process group reaches both processes."""
+        self._stop_counts = {"own": 0, "parent": 0}
+        """The numbers of stop signals that this process has received itself, and that the parent
+        has relayed. They are separate, because one signal to the process group arrives both
+        ways."""
         self._status = 0
+        """The exit status of the process."""
 
     @property
     def must_restart(self) -> bool:
         """Whether a change of the code has stopped the worker, and no signal has come since."""
         has_changed = self._reloader is not None and self._reloader.has_changed
-        return has_changed and not any(self._signals.values())
+        return has_changed and not any(self._stop_counts.values())
 
     async def serve(self) -> int:
         """Run the jobs until a stop, and return the exit status."""
@@ -180,7 +199,7 @@ class _Worker:
             if self._reloader is not None:
                 self._reloader.start(self._stop)
             await self._stopping.wait()
-            deadline = self._limit_exit(self._plan.grace)
+            deadline = self._start_exit_deadline(self._plan.grace)
         if isinstance(self._parent, PoolConnection):
             _log.info("process %d of the worker has stopped", os.getpid())
         else:
@@ -189,7 +208,9 @@ class _Worker:
             deadline.cancel()
             # A file may have been saved with an error during the stop. Wait until it is corrected.
             is_loadable = self._reloader.is_loadable
-            while self.must_restart and not await asyncio.to_thread(is_loadable):  # noqa: ASYNC110
+            while (  # noqa: ASYNC110 - no event announces a change of a file
+                self.must_restart and not await asyncio.to_thread(is_loadable)
+            ):
                 await asyncio.sleep(reloading.POLL_SECONDS)
         return self._status
 
@@ -209,14 +230,19 @@ class _Worker:
             os.register_at_fork(after_in_child=_reset_signals)
 
     def _keep_awake(self) -> None:
-        """Let signal handlers run in Windows' selector loop, which psycopg's users must choose."""
+        """Wake the event loop periodically, so that signal handlers can run on Windows.
+
+        A signal does not wake the selector event loop there, which users of psycopg must choose.
+        """
         self._loop.call_later(SIGNAL_POLL_SECONDS, self._keep_awake)
 
     def _serving(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Return the block that runs the jobs, and reports them to the parent."""
         on_stop = partial(self._on_signal, "parent")
         if isinstance(self._parent, PoolConnection):
-            return self._parent.serving(self._jobs, on_stop, self._plan.grace + CLOSE_SECONDS + 1)
+            # The parent's kill comes a second after this process's own exit deadline.
+            stop_seconds = self._plan.grace + CLOSE_SECONDS + 1
+            return self._parent.serving(self._jobs, on_stop, stop_seconds)
         if self._parent is None:
             return self._jobs.lifespan()
         self._parent.listen(on_stop)
@@ -224,9 +250,13 @@ class _Worker:
 
     @contextlib.asynccontextmanager
     async def _reporting(self, parent: ThreadsConnection) -> AsyncIterator[None]:
-        """Run the jobs with the previous process's claims, and report to the parent meanwhile."""
+        """Run the jobs during the block, and report to the parent meanwhile.
+
+        The runner also gets the previous process's *claims*, the work that it left reserved in the
+        store, in order to fail or release them.
+        """
         self._plan.claims = parent.claims
-        beats = asyncio.create_task(self._report(parent))
+        beats = asyncio.create_task(self._report_and_handle_hangs(parent))
         try:
             async with self._jobs.lifespan():
                 yield
@@ -234,10 +264,12 @@ class _Worker:
             beats.cancel()
             parent.end_reports()
 
-    async def _report(self, parent: ThreadsConnection) -> None:
-        """Report to the parent. While a job hangs, take no work, and then have the worker replaced.
+    async def _report_and_handle_hangs(self, parent: ThreadsConnection) -> None:
+        """Report to the parent periodically, and have this process replaced if a job hangs.
 
-        The other jobs get the grace period. If the hang ends meanwhile, the worker goes on.
+        During a hang, no new job starts, and the other running jobs get the grace period. If the
+        hang ends meanwhile, the worker goes on. Otherwise it asks for a successor, stops, and
+        interrupts the remaining jobs.
         """
         is_replaced = False
         while not is_replaced:
@@ -252,7 +284,8 @@ class _Worker:
                 parent.request_successor(REPLACE_SECONDS)
             else:
                 parent.report()
-            await asyncio.sleep(BEAT_SECONDS)  # before an exit, the parent notes the subprocesses
+            # The last pause lets the parent find the subprocesses that it must kill after the exit.
+            await asyncio.sleep(BEAT_SECONDS)
         self._stop()
         while True:  # until the end of the jobs cancels this task
             self._interrupt()
@@ -260,7 +293,10 @@ class _Worker:
             await asyncio.sleep(BEAT_SECONDS)
 
     def _must_be_replaced(self, hangs: Mapping[JobLoop, float]) -> bool:
-        """Return whether a job hangs, and the other jobs have ended or had their grace period."""
+        """Return whether a job hangs, and the other jobs have ended or had their grace period.
+
+        ``hangs`` maps each loop whose job hangs to the time at which the hang began.
+        """
         if not hangs:
             return False
         loops = [loop for each in self._runners() for loop in list(each.group.loops)]
@@ -269,18 +305,18 @@ class _Worker:
 
     def _on_signal(self, source: str, *details: object) -> None:
         """Stop at the first signal from a source, and interrupt running jobs at its second."""
-        self._signals[source] += 1
-        if self._signals[source] == 1:
-            self._limit_exit(self._plan.grace)
+        self._stop_counts[source] += 1
+        if self._stop_counts[source] == 1:
+            self._start_exit_deadline(self._plan.grace)
             self._stop()
             return
         if source == "own":
             _reset_signals()  # a third signal kills
-        self._limit_exit(0)
+        self._start_exit_deadline(0)
         self._interrupt()
 
     def _runners(self) -> list[Runner]:
-        runners = (jobs.internals.runner for jobs in (self._jobs, *self._later))
+        runners = (jobs.internals.runner for jobs in (self._jobs, *self._later_jobs))
         return [each for each in runners if each is not None]
 
     def _interrupt(self) -> None:
@@ -299,7 +335,7 @@ class _Worker:
         with contextlib.suppress(RuntimeError):  # the event loop is closed
             self._loop.call_soon_threadsafe(self._stopping.set)
 
-    def _limit_exit(self, grace: float) -> ExitDeadline:
+    def _start_exit_deadline(self, grace: float) -> ExitDeadline:
         """Start a timer that ends the process if the grace period and the close take too long."""
         deadline = ExitDeadline(
             grace + CLOSE_SECONDS, FAILED, "a job or one of its threads may hang"

@@ -43,12 +43,14 @@ class Reloader:
 
     def __init__(self, files: Callable[[], Iterable[object]] = module_files) -> None:
         self.has_changed = False
+        """Whether changed code has been loaded successfully, so that the worker must restart."""
         self._files = files
         self._modified_at: dict[str, float] = {}
-        self._suspects: list[str] = []
+        self._traceback_files: list[str] = []
         """The files in the traceback of a failed check, which this process may not have loaded."""
         self._lock = threading.Lock()
         self._is_broken = False
+        """Whether the latest check failed to load the program."""
 
     def start(self, stop: Callable[[], None]) -> None:
         """Call ``stop`` in another thread when the worker must restart."""
@@ -61,12 +63,16 @@ class Reloader:
         threading.Thread(target=watch, name="clusterconsensus reload", daemon=True).start()
 
     def is_loadable(self) -> bool:
-        """Check the program if a file has changed, and return whether it can be loaded."""
+        """Poll the files, and return whether the program can be loaded.
+
+        If a file has changed, a *check* loads the program in another process, and sets
+        ``has_changed`` if that succeeds. Otherwise the previous result holds.
+        """
         with self._lock:
-            paths = {*map(str, self._files()), *self._suspects}
+            paths = {*map(str, self._files()), *self._traceback_files}
             changed = [each for each in paths if self._poll_file(each)]
             if changed:
-                self._check(changed[0])
+                self._check_program(changed[0])
             return not self._is_broken
 
     def _poll_file(self, path: str) -> bool:
@@ -85,7 +91,7 @@ class Reloader:
             return _BEGAN < modified <= time.time()
         return modified != previous
 
-    def _check(self, path: str) -> None:
+    def _check_program(self, path: str) -> None:
         """Load the program in another process after a file has changed, and log the result."""
         check = subprocess.run(
             threads_child.command_line(),
@@ -97,7 +103,7 @@ class Reloader:
         )
         errors = check.stderr.decode(errors="replace")
         self._is_broken = check.returncode != 0
-        self._suspects = re.findall('File "(.+?)"', errors)
+        self._traceback_files = re.findall('File "(.+?)"', errors)
         if self._is_broken:
             logger.error(
                 "%s has changed, but failed to load: keeping the old code\n%s", path, errors

@@ -1,4 +1,13 @@
-"""The worker's side of ``threads_parent``: starts that parent, and reports running jobs to it."""
+"""The worker's side of ``threads_parent``: starts that parent, and reports running jobs to it.
+
+The parent replaces this process with a *successor* if a job *hangs*, which means that it still runs
+``STAY_SECONDS`` after its time limit, or if a job *blocks* the process, so that the reports cease.
+
+A *job* handles one entry of a queue, or one *tick*: a due run of a schedule. Its *claim* reserves
+that work in the store, and expires unless the job's process renews it. After that process has died,
+another one *settles* the claim: it counts a failed try, or releases the work. A *loop* runs the
+jobs of one queue or schedule, one after another.
+"""
 
 from __future__ import annotations
 
@@ -37,17 +46,20 @@ class ThreadsConnection:
     """The connection to the parent process. It observes this process's running jobs."""
 
     remedy = "replacing the worker unless it ends"
+    """Ends the log line about a job that hangs."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
         self._lock = threading.Lock()
         self._running_jobs: set[RunningJob] = set()
-        # The buffer loses no bytes, because the parent sends no more before the first report.
+        # Closing this buffered reader loses no bytes: the parent sends only one line before it
+        # gets the first report.
         with self._socket.makefile("rb") as file:
             self.claims = msgspec.json.decode(file.readline(), type=list[JobReport])
             """The claims that the previous process has left."""
-        self._ticks = list(self.claims)
-        """The scheduled runs that a successor must repeat. Each report drops all other claims."""
+        self._ticks_to_repeat = list(self.claims)
+        """The claims of the ticks that a successor must run again. At first these are all inherited
+        claims; ``_send`` drops those that are not of a pending tick."""
         observe_jobs(self)
 
     def listen(self, on_stop: Callable[[], None]) -> None:
@@ -62,7 +74,7 @@ class ThreadsConnection:
         threading.Thread(target=run, name="clusterconsensus parent", daemon=True).start()
 
     def on_change(self, running_job: RunningJob) -> None:
-        """Report the start of a job or of its limit, or their end."""
+        """Report a job that has started or ended, or whose state has changed."""
         with self._lock:
             if running_job.is_running:
                 self._running_jobs.add(running_job)
@@ -71,19 +83,32 @@ class ThreadsConnection:
             self._send([running_job])
 
     def report(self, **fields: float) -> None:
-        """Show that the process is not blocked. ``replace_in`` asks for a successor."""
+        """Send the state of all running jobs, which also shows that the process is not blocked.
+
+        The field ``replace_in`` asks the parent to replace this process within that many seconds.
+        """
         with self._lock:
             self._send(self._running_jobs, **fields)
 
     def request_successor(self, seconds: float) -> None:
-        """Ask to be replaced within some seconds. The successor repeats the healthy ticks."""
+        """Ask the parent to replace this process, and to kill it unless it exits in ``seconds``.
+
+        That also interrupts the jobs that are within their limits. A queue retries its entries, but
+        ticks have no retries, so the successor is asked to run those again.
+        """
         with self._lock:
             healthy = [each for each in self._running_jobs if not each.loop.overdue]
-            self._ticks += [report_of(each) for each in healthy if not each.may_be_retried]
+            self._ticks_to_repeat += [
+                report_of(each) for each in healthy if not each.may_be_retried
+            ]
             self._send(self._running_jobs, replace_in=seconds)
 
     def end_reports(self) -> None:
-        """Withdraw all jobs, because their loops have ended, and silence is now no hang."""
+        """Report all jobs as ended, once their loops have stopped.
+
+        No reports follow. If the parent still knew of a job, it would take that silence for a
+        block.
+        """
         RunningJob.observer = None
         with self._lock:
             for each in self._running_jobs:
@@ -101,8 +126,10 @@ class ThreadsConnection:
         runs = {
             str(id(each)): _describe(each) if each.is_running else None for each in running_jobs
         }
-        self._ticks = [each for each in self._ticks if each.tick and each.tick.is_pending]
-        message = {"runs": runs, "ticks": self._ticks, **fields}
+        self._ticks_to_repeat = [
+            each for each in self._ticks_to_repeat if each.tick and each.tick.is_pending
+        ]
+        message = {"runs": runs, "ticks": self._ticks_to_repeat, **fields}
         with contextlib.suppress(OSError):  # the parent has died
             self._socket.sendall(msgspec.json.encode(message) + b"\n")
 
@@ -142,8 +169,12 @@ def find_parent() -> ThreadsConnection | None:
 
 
 def connect(pid: int, descriptor: int) -> socket.socket:
-    """Return the socket to a parent. Also die with that parent, and dump stacks at its signals."""
-    process_tree.prctl(process_tree.PR_SET_PDEATHSIG, signal.SIGKILL)  # needs no interpreter lock
+    """Return the inherited socket ``descriptor``, and tie this process to its parent ``pid``.
+
+    On Linux, the kernel then kills this process when the parent dies. The parent's dump signals
+    make it print its stacks. Both work even while a job holds the interpreter lock.
+    """
+    process_tree.prctl(process_tree.PR_SET_PDEATHSIG, signal.SIGKILL)
     if pid != os.getppid():
         raise SystemExit("clusterconsensus: the worker command has ended during its start")
     with contextlib.suppress(AttributeError, OSError, RuntimeError):  # stderr may not be a file
@@ -165,7 +196,7 @@ def command_line() -> list[str]:
     arguments = sys.orig_argv[1:]
     script = sys.argv[0]
     if script in arguments and not os.path.exists(os.path.join(DIRECTORY, script)):
-        # ``manage.py`` has changed directory
+        # A script such as ``manage.py`` has changed directory, so its relative path is invalid.
         arguments[arguments.index(script)] = getattr(sys.modules["__main__"], "__file__", script)
     return [sys.executable, *arguments]
 

@@ -4,6 +4,11 @@ No thread of a process can act while a job holds the interpreter lock, so this t
 process. The worker command becomes this script, which keeps its process id and imports only the
 standard library, and runs again as its child. ``threads_child`` is the other end of their socket.
 
+A *job* handles one entry of a queue, or one *tick*: a due run of a schedule. Its *claim* reserves
+that work in the store, and expires unless the job's process renews it. After that process has died,
+another one *settles* the claim: it counts a failed try, or releases the work. The child is
+*blocked* when a job keeps it from reporting, and its *successor* is the child that replaces it.
+
 The child sends lines of JSON, at least every ``BEAT_SECONDS``: ``runs`` has changes of its running
 jobs, ``ticks`` has the claims of further ticks that a successor must repeat, and ``replace_in``
 asks for one. The parent sends a line with the claims of the previous child, and then one byte for
@@ -28,7 +33,7 @@ from pathlib import Path
 from typing import TypedDict
 
 VARIABLE = "_CLUSTERCONSENSUS_PARENT"
-"""Has the parent's process id, and the child's descriptor of the socket."""
+"""The environment variable that connects the child to this parent: ``PARENT_PID:SOCKET_FD``."""
 
 BEAT_SECONDS = 0.5
 
@@ -50,11 +55,17 @@ class Claim(TypedDict, total=False):
 
     title: str
     reason: str
+    """The text of the error if the job has exceeded its time limit."""
     crash: str
+    """How the job's process died, unless the time limit ended it."""
     has_failed: bool
+    """Whether the job is to blame for the replacement of a worker with threads."""
     is_suspect: bool
+    """Whether the job may have blocked the process, but is not known to have failed."""
     is_alone: bool
+    """Whether the job had a process of its own, whose end fails the job."""
     is_logged: bool
+    """Whether the failure needs no further log line."""
 
 
 class JobState(TypedDict):
@@ -62,35 +73,42 @@ class JobState(TypedDict):
 
     claim: Claim
     threads: list[int]
+    """The native ids of the threads that run the job."""
     hangs_at: float | None
     """When the job counts as hanging, on the monotonic clock; None unless a limit stops it."""
     max_silence: float
+    """The seconds for which the job may block its process without endangering its claim."""
     grace: float
+    """The seconds that the job gets to finish when the worker stops."""
     is_overdue: bool
+    """Whether the child itself has found that the job exceeded its time limit."""
 
 
 class _Child:
     """One worker process. ``claims`` are those that its predecessor has left."""
 
     def __init__(self, command: list[str], claims: list[Claim]) -> None:
-        self.socket, theirs = socket.socketpair()
-        with theirs:
-            theirs.set_inheritable(True)
-            environment = os.environ | {VARIABLE: f"{os.getpid()}:{theirs.fileno()}"}
+        self.socket, child_end = socket.socketpair()
+        with child_end:
+            child_end.set_inheritable(True)
+            environment = os.environ | {VARIABLE: f"{os.getpid()}:{child_end.fileno()}"}
             self.process = subprocess.Popen(command, env=environment, close_fds=False)
         self.is_ready = False
-        """Whether it handles signals."""
+        """Whether it has sent a report, which shows that its signal handlers are in place."""
         self.kill_at = math.inf
-        """When it is killed, if it is being replaced."""
+        """When to send it SIGKILL; infinite unless it is being replaced."""
         self.was_killed = False
+        """Whether the parent has ended it for being blocked, or for outliving ``kill_at``."""
         self.descendants: set[int] = set()
         """Its descendants, if it is being replaced. They must not outlive it."""
-        self._runs: dict[str, JobState] = {}
-        self._ticks: list[Claim] = []
-        self._unread = b""
+        self._running_jobs: dict[str, JobState] = {}
+        """The latest report of each running job, by a key that the child chooses."""
+        self._ticks_to_repeat: list[Claim] = []
+        """The claims of the ticks that it has asked a successor to run again."""
+        self._partial_line = b""
         self._silence = 0.0
         """The seconds since its last report."""
-        self._spinning: set[int] | None = None
+        self._spinning_threads: set[int] | None = None
         """The threads that were runnable at each check since then; None before the first check."""
         self._suspects: list[JobState] = []
         """The jobs that may have blocked it, once it has been killed for that."""
@@ -109,36 +127,43 @@ class _Child:
         data = b""
         with contextlib.suppress(ConnectionError):
             data = self.socket.recv(1 << 20)
-        *lines, self._unread = (self._unread + data).split(b"\n")
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
         for message in map(json.loads, lines):
             self.is_ready = True
             self._silence = 0.0
-            self._spinning = None
+            self._spinning_threads = None
             for key, run in message["runs"].items():
                 if run is None:  # the job has ended
-                    self._runs.pop(key, None)
+                    self._running_jobs.pop(key, None)
                 else:
-                    self._runs[key] = run
-            self._ticks = message["ticks"]
+                    self._running_jobs[key] = run
+            self._ticks_to_repeat = message["ticks"]
             self.kill_at = min(self.kill_at, _now() + message.get("replace_in", math.inf))
         return bool(data)
 
     def check(self) -> None:
-        """Kill the child if it is overdue. Called after each ``BEAT_SECONDS`` of silence."""
+        """Count another ``BEAT_SECONDS`` without a report, and end the child if it stays blocked.
+
+        The child is ended after at least ``BLOCKED_SECONDS``, and only if a job's time limit
+        justifies that. The first silent interval is the normal gap between two reports, so the
+        threads are inspected only from the second one on.
+        """
         states = _thread_states(self.process.pid) if self._silence else {}
         if states.get(self.process.pid) in (b"T", b"t"):  # paused by a signal or a debugger
             return
-        self._silence += BEAT_SECONDS  # not the clock, which runs while both processes are stopped
-        if self._silence <= BEAT_SECONDS or not self._runs or self.was_killed:
+        # Count intervals, because the clock also advances while both processes are paused.
+        self._silence += BEAT_SECONDS
+        if self._silence <= BEAT_SECONDS or not self._running_jobs or self.was_killed:
             return
         # Suspect the jobs whose threads have been running throughout the silence, or else all.
         running = {thread for thread, state in states.items() if state == b"R"}
-        self._spinning = running if self._spinning is None else self._spinning & running
-        runs = list(self._runs.values())
-        suspects = [run for run in runs if self._spinning.intersection(run["threads"])] or runs
-        is_due = any(self._is_due(run, is_suspect=run in suspects) for run in runs)
+        spinning = running if self._spinning_threads is None else self._spinning_threads & running
+        self._spinning_threads = spinning
+        runs = list(self._running_jobs.values())
+        suspects = [run for run in runs if spinning.intersection(run["threads"])] or runs
+        is_due = any(self._justifies_kill(run, is_suspect=run in suspects) for run in runs)
         if is_due and self._silence >= BLOCKED_SECONDS:
-            self._end_blocked(suspects, self._spinning)
+            self._end_blocked(suspects, spinning)
 
     def _end_blocked(self, suspects: list[JobState], spinning: set[int]) -> None:
         """Blame some jobs, and give the child a second to print where it is blocked and die.
@@ -172,7 +197,7 @@ class _Child:
             pending -= alive
         self.descendants = alive - {self.process.pid}
 
-    def _is_due(self, run: JobState, *, is_suspect: bool) -> bool:
+    def _justifies_kill(self, run: JobState, *, is_suspect: bool) -> bool:
         """Return whether the time limit of a job justifies killing the blocked child now.
 
         A *suspect* is a job that may be causing the block. Any other job also gets its grace
@@ -184,13 +209,14 @@ class _Child:
             return _now() >= run["hangs_at"] or self._silence >= run["max_silence"]
         return _now() >= run["hangs_at"] + run["grace"]
 
-    def claims(self) -> list[Claim]:
-        """Return the claims to settle, with the verdict on each.
+    def orphaned_claims(self) -> list[Claim]:
+        """Return the claims that the successor must settle, marked with which jobs are to blame.
 
-        A job has failed if it is overdue, or if it has a stopping limit and is the only suspect.
+        A job has failed if it is overdue, or if it is the only suspect of a block and has a time
+        limit that stops it.
         """
-        found = {claim["title"]: claim for claim in self._ticks}
-        for run in self._runs.values():
+        found = {claim["title"]: claim for claim in self._ticks_to_repeat}
+        for run in self._running_jobs.values():
             is_guilty = self._suspects == [run] and run["hangs_at"] is not None
             has_failed = is_guilty or run["is_overdue"]
             is_suspect = run in self._suspects and not has_failed
@@ -224,7 +250,12 @@ def _now() -> float:
 
 
 def _watch(child: _Child, signals: socket.socket, stops: list[int]) -> None:
-    """Wait for the end of a child, and pass signals on. ``stops`` collects SIGTERM and SIGINT."""
+    """Supervise a child until it has exited and its last reports are read.
+
+    ``signals`` yields the numbers of this process's signals, which are passed on. Each SIGTERM and
+    SIGINT is also appended to ``stops``. A child that is being replaced is killed at its deadline,
+    and its descendants after its exit.
+    """
     sources = [child.socket, signals]
     while True:
         has_exited = child.process.poll() is not None
@@ -243,27 +274,32 @@ def _watch(child: _Child, signals: socket.socket, stops: list[int]) -> None:
         if _now() >= child.kill_at:
             child.was_killed = True
             child.process.kill()
-    for pid in child.descendants:  # they would run beside the retries
+    for pid in child.descendants:  # they must not run while the successor retries their jobs
         with contextlib.suppress(OSError):
             os.kill(pid, signal.SIGKILL)
     child.socket.close()
 
 
 def _on_signal(child: _Child, number: int, stops: list[int]) -> None:
-    """Pass a signal on to the child. The third stop kills it."""
+    """Pass a signal on to the child, and record a stop signal in ``stops``. The third kills."""
     if number in STOPS:
         stops.append(number)
     if len(stops) > 2:
         child.process.kill()
     elif number in STOPS and child.is_ready:
-        child.send(b".")  # the child may have received the signal too, with its group
+        # Send a byte instead of the signal. The child may already have received that with its
+        # process group, and would take another one as the request to interrupt its jobs.
+        child.send(b".")
     elif number != signal.SIGCHLD:
         child.process.send_signal(number)
 
 
 def catch_signals() -> None:
-    """Have the signals that concern the children written to the wakeup descriptor."""
-    handled = [each for each in FORWARDED if signal.getsignal(each) != signal.SIG_IGN]  # nohup
+    """Install empty handlers, so that Python writes these signals to the wakeup descriptor.
+
+    A signal of ``FORWARDED`` that is ignored, as SIGHUP is under ``nohup``, stays ignored.
+    """
+    handled = [each for each in FORWARDED if signal.getsignal(each) != signal.SIG_IGN]
     for number in (*STOPS, *handled, signal.SIGCHLD):
         signal.signal(number, lambda *details: None)
 
@@ -279,7 +315,7 @@ def main(command: list[str]) -> int:
     child = first
     _watch(child, signals, stops)
     while child.is_being_replaced and not stops:
-        child = _Child(command, child.claims())
+        child = _Child(command, child.orphaned_claims())
         _watch(child, signals, stops)
     # The third stop signal kills the parent too.
     if len(stops) > 2:
@@ -290,13 +326,17 @@ def main(command: list[str]) -> int:
 
 
 def end_with(status: int) -> int:
-    """Return an exit status, or die of the signal for which a negative one stands."""
+    """Return ``status``, or if it is negative, kill this process with the signal ``-status``.
+
+    The parent thus ends as its child did, but without a core dump. Process 1 of a container
+    survives its own signal, and returns 128 plus the signal's number, as shells do.
+    """
     if status < 0:
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         if -status != signal.SIGKILL:
             signal.signal(-status, signal.SIG_DFL)
         os.kill(os.getpid(), -status)
-    return 128 - status if status < 0 else status  # process 1 of a container survives the signal
+    return 128 - status if status < 0 else status
 
 
 if __name__ == "__main__":
