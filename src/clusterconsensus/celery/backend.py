@@ -1,4 +1,13 @@
-"""Celery's result backend."""
+"""Celery's result backend.
+
+A task's *record* is the stored value with its state and result. A *part* is a task in the header of
+a chord. Its worker first stores its record, and then *reports* its outcome to the chord.
+
+If the worker dies between these steps, Celery may find the success and skip the redelivered part,
+so the chord would never end. The backend therefore *hides* the success from that check while the
+chord needs the part (see ``deduplication``). Workers of release 0.10.0 hide nothing, so for them a
+success can be *provisional* until the report: stored in a form that they read as ``PENDING``.
+"""
 
 import math
 from collections.abc import Callable, Container, Iterable, Iterator
@@ -43,11 +52,12 @@ class _StateWrite:
     """The arguments of ``store_result`` that Celery does not pass on to ``set``."""
 
     state: str | None
-    is_of_worker: bool
+    is_from_worker: bool
     is_provisional: bool
 
 
 _state_write: ContextVar[_StateWrite | None] = ContextVar("state_write", default=None)
+"""The call of ``store_result`` that is in progress, or None outside of one."""
 
 
 class Backend(KeyValueStoreBackend):
@@ -67,7 +77,8 @@ class Backend(KeyValueStoreBackend):
 
     def __init__(self, app: Celery, *args: object, **kwargs: object) -> None:
         super().__init__(app, *args, **kwargs)
-        # With an alias for this class, the URL can be that of another server.
+        # ``_access`` provides the store and the namespace's key prefix. If a project has made this
+        # class the backend of another scheme, the URL names another server and is ignored.
         self._access = access_for(self.url if is_store_url(self.url) else None)
         result_expiry.check_settings(self)
 
@@ -86,8 +97,12 @@ class Backend(KeyValueStoreBackend):
     # -- keys
 
     def get(self, key: Text) -> bytes | None:
-        """Return the value of a key. A success that ``deduplication`` must hide reads as None."""
-        if _state_write.get():  # Celery looks for an earlier success, which ``set`` does atomically
+        """Return the value of a key, or None if it is missing or is a success that is hidden.
+
+        Within ``store_result``, this always returns None. Celery reads there only to avoid
+        overwriting a success, which ``set`` prevents atomically.
+        """
+        if _state_write.get():
             return None
         store = self._access.store
         value = read_store(store, lambda: store.get(self._store_key(key)))
@@ -164,10 +179,16 @@ class Backend(KeyValueStoreBackend):
         request: Context | None = None,
         **kwargs: object,
     ) -> object:
-        """Store the state of a task, however long an outage lasts."""
+        """Store the state of a task, however long an outage lasts.
+
+        The base class calls ``get`` and ``set``, which learn of this call from ``_state_write``.
+        """
         is_provisional = getattr(request, "has_provisional_success", False)
-        write = _StateWrite(state, is_of_worker=request is not None, is_provisional=is_provisional)
-        context = copy_context()  # a time limit could interrupt a reset of the variable
+        write = _StateWrite(
+            state, is_from_worker=request is not None, is_provisional=is_provisional
+        )
+        # In a copy of the context, the variable needs no reset, which a time limit could interrupt.
+        context = copy_context()
         context.run(_state_write.set, write)
         try:
             return context.run(
@@ -187,6 +208,7 @@ class Backend(KeyValueStoreBackend):
     ) -> None:
         """Record a success, even if a soft time limit, or the gevent pool's, expires meanwhile."""
         if state == states.SUCCESS and provisional.is_needed(self.app, request):
+            # This flag, on a copy of the request, makes ``store_result`` use the provisional form.
             request = Context(vars(request), has_provisional_success=True)
         mark = partial(super().mark_as_done, task_id, result, request, store_result, state)
         time_limits.repeat_after_time_limit(mark)
@@ -201,7 +223,12 @@ class Backend(KeyValueStoreBackend):
         call_errbacks: bool = True,
         state: str = states.FAILURE,
     ) -> None:
-        """Record a failure, unless the task's process ended after it had stored a success."""
+        """Record a failure, unless the task's process ended after it had stored a success.
+
+        A worker's main process, which has no current task, calls this when a pool process exceeds
+        its hard time limit or dies. The task itself may have returned by then, and only have been
+        waiting for the store. If its success is stored, that is kept and reported to its chord.
+        """
         is_hard_limit = isinstance(exc, exceptions.TimeLimitExceeded)
         is_lost_part = isinstance(exc, exceptions.WorkerLostError) and request and request.chord
         if (is_hard_limit or is_lost_part) and not current_task:
@@ -221,18 +248,18 @@ class Backend(KeyValueStoreBackend):
     ) -> None:
         """Replace the record of a task, unless that is a success."""
         ttl = result_expiry.result_ttl(self, write.state)
-        # A success is usually a task's only state, so a read would find nothing.
+        # A success is usually a task's first record, so skip the read and try to create the key.
         found = None if write.state == states.SUCCESS else store.entry(key)
         try:
             while found is None or self.decode(found.value)["status"] != states.SUCCESS:
-                revision = found.mod_revision if found else 0
+                revision = found.mod_revision if found else 0  # 0 requires that the key is missing
                 if store.put_if(key, record, revision=revision, ttl=ttl):
                     return
                 found = store.entry(key)
         except QuotaExceededError as error:
-            # A worker must drain a full store. It would stall if it waited for room, and an
-            # exception would end the worker, or leave the task unacknowledged.
-            if not write.is_of_worker:
+            # A worker drops the state, because it must keep consuming tasks to free space. Waiting
+            # would stall it, and an exception would end it or leave the task unacknowledged.
+            if not write.is_from_worker:
                 raise exceptions.BackendStoreError(str(error)) from error
             logger.error("dropped the state %r of %r: %s", write.state, key.decode(), error)
 
@@ -257,7 +284,11 @@ class Backend(KeyValueStoreBackend):
         max_iterations: int | None = None,
         READY_STATES: Container[str] = states.READY_STATES,  # noqa: N803  # Celery's keyword
     ) -> Iterator[tuple[str, TaskMeta]]:
-        """Yield the id and the record of each task when it ends. ``interval`` paces callbacks."""
+        """Yield the id and the record of each task when it ends.
+
+        The keys are watched, not polled. So ``interval`` is only the time between calls of
+        ``on_interval``, and ``max_iterations`` limits the number of those intervals.
+        """
         pending = {self._store_key(self.get_key_for_task(id)): id for id in task_ids}
         if not pending:
             return
@@ -293,7 +324,9 @@ class Backend(KeyValueStoreBackend):
         """Return the record of a task when it has ended."""
         [(_, meta)] = self.get_many([task_id], timeout, interval, no_ack, on_message, on_interval)
         if on_interval and meta["status"] in states.PROPAGATE_STATES:
-            on_interval()  # raises the exception of a failed part, instead of ``ChordError``
+            # Celery's callback raises the error of a failed parent task. The caller of a chord thus
+            # gets the failed part's own exception, instead of ``ChordError``.
+            on_interval()
         return meta
 
     def wait_for_pending(
@@ -308,7 +341,8 @@ class Backend(KeyValueStoreBackend):
         propagate: bool = True,
     ) -> object:
         """Return the result of a task, and pass each of its states to ``on_message``."""
-        if on_message:  # which the base class refuses
+        if on_message:
+            # The base class refuses ``on_message``, so wait here. It then finds the task ended.
             self.wait_for(result.id, timeout, interval, no_ack, on_interval, on_message)
         return super().wait_for_pending(
             result,
@@ -328,7 +362,8 @@ class Backend(KeyValueStoreBackend):
         group_id, results = header_result_args
         chord = self._chord(group_id)
         write_new_chord(chord.store, lambda: chord.open(result_expiry.chord_ttl(self)))
-        # A subclass of list stands for a generator, which must not be consumed yet.
+        # Nested groups give the callback nested lists, so their shape is recorded. The type check
+        # is exact because Celery wraps a generator, which must not be consumed yet, in a subclass.
         if type(results) is list and any(isinstance(each, ResultSet) for each in results):
             shape = chord_callbacks.shape_of(results)
             write_new_chord(chord.store, lambda: chord.record_shape(shape))
@@ -346,15 +381,17 @@ class Backend(KeyValueStoreBackend):
     def on_chord_part_return(
         self, request: Context, state: str, result: object, **kwargs: object
     ) -> None:
-        """Record the outcome of a part, and end the chord if it now has all.
+        """Record the outcome of a part, and send the callback if all parts have now ended.
 
         Celery has stored the part's state, so the callback and its error handlers can read it.
         """
         if not (request.id and request.group):
             return
         is_redelivered = request.delivery_info and request.delivery_info.get("redelivered")
-        if is_redelivered or request.retries:  # ``retry_on_worker_lost`` sends a new message
-            # An earlier run may have died just before this point, and its success is final.
+        if is_redelivered or request.retries:
+            # An earlier run may have stored a success and died before reporting it. That success
+            # overrides this run's outcome. With ``retry_on_worker_lost``, the part returns as a
+            # retry instead of a redelivery.
             success = self._stored_success(request.id)
             if success is not None and success.get("group_id") == request.group:
                 state = states.SUCCESS
@@ -368,21 +405,24 @@ class Backend(KeyValueStoreBackend):
             send = partial(chord_callbacks.send_or_fail_callback, self, callback)
             chord.finish(complete_head, send)
         if is_redelivered or self.app.conf.worker_deduplicate_successful_tasks:
+            # This run or an earlier one may have stored a provisional success. Now that the part is
+            # reported, workers may safely skip it.
             confirm = partial(self._confirm_success, chord.store, request.id)
             write_store(chord.store, confirm, waits_for_store=True)
 
     def _confirm_success(self, store: BlockingStore, task_id: str) -> None:
-        """Give a provisional success its usual form, unless the store is full."""
+        """Rewrite a task's provisional success as an ordinary one, unless the store is full."""
         key = self._store_key(self.get_key_for_task(task_id))
         found = store.entry(key)
         if found is None or not self._is_provisional(found.value):
             return
-        record = self.encode(self.decode(found.value))
+        record = self.encode(self.decode(found.value))  # ``decode`` does the conversion
         ttl = result_expiry.result_ttl(self)
         with suppress(QuotaExceededError):
             store.put_if(key, record, revision=found.mod_revision, ttl=ttl)
 
     def _is_provisional(self, record: bytes) -> bool:
+        """Return whether a record is a provisional success, which ``self.decode`` would conceal."""
         return provisional.matches(super().decode(record))
 
     def _chord(self, group_id: str) -> Chord:
@@ -407,11 +447,16 @@ class Backend(KeyValueStoreBackend):
 
 @signals.worker_init.connect  # type: ignore[untyped-decorator]  # Celery has no annotations
 def _check_settings_at_start(sender: Any, **_: object) -> None:
-    """Stop a worker whose backend is invalid. With ``--quiet``, it would run tasks first."""
+    """Stop a starting worker if the settings of this backend are invalid.
+
+    Creating a backend checks them. Celery creates its own on first use, which with ``--quiet`` is
+    only after the worker has begun to run tasks.
+    """
     app = sender.app
     backend_class, url = backends.by_url(app.backend_cls or app.conf.result_backend, app.loader)
     if isinstance(backend_class, type) and issubclass(backend_class, Backend):
         try:
             backend_class(app=app, url=url)
-        except exceptions.ImproperlyConfigured as error:  # which a signal would only log
+        except exceptions.ImproperlyConfigured as error:
+            # Celery only logs an ordinary exception from a signal's receiver.
             raise SystemExit(f"failed to create the result backend: {error}") from error

@@ -1,4 +1,8 @@
-"""Idempotent calls on the store that raise the errors of a result backend."""
+"""Idempotent calls on the store that raise the errors of a result backend.
+
+With ``waits_for_store``, and always within a worker's task, a call waits for the end of an outage
+or for room in a full store, instead of raising.
+"""
 
 from collections.abc import Callable
 from typing import TypeVar
@@ -11,13 +15,16 @@ ResultT = TypeVar("ResultT")
 
 
 class ChordStartError(BackendStoreError, OperationalError):
-    """A failure of a chord's ``delay``, whose callers expect the error of a broker."""
+    """A failure to store a new chord.
+
+    It is raised from the chord's ``delay``, whose callers expect a broker's ``OperationalError``.
+    """
 
 
 def read_store(
     store: BlockingStore, read: Callable[[], ResultT], *, waits_for_store: bool = False
 ) -> ResultT:
-    """Like ``call_store``, but raise ``BackendGetMetaError``."""
+    """Return the result of ``read``, and raise the store's errors as ``BackendGetMetaError``."""
     try:
         return call_store(store, read, waits_for_store=waits_for_store)
     except OperationalError as error:
@@ -27,7 +34,7 @@ def read_store(
 def write_store(
     store: BlockingStore, write: Callable[[], ResultT], *, waits_for_store: bool = False
 ) -> ResultT:
-    """Like ``call_store``, but raise ``BackendStoreError``."""
+    """Return the result of ``write``, and raise the store's errors as ``BackendStoreError``."""
     try:
         return call_store(store, write, waits_for_store=waits_for_store)
     except OperationalError as error:
@@ -35,7 +42,7 @@ def write_store(
 
 
 def write_new_chord(store: BlockingStore, write: Callable[[], None]) -> None:
-    """Like ``call_store``, but raise ``ChordStartError``."""
+    """Call ``write`` to set up a chord, and raise the store's errors as ``ChordStartError``."""
     try:
         call_store(store, write)
     except OperationalError as error:

@@ -1,7 +1,9 @@
 """Celery beat in any number of processes.
 
-There is no leader. Each entry has a key with its last run, and the process that advances that key
-sends the task. So a tick is sent at most once, and there is nothing to take over.
+A *beat* is one such process, and none of them is a leader. Each entry of the schedule has a key in
+the store that holds its last run. A beat *claims* the next run by writing it to that key with a
+compare-and-set, and only the winner sends the task. So a run is sent at most once, and there is
+nothing to take over when a beat dies.
 """
 
 from collections.abc import Iterator
@@ -38,7 +40,11 @@ class _NextCheck:
     time: float
 
     def can_wait(self, entry: ScheduleEntry, now: float) -> bool:
-        """Return whether the time lies ahead, and neither the entry nor the clock was replaced."""
+        """Return whether it is still too early to check ``entry`` again.
+
+        The planned time is void if the schedule now has another entry object. It is also void if it
+        is more than the longest wait ahead, which means that the clock was set back.
+        """
         return entry is self.entry and now < self.time <= now + MAX_WAIT_SECONDS
 
 
@@ -47,7 +53,9 @@ class Scheduler(beat.Scheduler):
 
     # There is no ``__init__``, because django-celery-beat's own would skip it.
     _next_checks: dict[str, _NextCheck] | None = None
+    """The next check for each entry's name. Each tick rebuilds it, which drops removed entries."""
     _broker_checked_at = 0.0
+    """The Unix time at which the broker last responded."""
 
     @cached_property
     def last_runs(self) -> LastRuns:
@@ -62,7 +70,7 @@ class Scheduler(beat.Scheduler):
     def tick(self) -> float:
         """Send the due entries that this process wins, and return the seconds to sleep.
 
-        Celery's own method assumes that only this process changes when an entry is due.
+        This replaces Celery's own method, which assumes that no other process runs the entries.
         """
         earlier_checks = self._next_checks or {}
         self._next_checks = {}
@@ -70,13 +78,13 @@ class Scheduler(beat.Scheduler):
         for name, entry in list(self.schedule.items()):
             check = earlier_checks.get(name)
             if check is None or not check.can_wait(entry, now):
-                check = _NextCheck(entry, now + self._check_entry(entry))
-                now = self.app.now().timestamp()
+                check = _NextCheck(entry, now + self._try_send_if_due(entry))
+                now = self.app.now().timestamp()  # the attempt may have waited for an outage
             self._next_checks[name] = check
         waits = [max(0.0, check.time - now) for check in self._next_checks.values()]
         return float(min([self.max_interval, *waits]))
 
-    def _check_entry(self, entry: ScheduleEntry) -> float:
+    def _try_send_if_due(self, entry: ScheduleEntry) -> float:
         """Send an entry if it is due, and return the seconds to its next check or retry."""
         wait_seconds = RETRY_SECONDS
         with self.logging_errors_of(entry):
@@ -94,9 +102,10 @@ class Scheduler(beat.Scheduler):
             logger.exception("beat failed to schedule %r", entry.name)
 
     def affects_all_entries(self, error: Exception) -> bool:
-        """Return whether an error must end the tick."""
+        """Return whether an error must end the tick, because the settings or store are unusable."""
         if isinstance(error, ImproperlyConfigured):
             return True
+        # The store's errors arrive wrapped in Kombu's ``OperationalError``.
         return isinstance(error.__cause__, SettingsError | StorageError | WrongClusterError)
 
     def send_if_due(self, entry: ScheduleEntry) -> float:
@@ -106,7 +115,7 @@ class Scheduler(beat.Scheduler):
         now = in_utc(entry.default_now())
         if stored is None:
             self.last_runs.create(key, last_run_of(entry, now))
-            return 0
+            return 0  # read the key again at once, because another beat may have created it first
         if stored.run.time > now:
             return delay_for_future_run(entry, stored, now)
         self._merge_last_run(entry, stored.run, now)
@@ -118,7 +127,10 @@ class Scheduler(beat.Scheduler):
         return float(self.max_interval if wait_seconds is None else wait_seconds)
 
     def _merge_last_run(self, entry: ScheduleEntry, stored: LastRun, now: datetime) -> None:
-        """Adopt the stored last run, unless the entry has a later one, as after a restore."""
+        """Copy the stored last run to the entry, unless the entry knows of a later one.
+
+        The entry can be ahead after the store was restored from a backup.
+        """
         own_time = in_utc(entry.last_run_at)
         has_never_run = entry.total_run_count == stored.count == 0
         has_later_run = entry.total_run_count >= stored.count and stored.time < own_time <= now
@@ -136,7 +148,7 @@ class Scheduler(beat.Scheduler):
             self.apply_entry(entry, producer=self.producer)
 
     def wait_for_broker(self) -> None:
-        """Return when the broker responds. A tick that was claimed in its outage would be lost."""
+        """Block until the broker responds, because a run that is claimed but not sent is lost."""
         if abs(self.app.now().timestamp() - self._broker_checked_at) < BROKER_CHECK_SECONDS:
             return
         while not self._broker_responds():
@@ -147,9 +159,10 @@ class Scheduler(beat.Scheduler):
         self._broker_checked_at = self.app.now().timestamp()
 
     def _broker_responds(self) -> bool:
+        """Connect to the broker if necessary, and return whether the connection still works."""
         _ = self.producer  # creating it waits for a connection
         if is_store_url(self.app.conf.broker_write_url):
-            return True  # the claim itself waits for this broker
+            return True  # the broker is the store, for which claiming a run waits anyway
         try:
             self.connection.channel().close()
         except self.connection.connection_errors as error:
@@ -162,7 +175,7 @@ class Scheduler(beat.Scheduler):
         return self.last_runs.key_of(entry.name)
 
     def adopt(self, entry: ScheduleEntry, time: datetime, count: int) -> None:
-        """Set the last run of an entry."""
+        """Set an entry's last run and run count. ``time`` is converted from UTC to its zone."""
         zone = entry.default_now().tzinfo
         entry.last_run_at = time.astimezone(zone) if zone else time.replace(tzinfo=None)
         entry.total_run_count = count
@@ -180,7 +193,7 @@ def _store_url_of(app: Celery) -> str | None:
 
 
 def last_run_of(entry: ScheduleEntry, now: datetime) -> LastRun:
-    """Return the first value for an entry's key."""
+    """Return an entry's last run, dated no later than ``now``, as the first value for its key."""
     return LastRun(min(in_utc(entry.last_run_at), now), entry.total_run_count, written_at=now)
 
 

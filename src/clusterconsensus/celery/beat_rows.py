@@ -26,7 +26,10 @@ _TIME_TEXTS = {
 """Times are compared as text, because one without a zone is ambiguous when summer time ends."""
 
 _COMPARED_FIELDS = ("pk", "enabled", "one_off", "total_run_count", *_SCHEDULE_FIELDS, *_TIME_TEXTS)
-"""All that decide whether a row is due, because ``QuerySet.update`` keeps ``date_changed``."""
+"""The fields that decide whether a row is due, and must be unchanged for an update to apply.
+
+Comparing only ``date_changed`` would miss an edit by ``QuerySet.update``, which does not set it.
+"""
 
 
 def read_row(model: type[PeriodicTask], pk: object) -> PeriodicTask | None:
@@ -56,7 +59,11 @@ class RowUpdate:
         return bool(_rows(type(self.row)).filter(pk=self.row.pk, **self.values).exists())
 
     def send_signal(self) -> None:
-        """Send ``post_save``, on which projects delete their finished one-off tasks."""
+        """Copy the new values to the row in memory, and send ``post_save`` for it.
+
+        Django sends no signal for an ``UPDATE``, but projects rely on it to delete their finished
+        one-off tasks.
+        """
         for field, value in self.values.items():
             setattr(self.row, field, value)
         model = type(self.row)
@@ -88,7 +95,10 @@ def update_for_end(row: PeriodicTask) -> RowUpdate:
 
 
 def has_ended(row: PeriodicTask, now: datetime) -> bool:
-    """Return whether a row has expired, or is a one-off task that has run."""
+    """Return whether a row has expired, or is a one-off task that has run.
+
+    Neither counts before the row's start time.
+    """
     if row.start_time is not None and now < in_utc(row.start_time):
         return False
     has_expired = row.expires is not None and now >= in_utc(row.expires)
@@ -96,24 +106,29 @@ def has_ended(row: PeriodicTask, now: datetime) -> bool:
 
 
 def time_of_edit(row: PeriodicTask) -> datetime:
-    """Return ``date_changed`` in UTC. Without ``USE_TZ``, it is in local time."""
+    """Return ``date_changed`` in UTC. Without ``USE_TZ``, Django stores it in local time."""
     changed = row.date_changed
     return in_utc(changed if changed.tzinfo else timezone.make_aware(changed))
 
 
 def lacks_run(row: PeriodicTask, run: LastRun) -> bool:
-    """Return whether a periodic row has yet to record a run, or has lost it to a stale save.
+    """Return whether a periodic row has missed ``run``, the last run according to the store.
 
-    A row that has counted the run decides alone, so its owner can reset its last run.
+    This happens if the beat that claimed the run has not recorded it, or if an application has
+    saved an outdated copy of the row. The caller must then use ``run``, or it would send the task
+    again. A user's deliberate change of the last run must be obeyed instead. It is recognised by
+    ``total_run_count``, which still includes the run.
     """
-    if run.count == 0:
+    if run.count == 0:  # the task has never run
         return False
     if row.last_run_at is not None:
         was_counted = run.updates_row_first and run.count == row.total_run_count
         return not was_counted and run.time > in_utc(row.last_run_at)
-    # The row has no last run: either its owner has reset it, or the run was never recorded.
+    # The row has no last run: either a user has reset it, or the run was never recorded.
     if run.count <= row.total_run_count:
         return False
+    # The user may have reset the count too. A start time or an edit after the run indicates that.
+    # The time of an edit is not used if the run is from a beat of 0.10.0, which saves rows late.
     if row.start_time is not None:
         return run.time >= in_utc(row.start_time)
     return not run.updates_row_first or run.time > time_of_edit(row)

@@ -1,4 +1,8 @@
-"""Builds the argument of a chord's callback from the outcomes of its parts, and sends it."""
+"""Builds the argument of a chord's callback from the outcomes of its parts, and sends it.
+
+A chord's *parts* are the tasks of its header. A part's *outcome* is its position in the header, its
+final state and its result.
+"""
 
 import math
 import time
@@ -37,11 +41,11 @@ def send_or_fail_callback(backend: Backend, callback: Signature, header: Header)
     try:
         _send_callback(backend, callback, _callback_argument(backend, header))
     except SoftTimeLimitExceeded:
-        raise
+        raise  # not the chord's failure: ``Backend.mark_as_done`` tries again
     except Exception as error:
         logger.exception("the chord of the callback %r failed", callback.id)
-        is_of_part = isinstance(error, ChordError)
-        failure = error if is_of_part else ChordError(f"failed to send: {error!r}")
+        has_part_failed = isinstance(error, ChordError)
+        failure = error if has_part_failed else ChordError(f"failed to send: {error!r}")
         backend.chord_error_from_stack(callback, failure)
 
 
@@ -53,9 +57,10 @@ def _callback_argument(backend: Backend, header: Header) -> list[object]:
         index, state, result = backend.decode(outcome)
         if state in states.PROPAGATE_STATES:
             cause = backend.exception_to_python(result)
-            # Applications take the id from this text, which all backends share.
+            # Keep the wording of Celery's backends: applications parse the task's id from it.
             raise ChordError(f"Dependency {task_id} raised {cause!r}") from cause
         results[task_id] = result
+        # A part without a position in the header, as from ``add_to_chord``, comes last.
         positions[task_id] = math.inf if index is None else index
     ordered_ids = sorted(results, key=positions.__getitem__)
     return _arrange(results, header.shape or ordered_ids)

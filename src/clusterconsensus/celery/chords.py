@@ -1,5 +1,9 @@
 """The state of a chord in the store, and the choice of the worker that sends its callback.
 
+A chord's *parts* are the tasks of its header. A part's *outcome* is its position in the header, its
+final state and its result. A chord is *complete* when the outcomes of all parts are recorded. A
+worker then sends the callback, and *closes* the chord by deleting its keys.
+
 A chord is open while its *head* key exists. All other keys are attached to the head's lease, and
 have its id in their names. So one change renews or removes them all, a part that runs again after
 the end writes nothing, and a chord that is applied again under the same id starts empty.
@@ -31,7 +35,8 @@ from clusterconsensus.store.model.operations import (
 )
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 
-# The values of a head. Release 0.10.0 writes "collecting", and adds no margin to the lease.
+# The values of a head. "With margin" means that its lease is longer by ``RENEWAL_SECONDS``.
+# Release 0.10.0 writes "collecting", and adds no margin.
 COLLECTING = b"collecting with margin"
 SENDING = b"sending"
 
@@ -65,12 +70,14 @@ class Header:
 
 @dataclass(frozen=True)
 class _Renewal:
+    """A head whose lease this process has renewed, and when to do so again, by ``Chord._now``."""
+
     head: KeyValue
     next_due: float
 
 
 class _Renewals(dict[bytes, _Renewal]):
-    """The last renewal of each chord by one store object, which saves reading the head."""
+    """The last renewal for each head's key. Its copy of the head saves a read for each part."""
 
 
 class _ChordClosedError(Exception):
@@ -87,13 +94,17 @@ class Chord:
     # -- collecting
 
     def open(self, ttl: float) -> None:
-        """Start to collect parts. The chord expires if none is recorded for ``ttl`` seconds."""
+        """Start to collect parts. The chord expires if none is recorded for ``ttl`` seconds.
+
+        A chord that is already collecting stays as it is. If an earlier chord with this id is
+        sending its callback, a new head replaces that chord's head.
+        """
         lease_seconds = min(ttl + RENEWAL_SECONDS, MAX_TTL_SECONDS)
         while True:
             head = self.store.entry(self._head_key)
             if head is not None and head.value != SENDING:
                 return
-            revision = head.mod_revision if head else 0
+            revision = head.mod_revision if head else 0  # 0 requires that the key is missing
             self.store.put_if(self._head_key, COLLECTING, revision=revision, ttl=lease_seconds)
 
     def record_size(self, size: int) -> None:
@@ -105,7 +116,7 @@ class Chord:
         self._record(SHAPE, json.dumps(shape).encode())
 
     def expect_part(self, task_id: str) -> None:
-        """Wait for a part in addition to those of the header."""
+        """Record that the chord needs a part in addition to those of its original header."""
         self._record(f"{ADDED}{task_id}", b"")
 
     def record_part(self, task_id: str, outcome: bytes) -> KeyValue | None:
@@ -113,7 +124,11 @@ class Chord:
         return self._record(f"{PARTS}{task_id}", outcome)
 
     def needs_part(self, task_id: str) -> bool:
-        """Return whether a part has yet to be recorded, or may have to send the callback."""
+        """Return whether the chord could stall if a worker skipped this part's message.
+
+        That is so if the part's outcome is not recorded. It is also so if the chord is complete but
+        still open, because the worker that was to send the callback may have died.
+        """
         head = self.store.entry(self._head_key)
         if head is None:
             return False
@@ -123,27 +138,36 @@ class Chord:
         return not part.count or _is_complete(progress)
 
     def _record(self, name: str, value: bytes) -> KeyValue | None:
-        """Keep the first value for a name. Return the head if the chord is now complete."""
+        """Write the chord's key ``name``, unless it exists or the chord is closed.
+
+        Return the head if the chord is now complete, or else None. The cached head is tried first.
+        If that one was closed, the chord may have been opened again, so the current head is read.
+        """
         renewal = self._renewals().get(self._head_key)
         if renewal is not None:
-            with suppress(_ChordClosedError):  # it may have been applied again
-                return self._record_below(renewal.head, name, value, renewal_due=renewal.next_due)
+            with suppress(_ChordClosedError):
+                return self._record_and_renew(
+                    renewal.head, name, value, renewal_due=renewal.next_due
+                )
         head = self.store.entry(self._head_key)
         if head is not None:
             with suppress(_ChordClosedError):
-                return self._record_below(head, name, value, renewal_due=-math.inf)
+                return self._record_and_renew(head, name, value, renewal_due=-math.inf)
         return None
 
-    def _record_below(
+    def _record_and_renew(
         self, head: KeyValue, name: str, value: bytes, *, renewal_due: float
     ) -> KeyValue | None:
-        """Do the work of ``_record`` for one head, and renew its lease from ``renewal_due`` on.
+        """Write the key ``name`` below a head unless it exists, and renew the lease if it is due.
 
-        It raises ``_ChordClosedError`` if that head is no longer the chord's current one.
+        ``renewal_due`` is a time by ``_now``, and minus infinity forces a renewal. Return the head
+        if the chord is now complete, or else None. Raise ``_ChordClosedError`` if that head is no
+        longer the chord's current one.
         """
         key = _key_below(head, name)
         is_open = Compare(head.key, CompareTarget.LEASE, CompareResult.EQUAL, head.lease)
-        put_if_new = Transaction((written_in(key, 0),), (Put(key, value, head.lease),))
+        is_missing = written_in(key, 0)
+        put_if_new = Transaction((is_missing,), (Put(key, value, head.lease),))
         done = self.store.transaction([is_open], [put_if_new, *_progress_reads(head)])
         if not done.succeeded:
             raise _ChordClosedError
@@ -155,7 +179,8 @@ class Chord:
     def _renew(self, head: KeyValue) -> None:
         """Renew the chord's lease, and remember when this process must do so again.
 
-        The lease of a head that 0.10.0 wrote has no margin, so each part renews it.
+        A lease that includes a margin of ``RENEWAL_SECONDS`` needs no renewal for that long. A head
+        that release 0.10.0 wrote has no such margin, so its next renewal is due at once.
         """
         margin_seconds = RENEWAL_SECONDS if head.value == COLLECTING else 0
         next_due = self._now() + margin_seconds
@@ -166,6 +191,7 @@ class Chord:
         renewals[head.key] = _Renewal(head, next_due)
 
     def _renewals(self) -> _Renewals:
+        """Return the cache of renewals that all ``Chord`` objects of this store object share."""
         store: BaseStore = wrapped(self.store)
         return store.internals.singleton(_Renewals)
 
@@ -196,7 +222,11 @@ class Chord:
                 lock.release()
 
     def _begin_sending(self, complete_head: KeyValue) -> Header | None:
-        """Mark the head, and return the header. Return None if the chord was closed."""
+        """Set the head to ``SENDING`` and return the header, or None if the chord was closed.
+
+        The caller must hold the chord's lock. ``complete_head`` is the head with which it found the
+        chord complete. A head with another lease belongs to a later chord with the same id.
+        """
         while True:
             head = self.store.entry(self._head_key)
             if head is None or head.lease != complete_head.lease:

@@ -1,5 +1,10 @@
 """The scheduler of django-celery-beat in any number of processes.
 
+A *beat* is one such process. A *row* is a ``PeriodicTask`` in the database, and an *entry* is its
+copy in a beat's memory. Each entry has a *key* in the store that holds its last run. A beat
+*claims* a run by writing it to that key with a compare-and-set, which only one beat can win. A row
+has *ended* if it has expired, or is a one-off task that has run.
+
 The row decides whether a task is due, and the store decides which beat sends it. The schedule in
 memory only selects the rows to look at, and is never saved. For a row that may be due, a beat:
 
@@ -52,31 +57,40 @@ class _Claim:
     entry: ModelEntry
     run: LastRun
     replaced: StoredRun
+    """The key's previous value, which is restored if the run is not sent."""
     attempted_update: RowUpdate | None = None
+    """The last attempt to record the run in its row, whose outcome an outage may have hidden."""
 
 
 class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
     """The scheduler for ``beat_scheduler = "clusterconsensus-django"``."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._open_claim: _Claim | None = None
+        # A claim that an outage of the database has interrupted. The next tick finishes it.
+        self._interrupted_claim: _Claim | None = None
+        # Whether ``schedule`` is known to be outdated. ``schedule_changed`` reads and clears this.
         self._must_reload = False
-        self._has_reached_store = False
+        self._has_reached_store = False  # set by the first tick
+        # For each name of a configured entry that has never run, when any beat first saw it.
         self._first_starts: dict[str, LastRun] = {}
         super().__init__(*args, **kwargs)
+        # The entries that come from the settings, unlike those that users add to the database.
         self._configured_names = set(self.app.conf.beat_schedule)
 
     def tick(self) -> float:
         """Send the due rows, and return the seconds to sleep. Without the database, send none."""
         if not self._has_reached_store:
-            # This starts the host's member and reports wrong settings, even if no row is due.
+            # Make one request even if no row is due: the first request starts this host's member
+            # of the cluster, and reports wrong settings.
             self._wait_for_store()
             self._has_reached_store = True
         try:
-            if self._open_claim is not None:
-                claim = self._open_claim
+            if self._interrupted_claim is not None:
+                claim = self._interrupted_claim
                 with self.logging_errors_of(claim.entry):
-                    self._wait_for_store()  # it may be the broker, and have failed since the claim
+                    # If the store is also the broker and has failed since the claim, sending now
+                    # would lose the run.
+                    self._wait_for_store()
                     self._finish_claim(claim)
             return super().tick()
         except _DATABASE_OUTAGES as error:
@@ -108,32 +122,44 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
     # -- deciding whether a row is due
 
     def send_if_due(self, entry: ModelEntry) -> float:
-        """Send a row if it is due, and return the seconds to its next check."""
+        """Send a row if it is due, and return the seconds to its next check.
+
+        The entry in memory is checked first, so that most rows cost no request.
+        """
         self._set_start_of_first_interval(entry)
         now = self._now()
-        needs_attention = beat_rows.has_ended(entry.model, now) or _is_misdated(entry, now)
-        if not needs_attention:
+        must_disable_or_correct = beat_rows.has_ended(entry.model, now) or _is_misdated(entry, now)
+        if not must_disable_or_correct:
             is_due, wait_seconds = self._is_due_without_saving(entry)
             if not is_due:
                 return wait_seconds
-        return self._check_with_store(entry)
+        return self._reload_and_send_if_due(entry)
 
-    def _check_with_store(self, entry: ModelEntry) -> float:
-        """Read an entry's key and row, act on them, and return the seconds to its next check."""
+    def _reload_and_send_if_due(self, entry: ModelEntry) -> float:
+        """Reread an entry's key and row, and send the task if it is due.
+
+        This waits for the broker and the store before it reads the row, which a user can edit
+        during an outage. Return the seconds to the entry's next check.
+        """
         self.wait_for_broker()
         stored = self.last_runs.read_or_create(self.key_of(entry), last_run_of(entry, self._now()))
         now = self._now()
         if stored.run.time > now:
             return delay_for_future_run(entry, stored, now)
-        current = self._reload(entry, stored)
+        current = self._reload_entry(entry, stored)
         if current is None:
             return MAX_WAIT_SECONDS
-        wait_seconds = self._handle_current_row(current, stored)
+        wait_seconds = self._disable_or_send(current, stored)
         entry.last_run_at = current.last_run_at  # so that it is no longer due in memory
         return wait_seconds
 
-    def _handle_current_row(self, entry: ModelEntry, stored: StoredRun) -> float:
-        """End or send a row that was just read, and return the seconds to its next check."""
+    def _disable_or_send(self, entry: ModelEntry, stored: StoredRun) -> float:
+        """Disable a row that was just read if it has ended, or else send it if it is due.
+
+        Return the seconds to its next check, which are 0 after either action.
+        """
+        # A beat of 0.10.0 sends before it updates the row, so a one-off task that it has claimed
+        # counts as sent even if the row is still enabled.
         was_sent_by_older_beat = stored.run.count > 0 and not stored.run.updates_row_first
         has_ended = beat_rows.has_ended(entry.model, self._now())
         if has_ended or (entry.model.one_off and was_sent_by_older_beat):
@@ -148,15 +174,21 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         self.last_runs.keep_alive(stored, self._now())
         return wait_seconds
 
-    def _reload(self, outdated: ModelEntry, stored: StoredRun) -> ModelEntry | None:
-        """Return an entry as its row is now, or None if no enabled row has its key any more."""
+    def _reload_entry(self, outdated: ModelEntry, stored: StoredRun) -> ModelEntry | None:
+        """Read an entry's row again, and return a new entry for it.
+
+        The new entry takes its last run from ``stored`` if the row has missed that run or was dated
+        by a wrong clock. Return None if the row was deleted or disabled, or if an edit has given it
+        another key.
+        """
         row = beat_rows.read_row(self.Model, outdated.model.pk)
         if row is None:
             return None
         # Creating the entry fills in the row's missing last run, so this must come first.
         lacks_run = not row.one_off and beat_rows.lacks_run(row, stored.run)
         entry = self.Entry(row, app=self.app)
-        if not row.enabled or self.key_of(entry) != stored.key:  # invalid arguments disable it
+        # Creating the entry disables a row whose task arguments are invalid.
+        if not row.enabled or self.key_of(entry) != stored.key:
             self._must_reload = True
             return None
         self._set_start_of_first_interval(entry)
@@ -165,9 +197,13 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         return entry
 
     def _is_due_without_saving(self, entry: ModelEntry) -> tuple[bool, float]:
-        """Return whether an entry that has not ended is due, and the seconds to its next check."""
+        """Return whether an entry that has not ended is due, and the seconds to its next check.
+
+        The row may have expired since the caller checked. ``is_due`` would then save all its
+        fields, which could overwrite an edit, so the expiry is hidden during that call.
+        """
         expires = entry.model.expires
-        entry.model.expires = None  # if it expired at this moment, ``is_due`` would save the row
+        entry.model.expires = None
         try:
             is_due, wait_seconds = self.is_due(entry)
         finally:
@@ -175,21 +211,27 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         return is_due, float(self.max_interval if wait_seconds is None else wait_seconds)
 
     def _set_start_of_first_interval(self, entry: ModelEntry) -> None:
-        """Correct an entry without a last run, for which the base class uses ``date_changed``."""
+        """Set the time from which an entry counts its interval if its row has no last run.
+
+        That is normally the row's last edit. But each start of a beat saves the rows of
+        ``beat_schedule``. So that restarts do not delay their first run, these count from when any
+        beat first saw them.
+        """
         row = entry.model
+        # django-celery-beat substitutes this very object for a missing last run.
         if entry.last_run_at is not row.date_changed:
             return
         entry.last_run_at = beat_rows.time_of_edit(row)
-        # Each start of a beat saves the rows of ``beat_schedule``, which must not delay them.
         is_new = row.total_run_count == 0 and not row.one_off
         if is_new and row.name in self._configured_names:
-            first_start = self._first_start_of(entry)
+            first_start = self._register_first_start(entry)
             entry.last_run_at = min(entry.last_run_at, first_start.time)
 
-    def _first_start_of(self, entry: ModelEntry) -> LastRun:
-        """Return the stored run of a new entry, whose time is when any beat first saw it.
+    def _register_first_start(self, entry: ModelEntry) -> LastRun:
+        """Create or renew a new entry's key, and return its value: when any beat first saw it.
 
-        This creates or renews the key. The value is cached, because each edit reloads all rows.
+        The value is cached until the key needs renewal, because an edit of any row makes beat check
+        all rows again.
         """
         now = self._now()
         known = self._first_starts.get(entry.name)
@@ -215,12 +257,12 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
 
     def _finish_claim(self, claim: _Claim) -> None:
         """Send a claimed run or undo the claim. If the database is down, the next tick does so."""
-        self._open_claim = None
+        self._interrupted_claim = None
         try:
             self.wait_for_broker()
             update = self._record_run(claim)
         except _DATABASE_OUTAGES:
-            self._open_claim = claim
+            self._interrupted_claim = claim
             raise
         except Exception:
             self.last_runs.undo(claim.run, claim.replaced)
@@ -232,15 +274,20 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         self._announce(update)
 
     def _record_run(self, claim: _Claim) -> RowUpdate | None:
-        """Record a run in its row and return that update, or return None if it is no longer due."""
+        """Record a run in its row and return that update, or return None if it is no longer due.
+
+        This also updates ``claim`` with the entry to send and the attempted update. If an outage of
+        the database interrupts the call, the next call can thus detect that the update was applied.
+        """
         if claim.attempted_update is not None and claim.attempted_update.was_applied():
             return claim.attempted_update
-        entry = self._reload(claim.entry, claim.replaced)
+        entry = self._reload_entry(claim.entry, claim.replaced)
         if entry is None or beat_rows.has_ended(entry.model, self._now()):
             return None
         is_due, _ = self._is_due_without_saving(entry)
         if not is_due:
             return None
+        # A project's subclass may have changed or omitted the entry when it loaded ``schedule``.
         entry_to_send = self.schedule.get(entry.name) if self._has_custom_loader() else entry
         if entry_to_send is None:
             return None
@@ -250,7 +297,7 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         return update if update.apply() else None
 
     def _has_custom_loader(self) -> bool:
-        """Return whether the entries in ``schedule``, which follows edits, may differ from rows."""
+        """Return whether a subclass overrides a method that loads the rows into ``schedule``."""
         return any(
             getattr(type(self), name, None) is not getattr(DatabaseScheduler, name, None)
             for name in _LOADERS
@@ -266,7 +313,8 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
 def _is_misdated(entry: ModelEntry, now: datetime) -> bool:
     """Return whether a wrong clock has put the last run in the future.
 
-    Such a clock also dates ``date_changed`` ahead, unlike a user who postpones the last run.
+    A user can also set a future last run, to postpone the task. That time is later than the row's
+    ``date_changed``, whereas a beat with a wrong clock dates both equally far ahead.
     """
     is_ahead = in_utc(entry.last_run_at) > now + _MAX_SKEW
     return is_ahead and entry.model.last_run_at <= entry.model.date_changed + _MAX_SKEW

@@ -21,9 +21,12 @@ class LastRun(msgspec.Struct, frozen=True):
 
     time: datetime
     count: int
+    """The total number of runs."""
     written_at: datetime
+    """When the key was last written, which restarts its ``KEY_TTL``."""
     host: str = msgspec.field(default_factory=socket.gethostname)
     write_id: uuid.UUID = msgspec.field(default_factory=uuid.uuid4)
+    """A unique id, by which a beat recognises its own write."""
     updates_row_first: bool = False
     """Whether the beat updates django-celery-beat's row before it sends, which 0.10.0 does not."""
 
@@ -87,6 +90,10 @@ class LastRuns:
             self.replace(stored, msgspec.structs.replace(stored.run, written_at=now))
 
     def _put_if(self, key: str, run: LastRun, *, revision: int) -> bool:
+        """Write a key if it is still at ``revision``, and return whether it was written.
+
+        A revision of 0 requires that the key does not exist.
+        """
         store = self._access.store
         value = msgspec.json.encode(run)
 

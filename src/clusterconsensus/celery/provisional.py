@@ -1,8 +1,12 @@
-"""A form of a part's success that workers of release 0.10.0 read as ``PENDING``.
+"""The *provisional* form of a success, which workers of release 0.10.0 read as ``PENDING``.
 
-They lack the module ``deduplication``, and would skip a redelivered part that its chord still
-needs. So a worker that deduplicates stores this form first, and the usual one after it has reported
-the part. Both have the same size, and later releases read both as a success.
+A *part* is a task in a chord's header. Its worker stores its success, and then reports it to the
+chord. If the worker dies in between, the part is redelivered. A worker of 0.10.0 with
+``worker_deduplicate_successful_tasks`` would find the success and skip the part, so the chord would
+never end.
+
+A worker with that setting therefore stores the provisional form first, and the usual one after the
+report. Both have the same size, and later releases read both as a success.
 """
 
 from celery import Celery, current_task, states
@@ -29,7 +33,10 @@ def to_success(meta: TaskMeta) -> TaskMeta:
 
 
 def matches(decoded: object) -> bool:
-    """Return whether a value has this form. Celery sets ``date_done`` only for a task's end."""
+    """Return whether a decoded value is a provisional success.
+
+    A task that really is pending has no ``date_done``, which Celery sets only when a task ends.
+    """
     if not isinstance(decoded, dict) or decoded.get("status") != states.PENDING:
         return False
     return bool(decoded.get("date_done") and decoded.get("group_id"))

@@ -42,7 +42,11 @@ def chord_ttl(backend: Backend) -> float:
 
 
 def parse_ttl(name: str, expiry: Expiry) -> float | None:
-    """Return an expiry in seconds. Return None for 0, and for more than the longest TTL."""
+    """Return an expiry in seconds, or None if the key must never expire.
+
+    None, 0 and a duration above the store's longest TTL all mean no expiry. An invalid value raises
+    ``ImproperlyConfigured``, whose message calls it ``name``.
+    """
     if expiry is None:
         return None
     try:

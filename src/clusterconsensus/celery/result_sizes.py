@@ -32,16 +32,17 @@ def fit_record(backend: Backend, record: bytes) -> bytes:
     if len(record) <= MAX_VALUE_BYTES:
         return record
     meta: TaskMeta = backend.decode(record)
-    additions = [name for name in meta if name not in ESSENTIAL_FIELDS]
-    additions.sort(key=lambda name: _encoded_size(backend, meta[name]), reverse=True)
-    emptied = {name: _empty_field(meta[name]) for name in additions}
+    optional_fields = [name for name in meta if name not in ESSENTIAL_FIELDS]
+    optional_fields.sort(key=lambda name: _encoded_size(backend, meta[name]), reverse=True)
+    emptied = {name: _empty_field(meta[name]) for name in optional_fields}
 
+    # If the result alone is too large, an exception can be shortened, but a return value cannot.
     if _encoded_size(backend, meta | emptied) > MAX_VALUE_BYTES:
         if meta["status"] not in states.EXCEPTION_STATES:
             return record
         meta["result"] = shorten_exception(backend, meta["result"])
 
-    shortened = {name: _shorten_field(backend, name, meta[name]) for name in additions}
+    shortened = {name: _shorten_field(backend, name, meta[name]) for name in optional_fields}
     for name, replacement in [*shortened.items(), *emptied.items()]:
         if _encoded_size(backend, meta) <= MAX_VALUE_BYTES:
             break
@@ -52,7 +53,9 @@ def fit_record(backend: Backend, record: bytes) -> bytes:
 
 def shorten_exception(backend: Backend, prepared: object) -> object:
     """Shorten the arguments of an exception that ``encode_result`` has prepared. Keep its class."""
-    if isinstance(prepared, BaseException):  # a pickle would include all of its attributes
+    if isinstance(prepared, BaseException):
+        # The pickle serializer keeps the exception object, with attributes of any size. Convert it
+        # to the dictionary that is used for JSON, which has only its class and arguments.
         prepared = backend.prepare_exception(backend.exception_to_python(prepared), "json")
     if not isinstance(prepared, dict):
         return prepared
@@ -66,12 +69,14 @@ def shorten_exception(backend: Backend, prepared: object) -> object:
 
 
 def _shorten_field(backend: Backend, name: str, value: object) -> object:
+    """Return a short form of a record's field, or an empty value if it cannot be shortened."""
     if _is_short(backend, value):
         return value
     if isinstance(value, str):
         return _shorten_text(value)
     if name == "children" and isinstance(value, list):
-        # The last ones show Celery's deduplication that a chain's next step has been sent.
+        # Keep the last subtasks: from them, Celery's check for duplicate tasks learns that a
+        # chain's next step has been sent.
         return [child for child in value[-KEPT_ITEMS:] if _is_short(backend, child)]
     return _empty_field(value)
 

@@ -49,6 +49,9 @@ def wait_for_values(
 ) -> Generator[KeyValue]:
     """Yield each value of the keys, and call ``on_interval`` every ``interval`` seconds.
 
+    The current values come first, then each new one. The iteration ends without an error after
+    ``max_intervals`` intervals.
+
     Raises:
         celery.exceptions.TimeoutError: the caller wanted a further value after ``timeout`` seconds.
     """
@@ -69,7 +72,9 @@ def wait_for_values(
                 raise exceptions.TimeoutError("The operation timed out.")
             if time.monotonic() >= interval_end:
                 if on_interval:
-                    with suppress(exceptions.BackendGetMetaError):  # it reads the parents
+                    # Celery's callback reads the results of parent tasks. An outage during that
+                    # read must not end the wait.
+                    with suppress(exceptions.BackendGetMetaError):
                         on_interval()
                 interval_end = time.monotonic() + interval
                 intervals += 1
@@ -89,10 +94,15 @@ async def read_keys(store: BaseStore, keys: list[bytes]) -> list[RangeResult]:
 
 
 async def watch_values(store: BaseStore, keys: list[bytes]) -> AsyncGenerator[list[KeyValue]]:
-    """Yield the keys that exist, and then their new values, also across outages."""
+    """Yield the keys that exist, and then their new values, also across outages.
+
+    After an outage, or if the store has discarded the history that a watch needs, all keys are read
+    again. No write is yielded twice.
+    """
     seen_revisions = dict.fromkeys(keys, 0)
 
     def take_unseen(entries: Iterable[KeyValue]) -> list[KeyValue]:
+        """Return the entries of the requested keys that are new, and mark them as seen."""
         unseen = []
         for entry in entries:
             if entry.key in seen_revisions and entry.mod_revision > seen_revisions[entry.key]:
@@ -104,7 +114,8 @@ async def watch_values(store: BaseStore, keys: list[bytes]) -> AsyncGenerator[li
         try:
             results = await read_keys(store, keys)
             yield take_unseen(entry for result in results for entry in result.kvs)
-            async with aclosing(_events(store, keys, results[0].revision + 1)) as stream:
+            # The first page was read earliest, so a watch from its revision on misses no write.
+            async with aclosing(_watch_events(store, keys, results[0].revision + 1)) as stream:
                 async for events in stream:
                     entries = take_unseen(event.kv for event in events if not event.deleted)
                     if entries:
@@ -115,9 +126,15 @@ async def watch_values(store: BaseStore, keys: list[bytes]) -> AsyncGenerator[li
             await asyncio.sleep(RETRY_SECONDS)
 
 
-async def _events(store: BaseStore, keys: list[bytes], start: int) -> AsyncGenerator[list[Event]]:
-    """Yield the events from the revision ``start`` on, in order for each key."""
-    if len(keys) == 1:  # a short wait is cheaper than a watch
+async def _watch_events(
+    store: BaseStore, keys: list[bytes], start: int
+) -> AsyncGenerator[list[Event]]:
+    """Yield the events from the revision ``start`` on, in order for each key.
+
+    With more than ``MAX_WATCHES`` keys, this also yields the events of other keys between them.
+    """
+    if len(keys) == 1:
+        # A request that waits briefly is cheaper than a watch. Once it returns None, use a watch.
         while found := await store.internals.next_events(Range(keys[0], revision=start)):
             yield list(found.events)
             start = found.revision + 1
@@ -129,6 +146,7 @@ async def _events(store: BaseStore, keys: list[bytes], start: int) -> AsyncGener
     try:
         while True:
             done, _ = await asyncio.wait(reads, return_when=asyncio.FIRST_COMPLETED)
+            # Each read returns a pair of a revision and its events.
             yield [event for read in done for event in read.result()[1]]
             for watch in map(reads.pop, done):
                 reads[asyncio.ensure_future(anext(watch))] = watch

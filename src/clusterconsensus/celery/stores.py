@@ -1,5 +1,10 @@
 """Selects the store and the namespace of a broker, a result backend or a beat.
 
+The *variables* are the environment variables ``CLUSTERCONSENSUS_DIRECTORY`` and
+``CLUSTERCONSENSUS_ADDRESS``. If either is set, it selects the store, and the addresses in Celery's
+URL are ignored. ``text_of("address")`` reads such a variable. The *namespace* always comes from the
+URL, and separates applications that share a store.
+
 Celery creates many connections and backends, so those with the same configuration share one store
 object. It starts at its first request in each process, and closes when it is collected.
 """
@@ -51,7 +56,10 @@ class StoreAccess:
         return f"{self._root}/"
 
     def queue_name(self, queue: str) -> str:
-        """Return the store's name for a Celery queue. A slash could reach another queue's keys."""
+        """Return the store's name for a Celery queue.
+
+        Slashes are escaped, because the keys of a queue ``a/b`` would lie among those of ``a``.
+        """
         escaped = queue.replace("%", "%25").replace("/", "%2F")
         return f"{self._root}:{escaped}"
 
@@ -135,7 +143,9 @@ class _StoreOfVariables:
     """Provides the store that the environment variables have named most recently."""
 
     def __init__(self) -> None:
+        # The values of the directory and address variables when ``_store`` was last replaced.
         self._location: tuple[str | None, str | None] = (None, None)
+        # This first store serves only until a call finds one of the variables set.
         self._store: BlockingStore = sync.Store.from_env(lazy=True)
 
     def __call__(self) -> BlockingStore:
@@ -153,7 +163,11 @@ store_of_variables = _StoreOfVariables()
 
 @lru_cache(MAX_SHARED_CLIENTS)
 def _client_of(addresses: tuple[str, ...]) -> BlockingStore:
-    """Return a client. Its first request reads the variables for the certificates and cluster."""
+    """Return the shared client for these addresses, without connecting.
+
+    The client reads its other settings, such as certificates, from the environment at its first
+    request.
+    """
 
     def create_lazy_client() -> BaseStore:
         return LazyStore(partial(from_env.create_client, StoreClient, addresses))

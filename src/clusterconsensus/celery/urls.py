@@ -21,7 +21,7 @@ class StoreUrl:
     """The parts of a URL such as ``clusterconsensus://a:7200?address=b:7200&namespace=shop``."""
 
     host: str = ""
-    """The host and port. Any text is allowed while the environment variables name the store."""
+    """The host and port, not yet validated: it is ignored if the environment selects the store."""
     other_addresses: tuple[str, ...] = ()
     namespace: str = ""
     path: str = ""
@@ -38,7 +38,7 @@ class StoreUrl:
         """Raise ``ImproperlyConfigured`` unless a client can use ``addresses``."""
         if self.has_alternates:
             raise _alternates_error()
-        if "," in self.host:  # Celery parses the port for its reports
+        if "," in self.host:  # Celery itself parses the port for its reports, and fails on a list
             raise ImproperlyConfigured(
                 f"the URL's host {self.host!r:.200} is a list: {_SEVERAL_MEMBERS}"
             )
@@ -52,12 +52,15 @@ def is_store_url(setting: object) -> bool:
 
 
 def without_password(url: str, mask: str = "**") -> str:
-    """Return a URL for display. It may still have the password of a former broker."""
+    """Return a URL with its password masked, for display.
+
+    The store uses no password, but one may be left over from the URL of a project's former broker.
+    """
     return _PASSWORD.sub(lambda match: f"{match[1]}:{mask}@", url)
 
 
 def parse_url(url: str | None) -> StoreUrl:
-    """Split a URL. A text without a scheme, such as Kombu's default host, names nothing.
+    """Split a URL. A text without a scheme, such as Kombu's default host, gives empty parts.
 
     Raises:
         ImproperlyConfigured: the URL has another scheme, or an invalid part.
