@@ -1,4 +1,9 @@
-"""The record of a schedule whose job only enqueues the work of each tick. It is not public."""
+"""The record of a schedule whose job only enqueues the work of each tick. It is not public.
+
+A *tick* is one due time of a schedule, and its *token* identifies the claim of that tick. The store
+keeps one record for each schedule, with its latest tick and an outcome. Here the work runs later,
+as a task, so the schedule's job reports "enqueued", and the task "done" or "failed".
+"""
 
 from __future__ import annotations
 
@@ -29,6 +34,7 @@ def report_outcome(
 
     A failure also counts after later ticks, because work that is retried can outlast its period.
     """
+    # Read the record again if another writer changes it before the transaction.
     while found := store.entry(SCHEDULES + name.encode()):
         record = parse_record(found)
         if record.token != token and outcome != "failed":

@@ -10,7 +10,11 @@ from clusterconsensus.store.running.executor import Executor
 
 
 class EitherExecutor(Executor):
-    """Runs each job in the event loop or in a thread, which it starts only when a job needs it."""
+    """An executor that passes each job to one of two others: in the event loop, or in a thread.
+
+    ``is_async`` receives the job's queue entry, and returns True to select the event loop. The
+    thread is started only when a job needs it.
+    """
 
     def __init__(
         self, in_loop: Executor, in_thread: Executor, is_async: Callable[[Any], bool]
@@ -23,6 +27,7 @@ class EitherExecutor(Executor):
 
     @property
     def is_running(self) -> bool:
+        """Whether a job runs in the thread, where it continues after ``perform`` is cancelled."""
         return self._in_thread.is_running
 
     async def until_ready(self) -> None:

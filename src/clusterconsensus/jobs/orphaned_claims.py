@@ -1,8 +1,13 @@
-"""Settles the entries of a worker process that was killed because a job had blocked it.
+"""Ends the claims of a worker process that has crashed, or was killed because a job blocked it.
 
-Their claims outlive the process by most of their TTL. Its successor uses that time to count a
-failed try for the job to blame, and to return the other entries without counting theirs. It runs
-the jobs of the other ticks again. With ``--processes``, the only job of a process has failed.
+A *claim* is a job's hold, through a lease, on a queue entry or on a tick (one due time of a
+schedule). To *settle* a claim is to end it with an outcome. Claims outlive their process by most of
+their TTL. In that time, the parent passes a ``JobReport`` for each to the *successor*, the process
+that settles them.
+
+If the jobs ran in threads, the successor counts a failed try for the job to blame, returns the
+other entries without counting their tries, and runs the other ticks again. If several jobs may be
+to blame, each is a *suspect*. With ``--processes``, a process has only one job, which has failed.
 """
 
 from __future__ import annotations
@@ -34,14 +39,19 @@ class JobReport(msgspec.Struct):
 
     title: str
     reason: str
+    """The text of the error if the job has exceeded its time limit."""
     failure: Settle | Reject | None = None
     """The change that fails its try; None for a tick, or for an entry that is no longer held."""
     id: str = ""
+    """The id of its task; empty if the job is not a task."""
     token: int = 0
+    """The fencing token of its entry's claim."""
     tries: int = 0
     """The tries that count against its entry, including this one."""
     tick: UnfinishedTick | None = None
+    """Its tick; None for the job of a queue."""
     has_failed: bool = False
+    """Whether it has blocked the process, or exceeded its time limit."""
     is_suspect: bool = False
     """Whether it is one of several jobs that may have blocked the process."""
     is_alone: bool = False
@@ -49,6 +59,7 @@ class JobReport(msgspec.Struct):
     crash: str = ""
     """How that process died, unless the time limit ended it."""
     is_logged: bool = False
+    """Whether its failure was logged already, so that the successor does not repeat that."""
 
 
 def report_of(running_job: RunningJob) -> JobReport:
@@ -83,8 +94,9 @@ async def settle(store: KeyStore, report: JobReport, on_timeout: OnTimeout | Non
             await _fail_process_job(store, report, on_timeout)
         elif report.has_failed:
             await _fail_thread_job(store, report, on_timeout)
-        elif not report.is_suspect:  # a suspect's claim expires, which counts as a death
-            await _release_entry(store, report, Verdict.UNSEEN)
+        elif not report.is_suspect:
+            await _release_entry(store, report, Verdict.UNSEEN)  # the try is not counted
+        # A suspect's claim is left to expire, so its try counts as if the worker had crashed.
     except Exception as failure:  # the new jobs must start in any case
         logger.warning("failed to settle %s of the previous process: %s", report.title, failure)
 
@@ -105,7 +117,11 @@ async def _release_entry(store: KeyStore, report: JobReport, verdict: Verdict) -
 async def _fail_thread_job(
     store: KeyStore, report: JobReport, on_timeout: OnTimeout | None
 ) -> None:
-    """Count a failed try for the job for which a worker with threads was replaced."""
+    """Count a failed try for a job that has blocked a worker with threads, or exceeded its limit.
+
+    After the last try, the prepared change is a ``Reject``, which makes the entry a dead letter and
+    stores the error with it.
+    """
     error = TimeoutError(f"{report.reason}, or blocked its worker too long")
     logger.error("%s failed in the previous process: %s", report.title, error)
     if await _fail_task(on_timeout, report, error):

@@ -1,7 +1,12 @@
-"""The one job of a process of ``--processes``, and the time at which that process must end.
+"""Tracks the one job of a child of ``worker --processes``, and when that child must be killed.
+
+A job holds its queue entry or schedule tick through a lease; that hold is its *claim*. A *stopping
+limit* is a time limit that interrupts the job (``stop_at_limit``). Any other limit only releases
+the claim, while the job runs on. A loop's ``overdue`` holds the error text once its job has
+exceeded a stopping limit.
 
 A job that is stopped at its limit may leave threads and subprocesses, so its process is not reused.
-The process leaves the claim as it is, and exits. Another one settles the claim after all
+The process leaves the claim as it is, and exits. Another process ends the claim after all
 descendants have ended, so the retry cannot run beside them.
 """
 
@@ -58,21 +63,24 @@ class ProcessJob:
         self.jobs_left = math.inf
         """How many more jobs the process may start."""
         self.running_job: RunningJob | None = None
+        """The job that is reported to the parent; None between jobs."""
         self.ends_at = math.inf
-        """When the parent must kill the process, in ``steady_seconds``."""
+        """When the parent must kill the process, in ``steady_seconds``; infinite for never."""
         self.has_stopping_limit = False
         """Whether the job is within a limit that stops it."""
         self.final_report: JobReport | None = None
-        """The claim that the exiting process leaves to another."""
+        """Set once this process must exit. It describes the job to the one that ends its claim."""
         self.release_after: float | None = None
         """The job's time limit if that does not stop it. The grace period follows it."""
         self._report = report
         self._has_descendants = has_descendants
 
     def begin(self, label: str, release_after: float | None) -> None:
-        """Count the start of a job of a queue or schedule.
+        """Record that a job starts, and admit no further one if it is the last of ``--max-jobs``.
 
-        ``label`` names that queue or schedule. The last job under ``--max-jobs`` closes the permit.
+        ``label`` names its queue or schedule. The permit stores the time under that name, so that a
+        new process can begin with the one that has waited longest. ``release_after`` is the job's
+        time limit, unless that is a stopping limit.
         """
         self.release_after = release_after
         self.jobs_left -= 1
@@ -85,14 +93,15 @@ class ProcessJob:
         A job has a ``deadline`` only during the call that its time limit stops. Under a limit that
         does not stop it, the process is killed after ``release_after`` and the grace period.
         """
-        if self.final_report is not None:
+        if self.final_report is not None:  # the process is already exiting
             return
         has_left_limit = self.has_stopping_limit and running_job.deadline is None
         if has_left_limit and steady_seconds() >= self.ends_at - END_SECONDS:
-            # The call has ended after its deadline, which a limit in the event loop does not note.
+            # The call has ended after its deadline, which was ``END_SECONDS`` before ``ends_at``. A
+            # job in the event loop has no watcher thread that would have marked it as overdue.
             running_job.loop.overdue = running_job.reason
         if not running_job.is_running or running_job.loop.overdue:
-            return
+            return  # ``ProcessExecutor`` reports the end, through ``withdraw`` or ``leave``
         is_new = running_job is not self.running_job
         self.running_job = running_job
         if running_job.deadline is not None:
@@ -107,9 +116,11 @@ class ProcessJob:
         self._report()
 
     def on_lease_end(self, lease: Acquisition) -> None:
-        """End the process if its job is stopped for the loss of its entry, and has descendants.
+        """Make the process exit if its job has lost its entry, and has left subprocesses running.
 
-        Any other process stays, so that it can refund the try after an outage.
+        Under a stopping limit, the loss of the lease stops the job, but its subprocesses would run
+        on beside the retry. In any other case the process stays, so that after an outage of the
+        store it can take the interrupted try off the entry's count.
         """
         running_job = self.running_job
         is_stopped = lease.was_lost and self.has_stopping_limit
@@ -123,7 +134,7 @@ class ProcessJob:
             self._report()
 
     def withdraw(self) -> None:
-        """Report that there is no job, unless it is left to another process."""
+        """Report to the parent that the job is over, unless this process is already exiting."""
         if self.running_job is not None and self.final_report is None:
             self.running_job = None
             self.ends_at = math.inf
@@ -138,7 +149,7 @@ class ProcessJob:
         self.ends_at = min(self.ends_at, steady_seconds() + lease.ttl * EXIT_SHARE)
         self._report()
         lease.undo = None  # the lease's end must not release the claim
-        if running_job.may_be_retried:  # a tick still records its outcome
+        if running_job.may_be_retried:  # a tick keeps its lease, to record its outcome
             lease.end_soon()
 
 

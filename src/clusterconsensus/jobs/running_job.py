@@ -1,4 +1,9 @@
-"""The running jobs of a process that stops jobs at their time limits, and those that hang."""
+"""Tracks each run of a job, so that it can be stopped at its time limit, or reported as hanging.
+
+A *loop* claims one queue entry or schedule tick at a time, and runs its job. A job *hangs* if it
+still runs ``STAY_SECONDS`` after its limit. Under ``clusterconsensus worker``, an *observer* passes
+the state of each job to the parent process, which can kill and replace this one.
+"""
 
 from __future__ import annotations
 
@@ -38,14 +43,17 @@ class RunningJob:
     observer: ClassVar[Observer | None] = None
 
     title: str
+    """Names the job in log messages."""
     work: Entry[Any] | Tick
     ttl: float
+    """The TTL of the lease that holds the entry or tick, in seconds."""
     loop: JobLoop
     replace_loop: Callable[[], object]
     """Starts a successor for the loop, which keeps the entry or tick while its job hangs."""
     id: str = ""
-    """Identifies the entry to ``OwnLimits.on_timeout``."""
+    """The id of its task; empty if the job is not a task."""
     threads: list[int] = field(default_factory=lambda: [threading.get_native_id()])
+    """The native ids of the threads in which the job runs."""
     deadline: float | None = None
     """When the job is stopped, in ``steady_seconds``."""
     reason: str = ""
@@ -73,14 +81,20 @@ class RunningJob:
             self.announce()
 
     def limit(self, deadline: float | None, reason: str) -> None:
-        """Note the start of the time limit with the text of its error, or its end with None."""
+        """Record that a time limit begins or, if ``deadline`` is None, that it no longer applies.
+
+        ``reason`` is the text of the error if the job exceeds the limit.
+        """
         self.deadline = deadline
         self.reason = reason
         self.hangs = False
         self.announce()
 
     def add_thread(self) -> None:
-        """Note that the job also runs in the calling thread, so that it is blamed for a block."""
+        """Record that the job also runs in the calling thread.
+
+        If that thread blocks the process, the parent can then determine which job is to blame.
+        """
         self.threads.append(threading.get_native_id())
         self.announce()
 
@@ -96,6 +110,6 @@ class RunningJob:
                 self.replace_loop()
 
     def announce(self) -> None:
-        """Show the observer a change, such as a new backoff."""
+        """Notify the observer, if there is one, that the state of this job has changed."""
         if RunningJob.observer is not None:
             RunningJob.observer.on_change(self)

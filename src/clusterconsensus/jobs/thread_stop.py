@@ -1,20 +1,25 @@
-"""Raises one exception in the thread of a job, where it harms nothing but that job.
+"""Stops a job by raising ``JobStopped`` in its thread, at a point where that harms nothing else.
 
-It never lands in a ``finally`` clause or the exit of a ``with`` block, nor where the store,
-``logging`` or Python's locks would not survive it. A thread that is blocked in a system call or an
-extension receives it when that call returns.
+A stop is *pending* from its first request until it is withdrawn. The exception is not raised in
+*cleanup* (a ``finally`` clause or the exit of a ``with`` block), nor where it would corrupt the
+store, ``logging`` or Python's locks. A thread that is blocked in a system call or an extension
+receives it when that call returns. Every list of frames here begins with the innermost one.
 
-From Python 3.12 on, the thread raises it itself, in a callback of ``sys.monitoring``. Only the
-functions on its stack are monitored, and only while the stop is pending. Global events would slow
-all threads down, and a process can change them only 2**24 times.
+From Python 3.12 on, the thread raises the exception itself, in a callback that ``sys.monitoring``
+runs before each instruction. It does so only at a *safe* instruction, where ``stop_points`` has
+found that no cleanup would be skipped. Only the functions on the thread's stack are monitored, and
+only while the stop is pending. Global events would slow all threads down, and a process can change
+them only 2**24 times.
 
-Other threads that run those functions also pay for the callback. So each instruction has a budget
-of such calls, after which it is not monitored for the rest of ``BUDGET_SECONDS``. The instructions
-next to the stopped thread's position have a larger budget, because the thread reaches them first.
-Until the job counts as hanging, theirs is unlimited, because a missed stop would restart a worker.
+The callback also slows down other threads that run those functions. So each instruction has a
+*budget*: the number of callbacks in other threads after which it is not monitored for the rest of
+``BUDGET_SECONDS``. The *near* instructions, next to the position of the job's thread, have a larger
+budget, because that thread reaches them first. It is unlimited until the job counts as hanging,
+because a missed stop would restart the worker.
 
-Python 3.11 can only be asked to raise it soon, and may then choose the start of an ``__exit__``.
-It waits for a cleanup only for ``PATIENCE_SECONDS``.
+Python 3.11 has no monitoring. There, ``PyThreadState_SetAsyncExc`` makes the interpreter raise the
+exception soon, at a point of its own choice, which can be the start of an ``__exit__``. Such a stop
+waits at most ``PATIENCE_SECONDS`` for the end of a cleanup.
 """
 
 from __future__ import annotations
@@ -40,10 +45,11 @@ from clusterconsensus.util.clock import steady_seconds
 from clusterconsensus.util.frames import frame_of, no_collection
 
 PATIENCE_SECONDS = 1.0
-"""How long a stop waits for the end of an ``except`` clause, or of a call that precedes a guard,
-such as ``__enter__``. Either may also contain the job's whole work."""
+"""How long a stop is postponed for an ``except`` clause, or for a call that may acquire a resource,
+such as ``__enter__``. The wait is limited, because either may contain the job's whole work."""
 
 BUDGET_SECONDS = 0.25
+"""The interval at which budgets are renewed."""
 
 FAR_CALLS = 50
 """The budget of most instructions."""
@@ -52,36 +58,46 @@ NEAR_CALLS = 10_000
 """The budget of the instructions next to a thread that hangs."""
 
 _TOOL_IDS = (4, 3)
-"""Those that Python has not assigned to debuggers, coverage, profilers or optimizers."""
+"""The ids of ``sys.monitoring`` not reserved for debuggers, coverage, profilers or optimizers."""
 
-_CALLER = "clusterconsensus.jobs.time_limit"
+_NO_EVENTS = 0
 
-_OWNS_LOCKS = {"concurrent", "contextlib", "importlib", "logging", "queue", "threading"}
-_WAITS = {"wait", "join", "_wait_for_tstate_lock", "emit", "flush"}
+_TIME_LIMIT_MODULE = "clusterconsensus.jobs.time_limit"
+
+_MODULES_WITH_LOCKS = {"concurrent", "contextlib", "importlib", "logging", "queue", "threading"}
+_BLOCKING_FUNCTIONS = {"wait", "join", "_wait_for_tstate_lock", "emit", "flush"}
 """The functions of those modules that block, and whose callers then release their locks."""
 _FINALIZERS = {"weakref", "_weakrefset", "__del__"}
 """The modules and functions in which Python would only print the exception, and go on."""
 _FRAGILE = {"clusterconsensus", *FRAGILE_PACKAGES}
+"""The packages whose state an unexpected exception could corrupt."""
 _STORE_WAITS = {"Latch.wait", "ThreadLine.ask"}
-"""Where a blocking call waits for its response. A signal handler may raise there too."""
+"""The functions in which a blocking call of the store waits for its response. A stop is safe there,
+because they must already survive an exception from a signal handler."""
 
 _monitoring: Any = getattr(sys, "monitoring", None)
 _lock = threading.Lock()
-"""Orders changes of the following. The callback only reads them, and counts its calls."""
+"""Guards changes of ``_pending`` and ``_monitored``. The callback does not take it, because it only
+reads them and counts its calls."""
 _pending: dict[int, ThreadStop] = {}
+"""The pending stops, by the id of their thread."""
 _monitored: dict[int, _Monitored] = {}
-"""The monitored functions by id. Code objects of two files can be equal."""
+"""The monitored functions by ``id(code)``, because code objects of two files can be equal."""
 
 
 @dataclass
 class _Monitored:
-    """A function with its safe offsets, and for each the budget and the calls of other threads."""
+    """A monitored function, during one interval of ``BUDGET_SECONDS``."""
 
     code: CodeType
     safe: set[int]
+    """The offsets of its safe instructions."""
     since: float
+    """The start of the interval, in ``steady_seconds``."""
     budgets: dict[int, float]
+    """The budgets of its near instructions, by offset. All others have ``FAR_CALLS``."""
     calls: Counter[int] = field(default_factory=Counter)
+    """How often other threads have run the callback in this interval, by offset."""
 
 
 class JobStopped(BaseException):
@@ -89,86 +105,104 @@ class JobStopped(BaseException):
 
 
 class ThreadStop:
-    """The stop of the thread that creates this object. It waits while ``is_allowed`` says no."""
+    """A handle with which another thread can stop the thread that has created it.
+
+    The exception is not raised while ``is_allowed`` returns False.
+    """
 
     def __init__(self, is_allowed: Callable[[], bool]) -> None:
         self.was_raised = False
+        """Whether ``JobStopped`` was raised or, without monitoring, scheduled."""
         self._is_allowed = is_allowed
-        self._ident = threading.get_ident()
-        self._codes: list[CodeType] = []
-        self._patient_until = math.inf
-        self._near: list[tuple[int, int]] = []
-        """Where the stop will probably land: the id of a function, and an offset."""
+        self._thread_id = threading.get_ident()
+        self._codes_to_monitor: list[CodeType] = []
+        """The functions in which to stop, from the thread's stack at the latest request."""
+        self._postponed_until = math.inf
+        """The end of the one wait of ``PATIENCE_SECONDS``; infinite until that wait begins."""
+        self._near_instructions: list[tuple[int, int]] = []
+        """Where the thread will probably stop, as pairs of ``id(code)`` and an offset."""
         self._hangs_at = math.inf
+        """When the job counts as hanging: ``STAY_SECONDS`` after the first request."""
 
     def frames(self) -> list[FrameType]:
-        """Return the frames of the limited function, from the innermost one."""
-        return list(_outwards(frame_of(self._ident)))
+        """Return the job's current frames, from the innermost one."""
+        return list(_outwards(frame_of(self._thread_id)))
 
     def request(self, frames: list[FrameType]) -> bool:
         """Try to stop the thread, given its frames; return False if the stop has to wait.
 
-        The caller must repeat this until ``was_raised``, and finally call ``withdraw``.
+        With monitoring, this only enables the callback for the functions in those frames, and the
+        thread raises the exception later. Its stack keeps changing, so the caller must repeat the
+        request until ``was_raised``, and finally call ``withdraw``.
         """
         is_in_cleanup = any(map(_is_in_cleanup, frames))
         with _lock:
             tool = _tool()
-            if tool is None:
+            if tool is None:  # monitoring is not available
                 # The wait is limited, because a loop may be in its cleanup at every request.
-                must_wait = not frames or (is_in_cleanup and self._start_or_continue_wait())
+                must_wait = not frames or (is_in_cleanup and self._start_or_continue_postponement())
                 return not must_wait and self._is_allowed() and self._raise_soon(frames)
             monitored = self._frames_to_monitor(frames)
-            self._codes = [frame.f_code for frame in monitored]
-            self._near = _near_points(monitored)
+            self._codes_to_monitor = [frame.f_code for frame in monitored]
+            self._near_instructions = _find_near_instructions(monitored)
             self._hangs_at = min(self._hangs_at, steady_seconds() + STAY_SECONDS)
-            _pending[self._ident] = self
+            _pending[self._thread_id] = self
             _update_events(tool)
         return bool(frames) and not is_in_cleanup and self._is_allowed()
 
     def withdraw(self) -> None:
         """End the monitoring of the thread."""
-        if _pending.get(self._ident) is self:
+        if _pending.get(self._thread_id) is self:
             with _lock:
-                _pending.pop(self._ident, None)
+                _pending.pop(self._thread_id, None)
                 _update_events(_tool())
 
     def _frames_to_monitor(self, frames: list[FrameType]) -> list[FrameType]:
-        """Omit the frames that a cleanup or an ``__enter__`` has called; they run at full speed."""
-        first = 0
+        """Return the frames in which the exception may be raised now, or after a cleanup.
+
+        The stop waits for a cleanup and, while it is postponed, for a call such as ``__enter__``.
+        The functions that these have called are omitted, because monitoring would only delay them.
+        """
+        innermost_kept = 0
         for index, frame in enumerate(frames):
-            if _is_in_cleanup(frame) or (self._is_patient() and _is_entering(frame)):
-                first = index
-        return frames[first:]
+            if _is_in_cleanup(frame) or (self._is_postponed() and _is_entering(frame)):
+                innermost_kept = index
+        return frames[innermost_kept:]
 
     def _raise_soon(self, frames: list[FrameType]) -> bool:
         """Have Python raise the exception without monitoring, and return whether it will."""
         import ctypes
 
         set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
-        arguments = ctypes.c_ulong(self._ident), ctypes.py_object(JobStopped)
-        with no_collection():
+        arguments = ctypes.c_ulong(self._thread_id), ctypes.py_object(JobStopped)
+        with no_collection():  # garbage collection in ``_current_frames`` can deadlock Python 3.11
             # The thread may have run during the inspection, so its position is read again. Any
             # further step before the exception is another chance for it to run.
-            if _is_safe(frames) and sys._current_frames().get(self._ident) is frames[0]:
+            if _is_safe(frames) and sys._current_frames().get(self._thread_id) is frames[0]:
                 self.was_raised = bool(set_exception(*arguments))
         return self.was_raised
 
-    def _is_patient(self) -> bool:
+    def _is_postponed(self) -> bool:
         """Return whether the wait of ``PATIENCE_SECONDS`` has begun, and has not ended."""
-        return steady_seconds() < self._patient_until < math.inf
+        return steady_seconds() < self._postponed_until < math.inf
 
-    def _start_or_continue_wait(self) -> bool:
-        """Start the wait of ``PATIENCE_SECONDS`` if necessary, and return whether it lasts."""
-        self._patient_until = min(self._patient_until, steady_seconds() + PATIENCE_SECONDS)
-        return self._is_patient()
+    def _start_or_continue_postponement(self) -> bool:
+        """Start the wait of ``PATIENCE_SECONDS`` at the first call; return False after its end."""
+        self._postponed_until = min(self._postponed_until, steady_seconds() + PATIENCE_SECONDS)
+        return self._is_postponed()
 
     def _raise_if_safe(self, frames: list[FrameType]) -> None:
-        """Raise ``JobStopped`` in the calling thread, unless the stop has to wait."""
+        """Raise ``JobStopped`` in the calling thread, unless the stop has to wait.
+
+        It always waits for cleanup and for library code that it would harm. It waits at most
+        ``PATIENCE_SECONDS`` for an ``except`` clause, or for a caller that is acquiring a resource.
+        The innermost frame must be at a safe instruction.
+        """
         if any(map(_is_in_cleanup, frames)) or not _is_safe(frames):
             return
         is_in_except = sys.exception() is not None
         prefers_to_wait = is_in_except or any(map(_is_entering, frames[1:]))
-        if prefers_to_wait and self._start_or_continue_wait():
+        if prefers_to_wait and self._start_or_continue_postponement():
             return
         if self._is_allowed():
             self.was_raised = True
@@ -199,31 +233,34 @@ def _update_events(tool: int | None) -> None:
     It also renews the budgets: how often other threads may run the callback at each instruction.
     The caller must hold ``_lock``.
     """
-    wanted = {id(code): code for stop in _pending.values() for code in stop._codes}
+    wanted = {id(code): code for stop in _pending.values() for code in stop._codes_to_monitor}
     now = steady_seconds()
     for code_id in _monitored.keys() - wanted.keys():
-        _monitoring.set_local_events(tool, _monitored.pop(code_id).code, 0)
+        _monitoring.set_local_events(tool, _monitored.pop(code_id).code, _NO_EVENTS)
     budgets: dict[int, dict[int, float]] = {code_id: {} for code_id in wanted}
-    # If two stops are near one instruction, the later one has the larger budget, and sets it last.
+    # If two stops are near one instruction, the larger budget must win. That is the budget of the
+    # stop whose job hangs later, so the sorting lets it overwrite the other.
     for stop in sorted(_pending.values(), key=lambda each: each._hangs_at):
-        for code_id, offset in stop._near:
+        for code_id, offset in stop._near_instructions:
             budgets[code_id][offset] = math.inf if now < stop._hangs_at else NEAR_CALLS
     for code_id, code in wanted.items():
         monitored = _monitored.get(code_id)
         needs_new_budget = monitored and monitored.calls and now - monitored.since >= BUDGET_SECONDS
         if monitored is None or needs_new_budget:
             _monitored[code_id] = _Monitored(code, stop_points(code).safe, now, budgets[code_id])
-            # Only a new start enables the instructions that have used their budget.
-            _monitoring.set_local_events(tool, code, 0)
+            # Switching events off and on again enables the instructions that the callback disabled.
+            _monitoring.set_local_events(tool, code, _NO_EVENTS)
             _monitoring.set_local_events(tool, code, _monitoring.events.INSTRUCTION)
         else:
             monitored.budgets = budgets[code_id]
 
 
-def _near_points(frames: list[FrameType]) -> list[tuple[int, int]]:
-    """Return the safe instructions around a thread, in the innermost function that allows a stop.
+def _find_near_instructions(frames: list[FrameType]) -> list[tuple[int, int]]:
+    """Return the safe instructions that a thread will probably reach next, as (id(code), offset).
 
-    The one before it matters at the end of a loop, and so not during a cleanup.
+    They are in the innermost function that allows a stop: the first one after the thread's
+    position, and the last one up to it, which a loop would reach again. During a cleanup, only the
+    former is returned.
     """
     for index, frame in enumerate(frames):
         if _is_safe(frames[index:]):
@@ -256,8 +293,8 @@ def _on_instruction(code: CodeType, offset: int) -> object:
 
 
 def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
-    """Yield a frame and its callers, up to the call from ``time_limit``."""
-    while frame is not None and frame.f_globals.get("__name__") != _CALLER:
+    """Yield a frame and its callers, but not ``TimeLimit.call``, which runs the job, or beyond."""
+    while frame is not None and frame.f_globals.get("__name__") != _TIME_LIMIT_MODULE:
         yield frame
         frame = frame.f_back
 
@@ -274,7 +311,9 @@ def _is_entering(frame: FrameType) -> bool:
 def _is_safe(frames: list[FrameType]) -> bool:
     """Return whether an exception in the innermost frame harms no library, and is not lost."""
     frame = frames[0]
-    may_hold_lock = _package(frame) in _OWNS_LOCKS and frame.f_code.co_name not in _WAITS
+    may_hold_lock = (
+        _package(frame) in _MODULES_WITH_LOCKS and frame.f_code.co_name not in _BLOCKING_FUNCTIONS
+    )
     if may_hold_lock:
         return False
     gc_callbacks = [getattr(each, "__code__", None) for each in gc.callbacks]
@@ -282,7 +321,8 @@ def _is_safe(frames: list[FrameType]) -> bool:
         is_finalizer = _package(outer) in _FINALIZERS or outer.f_code.co_name in _FINALIZERS
         if is_finalizer or outer.f_code in gc_callbacks:  # Python would only print the exception
             return False
-    # The standard library works on behalf of the nearest other package.
+    # An exception in the standard library propagates to the package that has called it, so the
+    # innermost package outside the standard library decides.
     packages = (_package(each) for each, _ in traceback.walk_stack(frame))
     caller = next((each for each in packages if each not in sys.stdlib_module_names), "")
     return caller not in _FRAGILE or frame.f_code.co_qualname in _STORE_WAITS

@@ -1,4 +1,10 @@
-"""Enforces a time limit on a function in its own thread, and can stop that thread."""
+"""Enforces a time limit on a function that runs in the calling thread, and can stop that thread.
+
+Each limited call has a *watcher*, a second thread that waits for the deadline. The watcher *stops*
+the call by having ``JobStopped`` raised in it. It also does so when the job has *lost its entry*:
+the lease on its queue entry has ended, so another worker may retry it. A call that still runs
+``STAY_SECONDS`` after its deadline *hangs*.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +25,11 @@ from clusterconsensus.store.running.executor import call_async_job, limit_reason
 from clusterconsensus.util.clock import steady_seconds
 
 HELD_CHECK_SECONDS = 0.25
+"""How often the watcher checks whether the job still holds its entry."""
 RETRY_SECONDS = 0.01
 """The pause before another look at a thread that could not be interrupted."""
 WAKE_SECONDS = 0.5
-"""The pause before another attempt to wake it, in case its query had not begun at the last."""
+"""The pause between attempts to cancel the job's database query, which may not have begun yet."""
 
 ValueT = TypeVar("ValueT")
 
@@ -49,6 +56,7 @@ class TimeLimit:
         on_expiry: Callable[[Exception], object] = lambda error: None,
     ) -> None:
         self.has_expired = False
+        """Whether the call was still running at its deadline."""
         self._deadline = steady_seconds() + seconds
         self._reason = reason
         self._on_expiry = on_expiry
@@ -57,15 +65,25 @@ class TimeLimit:
         self._head_start = STAY_SECONDS / 2 if is_async else 0.0
         """The seconds that a coroutine's cancellation gets before its thread is stopped."""
         self._raise_at = self._deadline + self._head_start
+        """When the watcher begins to stop the thread, in ``steady_seconds``."""
         self._is_stopping = False
-        self._wake_at = 0.0
+        """Whether the watcher has requested a stop, even if the exception was never raised."""
+        self._next_wake_at = 0.0
+        """The earliest time for another attempt to cancel the job's database query."""
         self._stop = ThreadStop(self._may_stop)
-        self._gate = threading.Lock()  # orders the end of the call and the actions of the watcher
+        self._gate = threading.Lock()
+        """Keeps the call from ending while the watcher marks it as expired or requests a stop."""
         self._has_left = threading.Event()
+        """Set when the function has returned or raised."""
         self._hooks = StopHooks() if self._running_job else None
+        """Cancels Django's running query at a stop, and closes its connections afterwards."""
 
     def call(self, function: Callable[[], ValueT]) -> ValueT:
-        """Call the function, in the thread that has created this object."""
+        """Call the function, in the thread that has created this object.
+
+        If the limit has expired, ``TimeoutError`` replaces the result or exception of the function,
+        including ``JobStopped``. After a stop for a lost entry, ``LeaseLostError`` does.
+        """
         if self._running_job is not None:
             self._running_job.limit(self._deadline, self._reason)
         watcher = threading.Thread(target=self._watch, name="clusterconsensus limit", daemon=True)
@@ -74,11 +92,11 @@ class TimeLimit:
             try:
                 return function()
             finally:
-                self._leave()  # the last point at which the exception can arrive
+                self._mark_call_ended()  # the last point at which ``JobStopped`` can arrive
         finally:
-            self._leave()  # again, because the exception may have interrupted the first call
+            self._mark_call_ended()  # ``JobStopped`` may have interrupted the first call
             if self._running_job is not None:
-                self._running_job.limit(None, self._reason)
+                self._running_job.limit(None, self._reason)  # the limit no longer applies
             if self.has_expired or self._is_stopping:
                 watcher.join()
                 self._stop.withdraw()
@@ -89,28 +107,34 @@ class TimeLimit:
                 if self._stop.was_raised:
                     raise LeaseLostError("the job was stopped, because it had lost its entry")
 
-    def _leave(self) -> None:
+    def _mark_call_ended(self) -> None:
         """Note that the function has ended, so that the watcher no longer stops the thread."""
         with self._gate:
             self._has_left.set()
 
     def _may_stop(self) -> bool:
+        """Return False after the call, and while the job enters or leaves ``Jobs.context``."""
         is_shielded = self._running_job is not None and self._running_job.is_shielded
         return not (is_shielded or self._has_left.is_set())
 
     def _watch(self) -> None:
-        """Report the expiry, and then a hang, unless the call ends first. This is the watcher."""
+        """Run the watcher: report the expiry, and later a hang, unless the call ends first.
+
+        The attempts to stop the call are made within ``_wait``, and continue after a hang.
+        """
         self._wait(self._deadline)
         with self._gate:
             if self._has_left.is_set():
                 return
             self.has_expired = True
-            report = threading.Thread(target=self._report, args=[self._error()], daemon=True)
+            report = threading.Thread(
+                target=self._report_expiry, args=[self._timeout_with_job_stack()], daemon=True
+            )
             if self._running_job is not None:
                 self._running_job.loop.overdue = self._reason
-        report.start()  # it may wait for the store
+        report.start()  # ``on_expiry`` may wait for the store, which must not delay the stop
         if self._running_job is not None and not self._wait(steady_seconds() + STAY_SECONDS):
-            self._running_job.report_hang(self._error())
+            self._running_job.report_hang(self._timeout_with_job_stack())
             self._wait(float("inf"))
         report.join()
 
@@ -131,6 +155,7 @@ class TimeLimit:
                 if is_due:
                     self._interrupt(now)
                 else:
+                    # Once the exception is raised, the thread need not be monitored any longer.
                     self._stop.withdraw()
                 is_urgent = is_due and not running_job.hangs
                 pause = min(pause, RETRY_SECONDS if is_urgent else HELD_CHECK_SECONDS)
@@ -145,15 +170,15 @@ class TimeLimit:
                 return
             self._is_stopping = True
             frames = self._stop.frames()
-            may_land = self._stop.request(frames)
-        if may_land and now >= self._wake_at and self._hooks is not None:
-            self._wake_at = now + WAKE_SECONDS
+            can_stop_now = self._stop.request(frames)
+        if can_stop_now and now >= self._next_wake_at and self._hooks is not None:
+            self._next_wake_at = now + WAKE_SECONDS
             self._hooks.wake(frames)
 
-    def _error(self) -> TimeoutError:
+    def _timeout_with_job_stack(self) -> TimeoutError:
         return _timeout_in(self._stop.frames(), self._reason)
 
-    def _report(self, error: TimeoutError) -> None:
+    def _report_expiry(self, error: TimeoutError) -> None:
         """Call ``on_expiry`` while the error is handled, so that it can log the traceback."""
         try:
             raise error
@@ -164,7 +189,11 @@ class TimeLimit:
 def limited(
     job: LoopJob, track: Callable[[Any], RunningJob], seconds: float | None, *, is_async: bool
 ) -> LoopJob:
-    """Return a blocking job that has a ``RunningJob``, and is stopped after ``seconds``, if any."""
+    """Wrap a blocking job, so that each run is tracked, and stopped after ``seconds``, if any.
+
+    ``track`` creates the ``RunningJob`` for the queue entry or schedule tick that the job receives.
+    ``is_async`` is whether the job runs a coroutine in an event loop of its own.
+    """
 
     def run(work: object) -> object:
         with track(work).running():
@@ -179,10 +208,15 @@ def limited(
 def limited_async(
     job: LoopJob, track: Callable[[Any], RunningJob], seconds: float | None
 ) -> LoopJob:
-    """Like ``limited``, for a job in the store's event loop, which its executor cancels."""
+    """Wrap a job of the store's event loop, so that each run is tracked, and a hang is reported.
+
+    The wrapper does not stop the job, because its executor cancels it after ``seconds``. ``track``
+    creates the ``RunningJob`` for the queue entry or schedule tick that the job receives.
+    """
 
     async def run(work: object) -> None:
         def report_hang() -> None:
+            """Report where the coroutine ``call`` still waits, although it was cancelled."""
             frames = _awaiting_frames(call)[1:]  # without that of ``call_async_job``
             running_job.report_hang(_timeout_in(reversed(frames), running_job.reason))
 
