@@ -107,7 +107,7 @@ def test_slow_receivers_are_neither_stopped_nor_counted(app):
 
 
 def test_task_whose_thread_stays_has_its_error_but_no_retry_until_it_ends(app, monkeypatch):
-    monkeypatch.setattr("clusterconsensus.jobs.time_limit.STAY_SECONDS", 0.05)
+    monkeypatch.setattr("clusterconsensus.jobs.time_limit.HANG_SECONDS", 0.05)
     app.hook, call = lambda context: call.block_once(), BlockingCall(monkeypatch)
     limits = {HOOK: {**STOP, "MAX_ATTEMPTS": 1000, "BACKOFF": 0}}
     with configured(PER_TASK=limits), backend(app).jobs(["default"]):

@@ -90,7 +90,7 @@ def system(monkeypatch):
 @pytest.mark.parametrize("error", [None, OSError("no such program")])
 def test_fork_runs_a_keeper_with_only_its_own_sockets_and_exits(system, monkeypatch, error):
     def keep(command, control):
-        pid, descriptor, _, role = system.os.environ[pool_parent.VARIABLE].split(":")
+        pid, descriptor, _, role = system.os.environ[pool_parent.CONNECTION_VARIABLE].split(":")
         seen.extend([command, int(pid), os.get_inheritable(int(descriptor)), role])
         seen.append([each.recv(1, socket.MSG_DONTWAIT) for each in system.ends])
         if error:

@@ -222,7 +222,7 @@ def test_thread_that_was_reported_as_hanging_is_still_stopped(monkeypatch):
         with running.running():
             time_limit.TimeLimit(0.01, "late", stops=True, is_async=False).call(work)
 
-    monkeypatch.setattr(time_limit, "STAY_SECONDS", 0)
+    monkeypatch.setattr(time_limit, "HANG_SECONDS", 0)
     running = RunningJob("job", None, 30, Mock(), Mock(), is_shielded=True)
     with ThreadPoolExecutor(1) as thread:
         error = thread.submit(contextvars.Context().run, run).exception()

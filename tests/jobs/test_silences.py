@@ -31,8 +31,8 @@ def test_only_an_unbroken_silence_gets_a_child_killed(monkeypatch, capfd):
             theirs.sendall(json.dumps({"runs": {"1": RUN}, "ticks": []}).encode() + b"\n")
             child.receive()
             for _ in range(BEATS - 1):
-                child.check()
+                child.on_silent_interval()
             assert not child.was_killed
-        child.check()
+        child.on_silent_interval()
     assert child.was_killed
     assert "the job has blocked the worker for 3 s" in capfd.readouterr().err

@@ -32,7 +32,7 @@ def store():
 
 @pytest.fixture
 def soon_hanging(monkeypatch):
-    monkeypatch.setattr(time_limit, "STAY_SECONDS", 0.1)
+    monkeypatch.setattr(time_limit, "HANG_SECONDS", 0.1)
 
 
 @pytest.fixture
@@ -92,7 +92,7 @@ def test_tick_is_ended_and_the_next_one_runs(store, caplog):
 @pytest.mark.parametrize("is_blocking", [False, True])
 def test_async_job_of_a_blocking_store_is_ended(store, monkeypatch, request, is_blocking):
     pass_time = request.getfixturevalue("pass_time") if is_blocking else None
-    monkeypatch.setattr(time_limit, "STAY_SECONDS", 0.1 if is_blocking else PATIENCE)
+    monkeypatch.setattr(time_limit, "HANG_SECONDS", 0.1 if is_blocking else PATIENCE)
     jobs, ended = Jobs(store), []
 
     @jobs.queue("x", max_tries=1, **STOP)
@@ -188,7 +188,7 @@ def test_async_job_that_loses_its_entry_and_blocks_is_ended(store, monkeypatch):
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("slow", ["enter", "job", "exit"])
 def test_context_is_left_wherever_the_limit_passes(store, monkeypatch, slow, is_async):
-    monkeypatch.setattr(time_limit, "STAY_SECONDS", 0.02)
+    monkeypatch.setattr(time_limit, "HANG_SECONDS", 0.02)
     monkeypatch.setattr(thread_stop, "PATIENCE_SECONDS", 0)
     events = []
 

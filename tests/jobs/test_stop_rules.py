@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from clusterconsensus.jobs import thread_stop, time_limit
-from clusterconsensus.jobs.running_job import STAY_SECONDS, RunningJob
+from clusterconsensus.jobs.running_job import HANG_SECONDS, RunningJob
 from clusterconsensus.jobs.stop_points import stop_points
 from clusterconsensus.jobs.thread_stop import PATIENCE_SECONDS, JobStopped, ThreadStop
 from clusterconsensus.store import Entry
@@ -193,7 +193,7 @@ def job(items, lock):
 
 
 @pytest.mark.parametrize(("is_held", "due"), [(True, 105), (False, 100)])
-@pytest.mark.parametrize(("is_async", "head_start"), [(False, 0), (True, STAY_SECONDS / 2)])
+@pytest.mark.parametrize(("is_async", "head_start"), [(False, 0), (True, HANG_SECONDS / 2)])
 def test_watcher_stops_wakes_and_reports_a_blocked_job_on_time(
     clock, monkeypatch, is_held, due, is_async, head_start
 ):
@@ -221,7 +221,7 @@ def test_watcher_stops_wakes_and_reports_a_blocked_job_on_time(
     first = due + head_start
     assert (requests[:2], requests[-2:]) == ([first, first + 0.125], [108.75, 109])
     assert wakes[:2] == [first + 0.125, first + 0.125 + time_limit.WAKE_SECONDS]
-    assert (hangs, limit.has_expired) == ([105 + STAY_SECONDS], True)
+    assert (hangs, limit.has_expired) == ([105 + HANG_SECONDS], True)
 
 
 def test_expression_of_a_with_statement_is_no_cleanup():

@@ -19,7 +19,7 @@ from clusterconsensus import (
 from clusterconsensus.errors import SessionExpiredError
 from clusterconsensus.jobs import Jobs, PermanentError, RetryLater, TaskFailedError, current_task
 from clusterconsensus.jobs.orphaned_claims import JobReport
-from clusterconsensus.jobs.running_job import STAY_SECONDS
+from clusterconsensus.jobs.running_job import HANG_SECONDS
 from clusterconsensus.jobs.tasks import execution, listing, registered, store_calls
 from clusterconsensus.jobs.tasks.execution import MARGIN_SECONDS, Limits, TaskTry
 from clusterconsensus.jobs.tasks.records import Records, checked_json
@@ -194,7 +194,7 @@ async def test_async_job_is_reported_only_once_it_hangs(cluster, caplog, kind, s
         await jobs.queue("q", **options)(stubborn).put(seconds)
     await work(jobs, 7)
     hangs = [each for each in caplog.records if "hangs after its time limit" in each.message]
-    assert [each.exc_info[0] for each in hangs] == [TimeoutError] * (seconds > 2 + STAY_SECONDS)
+    assert [each.exc_info[0] for each in hangs] == [TimeoutError] * (seconds > 2 + HANG_SECONDS)
     assert all(each.message.startswith("task ") == (kind == "task") for each in hangs)
 
 

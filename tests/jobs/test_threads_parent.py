@@ -57,7 +57,7 @@ class ThreadsSystem(System):
         self.signal = imitate(monkeypatch, threads_parent, "signal", "signal", "set_wakeup_fd")
 
     def _spawn(self, command, *, env, close_fds):
-        pid, descriptor = map(int, env[threads_parent.VARIABLE].split(":"))
+        pid, descriptor = map(int, env[threads_parent.CONNECTION_VARIABLE].split(":"))
         assert (command, pid, close_fds) == (["worker"], os.getpid(), False)
         assert os.get_inheritable(descriptor)
         self.children.append(Child(self))

@@ -13,7 +13,7 @@ import pytest
 
 from clusterconsensus.jobs import Jobs, process_job, runner, time_limit
 from clusterconsensus.jobs.orphaned_claims import JobReport
-from clusterconsensus.jobs.running_job import STAY_SECONDS, RunningJob
+from clusterconsensus.jobs.running_job import HANG_SECONDS, RunningJob
 from clusterconsensus.jobs.tasks import registered
 from clusterconsensus.jobs.tasks.execution import MARGIN_SECONDS
 from clusterconsensus.jobs.worker import pool_child, process, threads_child
@@ -202,7 +202,7 @@ async def test_hang_gets_a_successor_after_the_other_jobs_or_their_grace(
         [request] = worker.reports()
         assert (request["replace_in"], request["ticks"]) == (REPLACE_SECONDS, [])
         [run] = [each for each in request["runs"].values() if each["is_overdue"]]
-        assert (run["hangs_at"], run["max_silence"]) == (about(1 + STAY_SECONDS), 15)
+        assert (run["hangs_at"], run["max_silence"]) == (about(1 + HANG_SECONDS), 15)
         await asyncio.sleep(1)
         assert not later.internals.runner.is_active
         assert await serving == 0

@@ -102,7 +102,7 @@ def test_child_joins_its_parent_and_hides_it_from_jobs(monkeypatch, processes, m
         ours.set_inheritable(True)
         ours.setblocking(False)
         value = f"{os.getppid()}:{(descriptor := ours.detach())}"
-        variable = (pool_parent if processes else threads_parent).VARIABLE
+        variable = (pool_parent if processes else threads_parent).CONNECTION_VARIABLE
         monkeypatch.setenv(variable, f"{value}:{theirs.fileno()}:queues" if processes else value)
         threads_child.faulthandler.register.side_effect = [None, error]
         parent = join_parent(processes, max_jobs, reloads=False)
@@ -121,7 +121,7 @@ def test_child_joins_its_parent_and_hides_it_from_jobs(monkeypatch, processes, m
 
 
 def test_child_exits_if_its_parent_has_died(monkeypatch):
-    monkeypatch.setenv(threads_parent.VARIABLE, f"{os.getpid()}:-1")
+    monkeypatch.setenv(threads_parent.CONNECTION_VARIABLE, f"{os.getpid()}:-1")
     with pytest.raises(SystemExit, match="has ended during its start"):
         join_parent(None, None, reloads=False)
 

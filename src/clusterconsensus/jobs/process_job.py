@@ -20,13 +20,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from clusterconsensus.jobs.orphaned_claims import JobReport, report_of
-from clusterconsensus.jobs.running_job import STAY_SECONDS, RunningJob, logger
+from clusterconsensus.jobs.running_job import HANG_SECONDS, RunningJob, logger
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.running.executor import Executor, limit_reason
 from clusterconsensus.store.running.permit import Permit
 from clusterconsensus.util.clock import steady_seconds
 
-END_SECONDS = STAY_SECONDS + 1
+END_SECONDS = HANG_SECONDS + 1
 """The process of a job that stops at its limit is killed this long after the limit."""
 
 EXIT_SHARE = 0.25

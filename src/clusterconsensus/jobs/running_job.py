@@ -1,7 +1,7 @@
 """Tracks each run of a job, so that it can be stopped at its time limit, or reported as hanging.
 
 A *loop* claims one queue entry or schedule tick at a time, and runs its job. A job *hangs* if it
-still runs ``STAY_SECONDS`` after its limit. Under ``clusterconsensus worker``, an *observer* passes
+still runs ``HANG_SECONDS`` after its limit. Under ``clusterconsensus worker``, an *observer* passes
 the state of each job to the parent process, which can kill and replace this one.
 """
 
@@ -21,7 +21,7 @@ from clusterconsensus.store.running.loops import JobLoop
 
 logger = logging.getLogger("clusterconsensus.jobs")
 
-STAY_SECONDS = 2.0
+HANG_SECONDS = 2.0
 """A job that still runs this long after its limit hangs."""
 
 current_job = ContextVar["RunningJob | None"]("clusterconsensus.running_job", default=None)
@@ -62,7 +62,7 @@ class RunningJob:
     is_shielded: bool = False
     """Whether a stop must wait, because the context of ``Jobs`` is being entered or left."""
     hangs: bool = False
-    """Whether it is still within its limited call, ``STAY_SECONDS`` after the limit."""
+    """Whether it is still within its limited call, ``HANG_SECONDS`` after the limit."""
 
     @property
     def may_be_retried(self) -> bool:

@@ -39,7 +39,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 from clusterconsensus.job_hooks import FRAGILE_PACKAGES
-from clusterconsensus.jobs.running_job import STAY_SECONDS
+from clusterconsensus.jobs.running_job import HANG_SECONDS
 from clusterconsensus.jobs.stop_points import stop_points
 from clusterconsensus.util.clock import steady_seconds
 from clusterconsensus.util.frames import frame_of, no_collection
@@ -122,7 +122,7 @@ class ThreadStop:
         self._near_instructions: list[tuple[int, int]] = []
         """Where the thread will probably stop, as pairs of ``id(code)`` and an offset."""
         self._hangs_at = math.inf
-        """When the job counts as hanging: ``STAY_SECONDS`` after the first request."""
+        """When the job counts as hanging: ``HANG_SECONDS`` after the first request."""
 
     def frames(self) -> list[FrameType]:
         """Return the job's current frames, from the innermost one."""
@@ -145,7 +145,7 @@ class ThreadStop:
             monitored = self._frames_to_monitor(frames)
             self._codes_to_monitor = [frame.f_code for frame in monitored]
             self._near_instructions = _find_near_instructions(monitored)
-            self._hangs_at = min(self._hangs_at, steady_seconds() + STAY_SECONDS)
+            self._hangs_at = min(self._hangs_at, steady_seconds() + HANG_SECONDS)
             _pending[self._thread_id] = self
             _update_events(tool)
         return bool(frames) and not is_in_cleanup and self._is_allowed()

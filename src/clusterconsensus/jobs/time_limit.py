@@ -3,7 +3,7 @@
 Each limited call has a *watcher*, a second thread that waits for the deadline. The watcher *stops*
 the call by having ``JobStopped`` raised in it. It also does so when the job has *lost its entry*:
 the lease on its queue entry has ended, so another worker may retry it. A call that still runs
-``STAY_SECONDS`` after its deadline *hangs*.
+``HANG_SECONDS`` after its deadline *hangs*.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from clusterconsensus.job_hooks import StopHooks
 from clusterconsensus.jobs.functions import LoopJob
-from clusterconsensus.jobs.running_job import STAY_SECONDS, RunningJob, current_job
+from clusterconsensus.jobs.running_job import HANG_SECONDS, RunningJob, current_job
 from clusterconsensus.jobs.thread_stop import ThreadStop
 from clusterconsensus.store.model.errors import LeaseLostError
 from clusterconsensus.store.running.executor import call_async_job, limit_reason
@@ -62,7 +62,7 @@ class TimeLimit:
         self._on_expiry = on_expiry
         self._running_job = current_job.get() if stops else None
         """The job to stop; None if the limit only reports its expiry."""
-        self._head_start = STAY_SECONDS / 2 if is_async else 0.0
+        self._head_start = HANG_SECONDS / 2 if is_async else 0.0
         """The seconds that a coroutine's cancellation gets before its thread is stopped."""
         self._raise_at = self._deadline + self._head_start
         """When the watcher begins to stop the thread, in ``steady_seconds``."""
@@ -133,7 +133,7 @@ class TimeLimit:
             if self._running_job is not None:
                 self._running_job.loop.overdue = self._reason
         report.start()  # ``on_expiry`` may wait for the store, which must not delay the stop
-        if self._running_job is not None and not self._wait(steady_seconds() + STAY_SECONDS):
+        if self._running_job is not None and not self._wait(steady_seconds() + HANG_SECONDS):
             self._running_job.report_hang(self._timeout_with_job_stack())
             self._wait(float("inf"))
         report.join()
@@ -223,7 +223,7 @@ def limited_async(
         with track(work).running() as running_job, contextlib.ExitStack() as timers:
             if seconds is not None:
                 running_job.limit(steady_seconds() + seconds, limit_reason(seconds))
-                timer = asyncio.get_running_loop().call_later(seconds + STAY_SECONDS, report_hang)
+                timer = asyncio.get_running_loop().call_later(seconds + HANG_SECONDS, report_hang)
                 timers.callback(timer.cancel)
             call = call_async_job(job, work)
             await call

@@ -37,7 +37,7 @@ from msgspec.structs import replace
 from clusterconsensus.errors import ConsensusError, InvalidChangeError, OutcomeUnknownError
 from clusterconsensus.jobs.orphaned_claims import JobReport, acknowledge
 from clusterconsensus.jobs.process_job import ProcessJob
-from clusterconsensus.jobs.running_job import STAY_SECONDS, RunningJob, current_job
+from clusterconsensus.jobs.running_job import HANG_SECONDS, RunningJob, current_job
 from clusterconsensus.jobs.tasks.records import Records, Revisions
 from clusterconsensus.jobs.tasks.store_calls import Work, drive
 from clusterconsensus.jobs.time_limit import TimeLimit
@@ -660,14 +660,14 @@ async def _await_within(limit: _RemainingLimit, job: Callable[[None], Work[None]
     """Run an async job, cancel it at its limit, and report a hang if it ignores that.
 
     A limit that stops the task is also registered with the ``RunningJob``, through which the worker
-    supervises it. The job hangs if it still runs ``STAY_SECONDS`` after such a limit.
+    supervises it. The job hangs if it still runs ``HANG_SECONDS`` after such a limit.
     """
     timeout = asyncio.timeout(limit.seconds)
     running_job = current_job.get() if limit.stops else None
     if running_job is not None:
         running_job.limit(steady_seconds() + limit.seconds, limit.reason)
         report = partial(running_job.report_hang, TimeoutError(limit.reason))
-        hang_timer = asyncio.get_running_loop().call_later(limit.seconds + STAY_SECONDS, report)
+        hang_timer = asyncio.get_running_loop().call_later(limit.seconds + HANG_SECONDS, report)
     try:
         async with timeout:
             await await_job(job, None)

@@ -174,7 +174,7 @@ def find_pool() -> PoolConnection | None:
     """Connect to the parent, if ``start_pool`` has started this process."""
     if IS_WINDOWS:
         return None
-    value = os.environ.pop(pool_parent.VARIABLE, "")
+    value = os.environ.pop(pool_parent.CONNECTION_VARIABLE, "")
     if not value:
         return None
     pid, descriptor, locks, role = value.split(":")

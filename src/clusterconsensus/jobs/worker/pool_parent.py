@@ -35,7 +35,7 @@ from clusterconsensus.transport.unix_paths import call_with_path
 from clusterconsensus.util import process_tree
 from clusterconsensus.util.clock import steady_seconds
 
-VARIABLE = "_CLUSTERCONSENSUS_POOL"
+CONNECTION_VARIABLE = "_CLUSTERCONSENSUS_POOL"
 """The environment variable that connects a child: ``KEEPER_PID:SOCKET_FD:LOCK_FILE_FD:ROLE``."""
 
 QUEUES = "queues"
@@ -648,13 +648,13 @@ def _become_keeper(
     keeper_end: socket.socket,
     unused: list[socket.socket],
 ) -> NoReturn:
-    """Run a keeper in a fork of the parent. ``variable`` is the child's value of ``VARIABLE``."""
+    """Run a keeper in a fork of the parent, with ``variable`` as ``CONNECTION_VARIABLE``."""
     try:
         signal.set_wakeup_fd(-1)
         for each in unused:
             each.close()
         child_end.set_inheritable(True)
-        os.environ[VARIABLE] = variable
+        os.environ[CONNECTION_VARIABLE] = variable
         pool_keeper.keep(command, keeper_end)
     except OSError as error:
         log(f"failed to start a worker process: {error}")

@@ -1,7 +1,7 @@
 """The worker's side of ``threads_parent``: starts that parent, and reports running jobs to it.
 
 The parent replaces this process with a *successor* if a job *hangs*, which means that it still runs
-``STAY_SECONDS`` after its time limit, or if a job *blocks* the process, so that the reports cease.
+``HANG_SECONDS`` after its time limit, or if a job *blocks* the process, so that the reports cease.
 
 A *job* handles one entry of a queue, or one *tick*: a due run of a schedule. Its *claim* reserves
 that work in the store, and expires unless the job's process renews it. After that process has died,
@@ -24,7 +24,7 @@ from typing import NoReturn
 import msgspec
 
 from clusterconsensus.jobs.orphaned_claims import JobReport, report_of
-from clusterconsensus.jobs.running_job import STAY_SECONDS, Observer, RunningJob
+from clusterconsensus.jobs.running_job import HANG_SECONDS, Observer, RunningJob
 from clusterconsensus.store.running.loops import JobLoop
 from clusterconsensus.util.platforms import IS_WINDOWS
 
@@ -119,7 +119,7 @@ class ThreadsConnection:
         """Return the loops whose jobs hang, and since when, in ``steady_seconds``."""
         with self._lock:
             limits = {each.loop: each.deadline for each in self._running_jobs if each.hangs}
-        return {loop: end + STAY_SECONDS for loop, end in limits.items() if end is not None}
+        return {loop: end + HANG_SECONDS for loop, end in limits.items() if end is not None}
 
     def _send(self, running_jobs: Iterable[RunningJob], **fields: float) -> None:
         """Send the state of some jobs, and the ticks to repeat. The caller must hold the lock."""
@@ -152,7 +152,7 @@ def _describe(running_job: RunningJob) -> dict[str, object]:
     deadline = running_job.deadline
     return {
         "threads": running_job.threads,
-        "hangs_at": None if deadline is None else deadline + STAY_SECONDS,
+        "hangs_at": None if deadline is None else deadline + HANG_SECONDS,
         "max_silence": max_silence(running_job),
         "grace": running_job.loop.grace,
         "is_overdue": bool(running_job.loop.overdue),
@@ -164,7 +164,7 @@ def find_parent() -> ThreadsConnection | None:
     """Connect to the parent, if ``start_parent`` has started this process."""
     if IS_WINDOWS:
         return None
-    pid, _, descriptor = os.environ.pop(threads_parent.VARIABLE, "").partition(":")
+    pid, _, descriptor = os.environ.pop(threads_parent.CONNECTION_VARIABLE, "").partition(":")
     return ThreadsConnection(connect(int(pid), int(descriptor))) if pid else None
 
 

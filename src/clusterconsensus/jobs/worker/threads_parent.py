@@ -32,7 +32,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import TypedDict
 
-VARIABLE = "_CLUSTERCONSENSUS_PARENT"
+CONNECTION_VARIABLE = "_CLUSTERCONSENSUS_PARENT"
 """The environment variable that connects the child to this parent: ``PARENT_PID:SOCKET_FD``."""
 
 BEAT_SECONDS = 0.5
@@ -91,7 +91,7 @@ class _Child:
         self.socket, child_end = socket.socketpair()
         with child_end:
             child_end.set_inheritable(True)
-            environment = os.environ | {VARIABLE: f"{os.getpid()}:{child_end.fileno()}"}
+            environment = os.environ | {CONNECTION_VARIABLE: f"{os.getpid()}:{child_end.fileno()}"}
             self.process = subprocess.Popen(command, env=environment, close_fds=False)
         self.is_ready = False
         """Whether it has sent a report, which shows that its signal handlers are in place."""
@@ -106,7 +106,7 @@ class _Child:
         self._ticks_to_repeat: list[Claim] = []
         """The claims of the ticks that it has asked a successor to run again."""
         self._partial_line = b""
-        self._silence = 0.0
+        self._silent_seconds = 0.0
         """The seconds since its last report."""
         self._spinning_threads: set[int] | None = None
         """The threads that were runnable at each check since then; None before the first check."""
@@ -130,7 +130,7 @@ class _Child:
         *lines, self._partial_line = (self._partial_line + data).split(b"\n")
         for message in map(json.loads, lines):
             self.is_ready = True
-            self._silence = 0.0
+            self._silent_seconds = 0.0
             self._spinning_threads = None
             for key, run in message["runs"].items():
                 if run is None:  # the job has ended
@@ -141,19 +141,19 @@ class _Child:
             self.kill_at = min(self.kill_at, _now() + message.get("replace_in", math.inf))
         return bool(data)
 
-    def check(self) -> None:
+    def on_silent_interval(self) -> None:
         """Count another ``BEAT_SECONDS`` without a report, and end the child if it stays blocked.
 
         The child is ended after at least ``BLOCKED_SECONDS``, and only if a job's time limit
         justifies that. The first silent interval is the normal gap between two reports, so the
         threads are inspected only from the second one on.
         """
-        states = _thread_states(self.process.pid) if self._silence else {}
+        states = _thread_states(self.process.pid) if self._silent_seconds else {}
         if states.get(self.process.pid) in (b"T", b"t"):  # paused by a signal or a debugger
             return
         # Count intervals, because the clock also advances while both processes are paused.
-        self._silence += BEAT_SECONDS
-        if self._silence <= BEAT_SECONDS or not self._running_jobs or self.was_killed:
+        self._silent_seconds += BEAT_SECONDS
+        if self._silent_seconds <= BEAT_SECONDS or not self._running_jobs or self.was_killed:
             return
         # Suspect the jobs whose threads have been running throughout the silence, or else all.
         running = {thread for thread, state in states.items() if state == b"R"}
@@ -162,7 +162,7 @@ class _Child:
         runs = list(self._running_jobs.values())
         suspects = [run for run in runs if spinning.intersection(run["threads"])] or runs
         is_due = any(self._justifies_kill(run, is_suspect=run in suspects) for run in runs)
-        if is_due and self._silence >= BLOCKED_SECONDS:
+        if is_due and self._silent_seconds >= BLOCKED_SECONDS:
             self._end_blocked(suspects, spinning)
 
     def _end_blocked(self, suspects: list[JobState], spinning: set[int]) -> None:
@@ -171,7 +171,7 @@ class _Child:
         ``spinning`` has the threads that were running throughout the child's silence.
         """
         titles = " or ".join(run["claim"]["title"] for run in suspects[:10])
-        log(f"{titles} has blocked the worker for {self._silence:g} s; replacing the worker")
+        log(f"{titles} has blocked the worker for {self._silent_seconds:g} s; replacing the worker")
         self._suspects = suspects
         self.was_killed = True
         self.kill_at = _now() + 1
@@ -206,7 +206,7 @@ class _Child:
         if run["hangs_at"] is None:
             return False
         if is_suspect:
-            return _now() >= run["hangs_at"] or self._silence >= run["max_silence"]
+            return _now() >= run["hangs_at"] or self._silent_seconds >= run["max_silence"]
         return _now() >= run["hangs_at"] + run["grace"]
 
     def orphaned_claims(self) -> list[Claim]:
@@ -268,7 +268,7 @@ def _watch(child: _Child, signals: socket.socket, stops: list[int]) -> None:
             for number in signals.recv(64):
                 _on_signal(child, number, stops)
         if not readable:
-            child.check()
+            child.on_silent_interval()
         if child.is_being_replaced:
             child.scan_descendants()
         if _now() >= child.kill_at:

@@ -104,7 +104,7 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
         return data
 
     filler = _Filler(is_as_sent=is_as_sent)
-    fill = partial(method.adapted, filler, args, named)
+    fill = partial(method.adapt_arguments, filler, args, named)
     filled = fill() if may_fill else [args, named]
     if is_as_sent and filled == [args, named]:
         return data

@@ -99,7 +99,7 @@ class DetailedSignature(Signature, frozen=True, array_like=True):
 decode_signature = msgspec.msgpack.Decoder(DetailedSignature).decode
 
 
-class Caller(msgspec.Struct, frozen=True):
+class CallerVersion(msgspec.Struct, frozen=True):
     """Another version of a method, which has received a call."""
 
     signature: Signature
@@ -375,7 +375,7 @@ class Method:
 
     def bind_as(
         self,
-        caller: Caller,
+        caller: CallerVersion,
         machine: object,
         args: Sequence[Any],
         named: Mapping[str, Any],
@@ -417,7 +417,7 @@ class Method:
             bound.arguments.update(added)
         return bound.args, bound.kwargs
 
-    def _added_parameters(self, caller: Caller, given: Collection[str]) -> dict[str, object]:
+    def _added_parameters(self, caller: CallerVersion, given: Collection[str]) -> dict[str, object]:
         """Return values for the optional parameters that were added after the caller's version.
 
         This member may already have applied the call with such a parameter's earlier default, and a
@@ -473,7 +473,7 @@ class Method:
         if changed := self.changed_defaults(written, args, named):
             raise TypeError(f"the default of {min(changed)!r} has changed")
         check_order(written, self.signature, len(args))
-        adapter = self._adapter_for(Caller(written, defaults))
+        adapter = self._adapter_for(CallerVersion(written, defaults))
         self._bind_plain(adapter, None, args, named)
         adapter.check()
         if adapter.refusal:
@@ -495,9 +495,9 @@ class Method:
             written.fields, written.arguments, self._argument_types, self._field_defaults
         )
         if lost:
-            self.bind_as(Caller(written, lost), None, args, named)
+            self.bind_as(CallerVersion(written, lost), None, args, named)
 
-    def adapt_default(self, caller: Caller, data: object, annotation: Any) -> object:
+    def adapt_default(self, caller: CallerVersion, data: object, annotation: Any) -> object:
         """Give the records in a default of another version the fields of this one.
 
         Raises:
@@ -510,7 +510,7 @@ class Method:
             adapter.check()
         return adapted
 
-    def _adapter_for(self, caller: Caller) -> CallAdapter:
+    def _adapter_for(self, caller: CallerVersion) -> CallAdapter:
         """Return an adapter that gives another version's records the fields of this version."""
         return CallAdapter(
             self._writer_for(caller),
@@ -521,7 +521,7 @@ class Method:
             history=caller.history,
         )
 
-    def _writer_for(self, caller: Caller) -> Writer:
+    def _writer_for(self, caller: CallerVersion) -> Writer:
         """Return a ``Writer``, which compares the caller's record fields with this version's.
 
         It is more exact if it knows the record type of each field. A detailed signature lists those
@@ -543,7 +543,9 @@ class Method:
                 bound.arguments[name] = adapter.adapt(value, self.annotations[name])
         return bound
 
-    def adapted(self, adapter: Adapter, args: Sequence[Any], named: Mapping[str, Any]) -> list[Any]:
+    def adapt_arguments(
+        self, adapter: Adapter, args: Sequence[Any], named: Mapping[str, Any]
+    ) -> list[Any]:
         """Return ``[arguments, named arguments]`` after ``adapter`` has rewritten their records.
 
         The result is logged. Named arguments stay named, because another version of the method may
@@ -586,7 +588,7 @@ class Method:
         variant._caller_records = written.results
         return variant
 
-    def typed(self, returned: Any, level: int) -> Any:
+    def convert_return_value(self, returned: Any, level: int) -> Any:
         """Convert a return value to its annotation, such as 0 to 0.0 for ``float``.
 
         ``level`` is the feature level of the call's log entry. Each level keeps its own conversion,

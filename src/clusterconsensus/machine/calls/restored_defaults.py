@@ -29,7 +29,7 @@ from clusterconsensus.codec.nesting import SIMPLE, is_flat
 from clusterconsensus.codec.records import is_model, runs_own_code
 from clusterconsensus.machine.calls.attachments import Attachment, Path, parts_of, value_of
 from clusterconsensus.machine.calls.logged_defaults import logged_defaults_of
-from clusterconsensus.machine.calls.methods import Arguments, Caller, Method
+from clusterconsensus.machine.calls.methods import Arguments, CallerVersion, Method
 from clusterconsensus.machine.calls.sameness import is_same
 from clusterconsensus.machine.fields import Field, record_fields
 from clusterconsensus.machine.saved_values import SavedValue, Saver, save
@@ -107,7 +107,7 @@ class AttachedCall:
     def __init__(
         self,
         method: Method,
-        caller: Caller | None,
+        caller: CallerVersion | None,
         machine: object,
         args: Sequence[object],
         named: Mapping[str, object],
