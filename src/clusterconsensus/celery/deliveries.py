@@ -90,7 +90,8 @@ class Deliveries:
                 payload = await self.claim(store, feed, timeout=0, is_wanted=lambda: True)
             except TimeoutError:
                 return None
-        # The ``rpc`` backend requeues a state that it has read, and relies on the order of states.
+        # Only a requeued task moves to the end of its queue. Other messages may be task results of
+        # Celery's ``rpc://`` backend, which reads them, requeues one, and relies on their order.
         delivery = self.held[payload["properties"]["delivery_tag"]]
         delivery.keeps_position = "task" not in payload["headers"]
         return payload

@@ -2,8 +2,8 @@
 
 After an error, Kombu reconnects and repeats the call as often as the caller's policy says, in two
 nested loops. If each attempt waited for the store's timeout, a task's ``delay()`` would block for
-over a minute. So for some seconds after a failure, each request begins with a *probe*: a read with
-a short timeout. If the probe fails, the request fails without being sent.
+over a minute. So for some seconds after a failure, a request outside a worker's task begins with a
+*probe*: a read with a short timeout. If the probe fails, the request fails without being sent.
 """
 
 import math

@@ -5,8 +5,9 @@ chord. If the worker dies in between, the part is redelivered. A worker of 0.10.
 ``worker_deduplicate_successful_tasks`` would find the success and skip the part, so the chord would
 never end.
 
-A worker with that setting therefore stores the provisional form first, and the usual one after the
-report. Both have the same size, and later releases read both as a success.
+For a part with ``acks_late``, a worker with that setting therefore stores the provisional form
+first, and the usual one after the report. Both have the same size, and later releases read both as
+a success.
 """
 
 from celery import Celery, current_task, states

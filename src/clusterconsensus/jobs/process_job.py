@@ -1,9 +1,9 @@
 """Tracks the one job of a child of ``worker --processes``, and when that child must be killed.
 
 A job holds its queue entry or schedule tick through a lease; that hold is its *claim*. A *stopping
-limit* is a time limit that interrupts the job (``stop_at_limit``). Any other limit only releases
-the claim, while the job runs on. A loop's ``overdue`` holds the error text once its job has
-exceeded a stopping limit.
+limit* is a time limit that interrupts the job (``stop_at_limit``). Any other limit releases the
+claim and cancels an async job; a blocking job runs on, until its process is killed after the grace
+period. A loop's ``overdue`` holds the error text once its job has exceeded a stopping limit.
 
 A job that is stopped at its limit may leave threads and subprocesses, so its process is not reused.
 The process leaves the claim as it is, and exits. Another process ends the claim after all

@@ -1,9 +1,9 @@
 """Enforces a time limit on a function that runs in the calling thread, and can stop that thread.
 
-Each limited call has a *watcher*, a second thread that waits for the deadline. The watcher *stops*
-the call by having ``JobStopped`` raised in it. It also does so when the job has *lost its entry*:
-the lease on its queue entry has ended, so another worker may retry it. A call that still runs
-``HANG_SECONDS`` after its deadline *hangs*.
+Each limited call has a *watcher*, a second thread that waits for the deadline and reports it. With
+``stops``, the watcher also *stops* the call by having ``JobStopped`` raised in it: at the deadline,
+or when the job has *lost its entry*, whose lease has ended so that another worker may retry it. If
+such a call still runs ``HANG_SECONDS`` after its deadline, it *hangs*.
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ def task_of(record: Record, alias: str) -> Task:
 
 
 def result_of(record: Record, task: Task) -> TaskResult:
-    """Return a ``TaskResult`` that shares nothing with its record."""
+    """Return the ``TaskResult`` for a record, with copies of its errors and its return value."""
     result = TaskResult(
         task=task,
         id=record.id,

@@ -484,9 +484,9 @@ class Method:
     ) -> None:
         """Raise ``TypeError`` if a call relies on a changed default that 0.9.0 did not record.
 
-        That release left empty defaults, such as ``[]``, out of both the call and its signature. If
-        such a field now has another default, its old one is marked as unknown. A trial binding then
-        raises if the call omits the field.
+        That release left the empty default of a factory such as ``list[str]`` out of both the call
+        and its signature. If such a field now has another default, its old one is marked as
+        unknown. A trial binding then raises if the call omits the field.
         """
         if signature == self.encoded_signature:
             return
