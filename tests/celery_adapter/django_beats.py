@@ -3,6 +3,7 @@
 import cProfile
 import pstats
 import random
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from unittest.mock import Mock, patch
@@ -321,19 +322,11 @@ def test_receiver_can_delete_a_finished_one_off_task(project):
     assert not rows.exists()
 
 
-def test_clock_far_ahead_is_reported_and_the_remedy_works(project, store, caplog):
-    save("a", **every(60))
-    assert project.run(DAY, project.start()) == ["a"]
-    beat = project.start()
-    assert project.run(60, beat) == []
-    assert "86340 s in the future" in caplog.text
-    store.delete("celery/beat/a")
-    assert [project.run(seconds, beat) for seconds in (70, 130, 131)] == [[], ["a"], []]
+ZONES = ["UTC", "Asia/Tokyo", "America/Chicago"]
 
 
-@pytest.mark.parametrize("is_aware", [False, True])
-@pytest.mark.parametrize("zone", ["UTC", "Asia/Tokyo", "America/Chicago"])
-def test_project_without_time_zones_sends_and_saves_its_runs(project, zone, is_aware):
+@contextmanager
+def without_time_zones(project, zone, is_aware=False):
     def local_now():
         return datetime.now(UTC).astimezone(project.app.timezone).replace(tzinfo=None)
 
@@ -342,6 +335,25 @@ def test_project_without_time_zones_sends_and_saves_its_runs(project, zone, is_a
         override_settings(USE_TZ=False, DJANGO_CELERY_BEAT_TZ_AWARE=is_aware, TIME_ZONE=zone),
         patch("django.utils.timezone.now", local_now),
     ):
+        yield
+
+
+@pytest.mark.parametrize("zone", [None, *ZONES])
+def test_clock_far_ahead_is_reported_and_the_remedy_works(project, store, caplog, zone):
+    with without_time_zones(project, zone) if zone else nullcontext():
+        save("a", **every(60))
+        assert project.run(DAY, project.start()) == ["a"]
+        beat = project.start()
+        assert project.run(60, beat) == []
+        assert "86340 s in the future" in caplog.text
+        store.delete("celery/beat/a")
+        assert [project.run(seconds, beat) for seconds in (70, 130, 131)] == [[], ["a"], []]
+
+
+@pytest.mark.parametrize("is_aware", [False, True])
+@pytest.mark.parametrize("zone", ZONES)
+def test_project_without_time_zones_sends_and_saves_its_runs(project, zone, is_aware):
+    with without_time_zones(project, zone, is_aware):
         save("a", **every(60))
         beats = project.start(), project.start()
         sent = [project.run(seconds, *beats) for seconds in (59, 60, 119, 120)]

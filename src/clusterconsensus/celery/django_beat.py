@@ -316,5 +316,10 @@ def _is_misdated(entry: ModelEntry, now: datetime) -> bool:
     A user can also set a future last run, to postpone the task. That time is later than the row's
     ``date_changed``, whereas a beat with a wrong clock dates both equally far ahead.
     """
-    is_ahead = in_utc(entry.last_run_at) > now + _MAX_SKEW
-    return is_ahead and entry.model.last_run_at <= entry.model.date_changed + _MAX_SKEW
+    if in_utc(entry.last_run_at) <= now + _MAX_SKEW:
+        return False
+    row = entry.model
+    # Without ``USE_TZ``, this scheduler writes the last run in UTC, but other code may have used
+    # local time like ``date_changed``. So the later of both readings of that field counts.
+    changed_at = max(beat_rows.time_of_edit(row), in_utc(row.date_changed))
+    return in_utc(row.last_run_at) <= changed_at + _MAX_SKEW
