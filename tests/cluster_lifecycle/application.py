@@ -24,6 +24,9 @@ SETTINGS = Settings(
     submit_timeout_seconds=PATIENCE,
     read_timeout_seconds=PATIENCE,
 )
+if hasattr(SETTINGS, "snapshot_replay_seconds"):  # the oldest releases lack it
+    # On a busy machine, a few calls take long enough to cause a snapshot that no test expects.
+    SETTINGS = replace(SETTINGS, snapshot_replay_seconds=PATIENCE)
 
 
 class StoreApplication:
