@@ -55,6 +55,8 @@ class Airflow(contextlib.ExitStack):
             "AIRFLOW__API_AUTH__JWT_SECRET": secrets.token_hex(),
             "AIRFLOW__CORE__HOSTNAME_CALLABLE": "socket.gethostname",  # needs no DNS
             "AIRFLOW__CORE__LOAD_EXAMPLES": "false",
+            # On a busy machine, the API server's first response to a worker takes long.
+            "AIRFLOW__WORKERS__EXECUTION_API_TIMEOUT": str(PATIENCE),
             "DO_NOT_TRACK": "1",
             "OTEL_SDK_DISABLED": "true",
         }
@@ -76,10 +78,11 @@ class Airflow(contextlib.ExitStack):
         self.callback(lambda: print(f"--- {name}\n{process.logged()}"))
 
     def until(self, condition, what):
-        """Wait for a condition, while no process of Airflow may exit."""
+        """Wait for a condition, while no process of Airflow may exit and no task may fail."""
 
         def check():
             assert [each.args for each in self._processes if each.poll() is not None] == []
+            assert self.query("SELECT task_id FROM task_instance WHERE state = 'failed'") == []
             return condition()
 
         until(check, what, seconds=5 * PATIENCE, pause=0.5)
