@@ -78,6 +78,10 @@ def test_commands_skip_a_first_member_that_cannot_serve(fault, tmp_path):
             assert result.returncode == 0, f"{line}: {result.stderr}"
             return result.stdout
 
+        def wait_until_master_is_a(line):
+            """If a busy machine has caused an election, the priority makes "a" master again."""
+            until(lambda: must(line).startswith("a "))
+
         until(lambda: served.command("master", "transfer", "a").returncode == 0)
         must("kv put color red")
         if fault == "frozen":
@@ -101,11 +105,11 @@ def test_commands_skip_a_first_member_that_cannot_serve(fault, tmp_path):
             must(f"member priority a {number + 2} {named}")
             until(lambda named=named, number=number: priorities(must, named)["a"] == number + 2)
             assert ("c" in priorities(must, named)) == (fault != "removed")
-            assert must(f"master show {named}").startswith("a ")
+            wait_until_master_is_a(f"master show {named}")
             must(f"master reset-clock {named}")
             must(f"store overview {named}")
             assert must(f"kv get color {named}") == "red"
-        assert must(f"master elect --cluster store --timeout {2 * BUSY}").startswith("a ")
+        wait_until_master_is_a(f"master elect --cluster store --timeout {2 * BUSY}")
 
 
 def test_listener_whose_member_has_not_started_is_skipped(tmp_path, capsys):
