@@ -165,7 +165,7 @@ def test_linearizability_check_detects_stale_reads(tmp_path: Path) -> None:
     """The members serve local reads as if they were linearizable (L1).
 
     In a healthy cluster, few reads fall into the short time by which a follower lags. So one member
-    misses a write of every key, and restarts without a peer from which it could catch up.
+    is frozen during a write of every key, and resumes without a peer from which it could catch up.
     """
 
     async def main() -> None:
@@ -173,10 +173,13 @@ def test_linearizability_check_detects_stale_reads(tmp_path: Path) -> None:
         try:
             await group.form()
             await group.progress()
-            await group.kill("c")
+            group.running["c"].signal(signal.SIGSTOP)
+            # The restart closes the connections, in whose buffers the writes would wait for "c".
+            await group.kill("a", "b")
+            await group.restart("a", "b")
             await wait_for_new_puts(group)
             await group.kill("a", "b")
-            await group.restart("c")
+            group.running["c"].signal(signal.SIGCONT)
             await until(lambda: stale(linearizable(group.operations(), MapModel())))
         finally:
             await group.close()
