@@ -2,15 +2,15 @@
 
 import itertools
 import os
-import socket
-from signal import SIGCHLD, SIGHUP, SIGKILL, SIGTERM
+from contextlib import nullcontext
+from signal import SIGHUP, SIGKILL, SIGTERM
 from unittest.mock import Mock
 
 import pytest
 
 from clusterconsensus.jobs.worker import pool_keeper
 from clusterconsensus.util.process_tree import PR_SET_CHILD_SUBREAPER, ProcessTree
-from tests.jobs.imitated_system import arguments_of, imitate, unread
+from tests.jobs.imitated_system import arguments_of, imitate
 
 CHILD, ORPHAN = 10, 20
 
@@ -35,7 +35,7 @@ def test_keeper_forwards_signals_and_responds_after_the_trees_end(monkeypatch, e
     parent.recv.side_effect = [bytes([SIGHUP, SIGTERM]), ending]
     parent.sendall.side_effect = lambda _: tree.kill.assert_called_once()
     tree.kill.side_effect = lambda: zombies.append((ORPHAN, SIGKILL))
-    monkeypatch.setattr(pool_keeper, "signal_socket", lambda: signals)
+    monkeypatch.setattr(pool_keeper, "signal_socket", lambda: nullcontext(signals))
     monkeypatch.setattr(pool_keeper, "JobTree", lambda: tree)
     imitate(monkeypatch, pool_keeper, "select", select=select)
     system = imitate(monkeypatch, pool_keeper, "os", "kill", "setsid", waitpid=waitpid)
@@ -68,13 +68,3 @@ def test_tree_is_killed_until_it_is_empty_or_the_time_is_up(monkeypatch, rounds,
     monkeypatch.setattr(ProcessTree, "send", send := Mock(side_effect=[True] * rounds + [False]))
     pool_keeper.JobTree().kill()
     assert (arguments_of(send), clock.sleep.call_count) == ([(SIGKILL,)] * kills, kills - 1)
-
-
-def test_signals_arrive_on_a_socket_that_never_blocks_their_handler(monkeypatch):
-    install = imitate(monkeypatch, pool_keeper, "signal", "set_wakeup_fd").set_wakeup_fd
-    with pool_keeper.signal_socket() as signals:
-        [descriptor], options = install.call_args
-        assert (os.get_blocking(descriptor), options) == (False, {"warn_on_full_buffer": False})
-        with socket.socket(fileno=descriptor) as wakeup:
-            wakeup.send(bytes([SIGCHLD]))
-        assert list(unread(signals)) == [SIGCHLD]

@@ -52,10 +52,10 @@ class PoolSystem(System):
         monkeypatch.setattr(pool_parent, "steady_seconds", lambda: self.now)
         self.os = imitate(monkeypatch, pool_parent, "os", fork=self.fork, _exit=exit_fork)
         self.keeper = imitate(monkeypatch, pool_parent, "pool_keeper", "JobTree", "reap", "keep")
-        self.keeper.signal_socket = lambda: self.socketpair()[0]
         self.tree = imitate(monkeypatch, pool_parent, "process_tree", "prctl")
         self.tree.ProcessTree = lambda: Mock(scan=lambda: [INHERITED])
-        imitate(monkeypatch, pool_parent, "threads_parent", "catch_signals", end_with=int)
+        common = imitate(monkeypatch, pool_parent, "threads_parent", "catch_signals", end_with=int)
+        common.signal_socket = lambda: self.socketpair()[0]
 
     def fork(self):
         self.children.append(Child(*self.ends[-2:]))

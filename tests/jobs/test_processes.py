@@ -414,6 +414,33 @@ def test_process_runs_one_job_at_a_time_and_the_sweep_gets_no_process(site):
     assert len(site.lines("imports")) == 1
 
 
+LATE_SIGNALS = """
+import gc, signal, socket
+from clusterconsensus.jobs.worker import pool_keeper, pool_parent, threads_parent
+
+threads_parent.catch_signals()
+ours, theirs = socket.socketpair()
+{supervise}
+gc.collect()
+signal.raise_signal(signal.SIGCHLD)
+signal.raise_signal(signal.SIGTERM)
+"""
+
+
+@pytest.mark.parametrize(
+    "supervise",
+    [
+        "threads_parent.main(['true'])",
+        "pool_parent.main(['1', 'true'])",
+        "pool_keeper.keep(['true'], ours)",
+    ],
+)
+def test_signal_after_the_exit_of_the_last_child_prints_nothing(tmp_path, supervise):
+    with Site(tmp_path) as site:
+        parent = site.python("-c", LATE_SIGNALS.format(supervise=supervise))
+        assert (parent.wait(PATIENCE), site.lines("log")) == (0, [])
+
+
 @slow
 @pytest.mark.parametrize("is_async", [False, True])
 def test_max_jobs_replaces_a_process_without_a_try_an_error_or_a_pause(site, is_async):

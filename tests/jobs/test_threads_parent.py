@@ -112,6 +112,16 @@ def test_parent_catches_its_signals_except_those_that_nohup_ignores(system):
     assert caught == {SIGTERM, SIGINT, SIGCHLD, *threads_parent.FORWARDED} - {SIGHUP}
 
 
+def test_signals_arrive_on_a_socket_that_never_blocks_their_handler(system):
+    install = system.signal.set_wakeup_fd
+    with threads_parent.signal_socket() as signals:
+        [descriptor], options = install.call_args
+        assert (os.get_blocking(descriptor), options) == (False, {"warn_on_full_buffer": False})
+        os.write(descriptor, bytes([SIGCHLD]))
+        assert list(unread(signals)) == [SIGCHLD]
+    install.assert_called_with(-1)
+
+
 @scenario
 def test_two_stops_and_other_signals_are_passed_on_and_a_third_stop_kills(system):
     assert not os.get_blocking(*system.signal.set_wakeup_fd.call_args.args)

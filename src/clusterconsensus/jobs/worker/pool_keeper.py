@@ -19,6 +19,7 @@ import subprocess
 import time
 from pathlib import Path
 
+from clusterconsensus.jobs.worker.threads_parent import signal_socket
 from clusterconsensus.util import process_tree
 
 MEMBER_SCRIPT = b"/clusterconsensus/store/shared/process/bootstrap.py"
@@ -50,14 +51,6 @@ def _is_member(pid: int) -> bool:
     return False
 
 
-def signal_socket() -> socket.socket:
-    """Return a socket that receives the number of each signal that has a handler."""
-    signals, wakeup = socket.socketpair()
-    wakeup.setblocking(False)
-    signal.set_wakeup_fd(wakeup.detach(), warn_on_full_buffer=False)
-    return signals
-
-
 def reap() -> dict[int, int]:
     """Collect the children that have exited, and return their exit statuses."""
     statuses = {}
@@ -72,12 +65,12 @@ def reap() -> dict[int, int]:
 
 def keep(command: list[str], parent: socket.socket) -> None:
     """Run a child until it exits or the parent dies, and then end its descendants."""
-    signals = signal_socket()
-    tree = JobTree()
-    process_tree.prctl(process_tree.PR_SET_CHILD_SUBREAPER, 1)
-    child = subprocess.Popen(command, close_fds=False)
-    os.setsid()
-    status = _forward_signals(child.pid, tree, parent, signals)
+    with signal_socket() as signals:
+        tree = JobTree()
+        process_tree.prctl(process_tree.PR_SET_CHILD_SUBREAPER, 1)
+        child = subprocess.Popen(command, close_fds=False)
+        os.setsid()
+        status = _forward_signals(child.pid, tree, parent, signals)
     tree.kill()
     reap()
     with contextlib.suppress(OSError):  # the parent has died

@@ -326,12 +326,12 @@ class _Child:
 class _Pool:
     """The children of one worker, from the first start until the last exit."""
 
-    def __init__(self, size: int, command: list[str]) -> None:
+    def __init__(self, size: int, command: list[str], signals: socket.socket) -> None:
         self._size = size
         """The number of children for the queues. Those for the schedules are additional."""
         self._command = command
-        self._signal_socket = pool_keeper.signal_socket()
-        threads_parent.catch_signals()
+        self._signal_socket = signals
+        """Receives the number of each signal of this process."""
         process_tree.prctl(process_tree.PR_SET_CHILD_SUBREAPER, 1)  # adopt orphaned descendants
         self._inherited_pids = process_tree.ProcessTree().scan()
         """The processes that the command had started before it became this program."""
@@ -690,5 +690,7 @@ def _describe_crash(status: int) -> str:
 def main(arguments: list[str]) -> int:
     """Run a worker, given its number of processes and its command line."""
     size, *command = arguments
-    status = _Pool(int(size), command).run()
+    with threads_parent.signal_socket() as signals:
+        threads_parent.catch_signals()
+        status = _Pool(int(size), command, signals).run()
     return threads_parent.end_with(status)

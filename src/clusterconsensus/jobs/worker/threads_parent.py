@@ -28,6 +28,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
 from typing import TypedDict
@@ -294,6 +295,23 @@ def _on_signal(child: _Child, number: int, stops: list[int]) -> None:
         child.process.send_signal(number)
 
 
+@contextlib.contextmanager
+def signal_socket() -> Iterator[socket.socket]:
+    """Provide a socket that receives the number of each signal that has a handler.
+
+    A signal after the block is discarded. One is likely, such as the SIGCHLD of the last child,
+    and Python would print a traceback if it still wrote that signal to the closed socket.
+    """
+    signals, wakeup = socket.socketpair()
+    with signals, wakeup:
+        wakeup.setblocking(False)
+        signal.set_wakeup_fd(wakeup.fileno(), warn_on_full_buffer=False)
+        try:
+            yield signals
+        finally:
+            signal.set_wakeup_fd(-1)
+
+
 def catch_signals() -> None:
     """Install empty handlers, so that Python writes these signals to the wakeup descriptor.
 
@@ -306,17 +324,15 @@ def catch_signals() -> None:
 
 def main(command: list[str]) -> int:
     """Run a worker and its successors, and end as the last one has ended."""
-    signals, wakeup = socket.socketpair()
-    wakeup.setblocking(False)
-    signal.set_wakeup_fd(wakeup.fileno())
-    catch_signals()
     stops: list[int] = []
-    first = _Child(command, claims=[])
-    child = first
-    _watch(child, signals, stops)
-    while child.is_being_replaced and not stops:
-        child = _Child(command, child.orphaned_claims())
+    with signal_socket() as signals:
+        catch_signals()
+        first = _Child(command, claims=[])
+        child = first
         _watch(child, signals, stops)
+        while child.is_being_replaced and not stops:
+            child = _Child(command, child.orphaned_claims())
+            _watch(child, signals, stops)
     # The third stop signal kills the parent too.
     if len(stops) > 2:
         return end_with(-stops[2])
