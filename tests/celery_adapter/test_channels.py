@@ -4,6 +4,7 @@ import json
 import select
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
@@ -114,6 +115,17 @@ def test_listener_and_queue_of_one_exchange_each_get_a_message_once(connection, 
     connection.drain_events(timeout=PATIENCE)
     assert [store.queue(f"celery:{name}").size() for name in ("stored", "other", "q")] == [1, 0, 0]
     assert len(received) == 1
+
+
+def test_undecodable_broadcast_does_not_drop_the_rest_of_its_batch(connection, store):
+    received = []
+    consume(connection.channel(), Queue("q", Exchange("x.pidbox", "fanout")), received)
+    values = [messages.encode(message("1")), b"no message", messages.encode(message("2"))]
+    store.put("celery/broadcasts/x.pidbox", b"no batch")
+    store.put("celery/broadcasts/x.pidbox", msgspec.msgpack.encode([("", each) for each in values]))
+    for _ in range(2):
+        connection.drain_events(timeout=PATIENCE)
+    assert [each.payload for each in received] == [1, 2]
 
 
 def test_only_a_transient_reply_expires(connection, store):

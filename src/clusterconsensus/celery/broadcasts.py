@@ -47,10 +47,17 @@ async def listen(
 
 
 def _matching_messages(batch: bytes, binding: Binding) -> Iterator[Payload]:
-    """Decode a stored batch, and yield the messages whose routing keys match a binding."""
-    with contextlib.suppress(ValueError, msgspec.DecodeError):  # an expired key has no value
-        for routing_key, value in msgspec.msgpack.decode(batch, type=Batch):
-            if binding.matches(routing_key):
+    """Decode a stored batch, and yield the messages whose routing keys match a binding.
+
+    A message that this process cannot decode is skipped, and does not affect the others.
+    """
+    try:
+        messages = msgspec.msgpack.decode(batch, type=Batch)
+    except (ValueError, msgspec.DecodeError):  # an expired key has no value
+        return
+    for routing_key, value in messages:
+        if binding.matches(routing_key):
+            with contextlib.suppress(ValueError):
                 yield decode(value)
 
 
