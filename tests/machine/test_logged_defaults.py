@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from functools import partial
 from unittest.mock import Mock
 
 import msgspec
@@ -10,6 +11,7 @@ import pytest
 from clusterconsensus import ApplyError, ReplayError, Settings
 from clusterconsensus.machine import screen
 from clusterconsensus.machine.calls.guard import Guard
+from clusterconsensus.machine.saved_values import SavedValue
 from clusterconsensus.participant.change_encoder import ChangeEncoder
 from clusterconsensus.verification.deploys import process
 from tests.machine.defaults import CODEC, sent
@@ -150,6 +152,33 @@ def test_edited_default_changes_no_logged_value(edit, caplog):
 def test_value_that_cannot_be_restored_is_refused(edit):
     with pytest.raises(ReplayError, match=r"the default of the field .* has changed"):
         replayed(REFUSED[edit])
+
+
+@pytest.mark.parametrize("is_startup_check", [False, True])
+@pytest.mark.parametrize(
+    ("source", "change"),
+    [
+        (order("dataclass", FEE), PLACE),
+        (order("dataclass", "fee: float< = made(lambda: setting(3))¦>"), PLACE),
+        (order("struct"), ["note", [], {}]),
+    ],
+    ids=["field", "required field", "parameter"],
+)
+def test_lack_of_memory_is_not_reported_as_a_changed_default(
+    source, change, is_startup_check, monkeypatch
+):
+    more = "    def note(self, value: Path = Path('<a¦b>')): pass"
+    data, signatures = sent(shop(source, 1, more=more)(), change)
+    guard = Guard(shop(source, 2, more=more)(), bool)
+    call = CODEC.decode_change(data)
+    if is_startup_check:
+        replay = partial(guard.check_call, call, signatures, NOW.level, 1, has_checksum=False)
+    else:
+        replay = partial(guard.apply, call, NOW, signatures, verify=True)
+    replay()
+    monkeypatch.setattr(SavedValue, "load", Mock(side_effect=MemoryError))
+    with pytest.raises(MemoryError):
+        replay()
 
 
 def test_text_becomes_the_equal_member_of_an_enum():

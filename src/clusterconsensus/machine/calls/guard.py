@@ -212,6 +212,8 @@ class Guard:
         logged = logged_with(change, signatures)
         try:
             method, _ = base.resolve(self._machine, change, *logged)
+        except MemoryError:
+            raise
         except Exception as error:
             # Below ``CHECKED_LEVEL``, the call may have been invalid when it was logged. If it has
             # a checksum, the replay will show that. Otherwise only an external client's call is in

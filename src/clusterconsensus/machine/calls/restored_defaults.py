@@ -16,8 +16,8 @@ they are equal as plain data, apart from added and removed fields.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import partial
 from typing import Any
@@ -149,6 +149,8 @@ class AttachedCall:
                 continue
             try:
                 current.arguments[name] = saved.load(field.annotation, self._adapt)
+            except MemoryError:
+                raise
             except Exception as error:
                 if not saved.resembles(current.arguments[name]):
                     raise TypeError(f"the default of {name!r} has changed") from error
@@ -190,10 +192,10 @@ class AttachedCall:
         if self._caller is not None:
             attached = frozenset((logged.record, logged.key) for logged in self._logged_fields)
             self._caller = msgspec.structs.replace(self._caller, attached=attached)
-        with suppress(Exception):  # validators may raise anything
+        with _suppress_refusal():
             converted = self._convert()
             return self._restore(converted, self._find_changes(converted))
-        with suppress(Exception):  # a field may have become required
+        with _suppress_refusal():  # a field may have become required
             known = [
                 each for each in self._logged_fields if each.key in self._method.signature.fields
             ]
@@ -296,6 +298,17 @@ class AttachedCall:
         for logged, field in changes:
             value = logged.saved.load(field.annotation, self._adapt)
             force_setattr(converted.records[logged.path], field.name, value)
+
+
+@contextmanager
+def _suppress_refusal() -> Iterator[None]:
+    """Ignore a failed conversion, unless this member has run out of memory."""
+    try:
+        yield
+    except MemoryError:  # a local failure, which is no evidence about the call or the class
+        raise
+    except Exception:  # validators may raise anything
+        return
 
 
 def _data_of(
