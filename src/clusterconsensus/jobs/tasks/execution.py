@@ -118,7 +118,7 @@ class Execution(ABC, Generic[TaskT]):
     logger: ClassVar[logging.Logger]
     abandoned_error: ClassVar[type[Exception]]
     limit_name: ClassVar[str]
-    """What error messages call the time limit."""
+    """The name of the time limit in error messages."""
     resets_tries: ClassVar[bool] = False
     """Whether only the record counts failures, so that the queue counts only lost workers."""
     reruns_records: ClassVar[bool] = False
