@@ -12,7 +12,7 @@ from rehearsal.commands import StepError
 from rehearsal.ledger import Count, Keys, Prices, Work
 from rehearsal.plan import PATIENCE_SECONDS, Plan
 from rehearsal.results import Result
-from rehearsal.shop.layout import PAGE_KEYS
+from rehearsal.shop.layout import PAGE_KEYS, SLOW_SECONDS
 
 KINDS = (*4 * ("session", "order", "visit", "sale"), "session", "session", "stock", "stock")
 """Requests start in pairs, so that two compete for the lock."""
@@ -87,7 +87,7 @@ class Load:
         seconds = time.monotonic() - due
         result.requests += 1
         result.longest_seconds = max(result.longest_seconds, seconds)
-        if problem or seconds > 0.3:
+        if problem or seconds > SLOW_SECONDS:
             print(time.strftime("%X"), kind, f"{seconds:.2f} s", problem, file=self._log)
 
     async def audit(self) -> Result:

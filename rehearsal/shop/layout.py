@@ -4,6 +4,8 @@ PAGE_KEYS = 1000
 SESSION_SECONDS = 7200
 NET_PRICE = 100
 TAX = 20
+SLOW_SECONDS = 0.3
+"""The application and the load generator both log a request that takes longer."""
 
 
 def page_prefix(page: int) -> str:

@@ -1,20 +1,35 @@
 """The web application, for ``gunicorn shop.web:app``."""
 
+import logging
 import os
+import time
 
-from flask import Flask, jsonify
+from flask import Flask, g, jsonify, request
 
 from clusterconsensus import ConsensusError
 from clusterconsensus.sync import Client
 
 from . import config, work
 from .jobs import jobs, ship
-from .layout import SESSION_SECONDS, page_prefix, session_key
+from .layout import SESSION_SECONDS, SLOW_SECONDS, page_prefix, session_key
 
 app = Flask(__name__)
 store, orders = jobs.store, ship.queue
 till = Client(os.environ["TILL_ADDRESSES"].split(","), "till", tls=config.tls("client-app"))
 visits = store.counter("visits")
+
+
+@app.before_request
+def start_timer():
+    g.began = time.monotonic()
+
+
+@app.teardown_request
+def log_slow_request(error):
+    """The load generator's time also includes connecting, and the wait for a free thread."""
+    seconds = time.monotonic() - g.began
+    if seconds > SLOW_SECONDS:
+        logging.getLogger(__name__).info("%s ran for %.2f s", request.path, seconds)
 
 
 @app.errorhandler(ConsensusError)
