@@ -16,8 +16,8 @@ they are equal as plain data, apart from added and removed fields.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from functools import partial
 from typing import Any
@@ -192,10 +192,10 @@ class AttachedCall:
         if self._caller is not None:
             attached = frozenset((logged.record, logged.key) for logged in self._logged_fields)
             self._caller = msgspec.structs.replace(self._caller, attached=attached)
-        with _suppress_refusal():
+        with _SuppressRefusal():
             converted = self._convert()
             return self._restore(converted, self._find_changes(converted))
-        with _suppress_refusal():  # a field may have become required
+        with _SuppressRefusal():  # a field may have become required
             known = [
                 each for each in self._logged_fields if each.key in self._method.signature.fields
             ]
@@ -300,15 +300,17 @@ class AttachedCall:
             force_setattr(converted.records[logged.path], field.name, value)
 
 
-@contextmanager
-def _suppress_refusal() -> Iterator[None]:
-    """Ignore a failed conversion, unless this member has run out of memory."""
-    try:
-        yield
-    except MemoryError:  # a local failure, which is no evidence about the call or the class
-        raise
-    except Exception:  # validators may raise anything
-        return
+class _SuppressRefusal:
+    """A block that ignores a failed conversion. Validators may raise any exception.
+
+    A ``MemoryError`` passes: it is a local failure, and no evidence about the call or the class.
+    """
+
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        return isinstance(error, Exception) and not isinstance(error, MemoryError)
 
 
 def _data_of(
