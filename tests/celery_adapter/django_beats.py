@@ -350,6 +350,46 @@ def test_clock_far_ahead_is_reported_and_the_remedy_works(project, store, caplog
         assert [project.run(seconds, beat) for seconds in (70, 130, 131)] == [[], ["a"], []]
 
 
+@pytest.mark.parametrize("zone", [None, "Asia/Tokyo", "America/Chicago"])
+@pytest.mark.parametrize("is_configured", [False, True])
+def test_remedy_for_a_wrong_clock_works_although_the_row_is_saved_again(
+    project, store, caplog, is_configured, zone
+):
+    def save_and_restart(seconds):
+        project.move_to(seconds)
+        if not is_configured:  # otherwise the start saves the row
+            save("a", description=f"edited at {seconds}")
+        return project.start()
+
+    with without_time_zones(project, zone) if zone else nullcontext():
+        if is_configured:
+            project.app.conf.beat_schedule = {"a": {"task": "a", "schedule": 60}}
+        else:
+            save("a", **every(60))
+        beat = project.start()
+        assert project.run(0, beat) == []
+        for start in (0, 200):  # the second incident replaces the evidence of the first
+            caplog.clear()
+            assert project.run(DAY, beat) == ["a"]
+            assert project.run(start + 60, save_and_restart(start + 50)) == []
+            assert "in the future" in caplog.text
+            store.delete("celery/beat/a")
+            beat = save_and_restart(start + 65)
+            sent = [project.run(start + seconds, beat) for seconds in (70, 130, 131)]
+            assert sent == [[], ["a"], []]
+
+
+def test_row_can_be_postponed_after_the_recovery_from_a_wrong_clock(project, store):
+    save("a", **every(60))
+    assert project.run(DAY, project.start()) == ["a"]
+    beat = project.start()
+    assert project.run(60, beat) == []
+    store.delete("celery/beat/a")
+    assert [project.run(seconds, beat) for seconds in (70, 130)] == [[], ["a"]]
+    save("a", last_run_at=at(1000))
+    assert [project.run(seconds, beat) for seconds in (140, 200, 1059, 1060)] == [[], [], [], ["a"]]
+
+
 @pytest.mark.parametrize("is_aware", [False, True])
 @pytest.mark.parametrize("zone", ZONES)
 def test_project_without_time_zones_sends_and_saves_its_runs(project, zone, is_aware):

@@ -128,7 +128,8 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         """
         self._set_start_of_first_interval(entry)
         now = self._now()
-        must_disable_or_correct = beat_rows.has_ended(entry.model, now) or _is_misdated(entry, now)
+        has_ended = beat_rows.has_ended(entry.model, now)
+        must_disable_or_correct = has_ended or self._is_misdated(entry, now)
         if not must_disable_or_correct:
             is_due, wait_seconds = self._is_due_without_saving(entry)
             if not is_due:
@@ -144,6 +145,9 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         self.wait_for_broker()
         stored = self.last_runs.read_or_create(self.key_of(entry), last_run_of(entry, self._now()))
         now = self._now()
+        if stored.run.time > now + _MAX_SKEW:
+            # The operator will delete the key, which may be the only evidence of the wrong clock.
+            self.last_runs.put_if_different(self.last_runs.future_key_of(entry.name), stored.run)
         if stored.run.time > now:
             return delay_for_future_run(entry, stored, now)
         current = self._reload_entry(entry, stored)
@@ -192,9 +196,31 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
             self._must_reload = True
             return None
         self._set_start_of_first_interval(entry)
-        if lacks_run or _is_misdated(entry, self._now()):
+        if lacks_run or self._is_misdated(entry, self._now()):
             self.adopt(entry, stored.run.time, stored.run.count)
         return entry
+
+    def _is_misdated(self, entry: ModelEntry, now: datetime) -> bool:
+        """Return whether a wrong clock has put the last run in the future.
+
+        A user can also set a future last run, to postpone the task. That time is later than the
+        row's ``date_changed``, whereas a beat with a wrong clock dates both equally far ahead. Any
+        later save resets ``date_changed``; then only the store shows that a beat wrote the run.
+        """
+        if in_utc(entry.last_run_at) <= now + _MAX_SKEW:
+            return False
+        row = entry.model
+        # Without ``USE_TZ``, this scheduler writes the last run in UTC, but other code may have
+        # used local time like ``date_changed``. So the later of both readings of that field counts.
+        changed_at = max(beat_rows.time_of_edit(row), in_utc(row.date_changed))
+        if in_utc(row.last_run_at) <= changed_at + _MAX_SKEW:
+            return True
+        for key in (self.key_of(entry), self.last_runs.future_key_of(entry.name)):
+            stored = self.last_runs.read(key)
+            if stored is not None and stored.run.time > now + _MAX_SKEW:
+                has_run_since = row.total_run_count > stored.run.count
+                return not has_run_since
+        return False
 
     def _is_due_without_saving(self, entry: ModelEntry) -> tuple[bool, float]:
         """Return whether an entry that has not ended is due, and the seconds to its next check.
@@ -308,18 +334,3 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         update.send_signal()
         if not update.row.enabled:
             self.Changes.update_changed()
-
-
-def _is_misdated(entry: ModelEntry, now: datetime) -> bool:
-    """Return whether a wrong clock has put the last run in the future.
-
-    A user can also set a future last run, to postpone the task. That time is later than the row's
-    ``date_changed``, whereas a beat with a wrong clock dates both equally far ahead.
-    """
-    if in_utc(entry.last_run_at) <= now + _MAX_SKEW:
-        return False
-    row = entry.model
-    # Without ``USE_TZ``, this scheduler writes the last run in UTC, but other code may have used
-    # local time like ``date_changed``. So the later of both readings of that field counts.
-    changed_at = max(beat_rows.time_of_edit(row), in_utc(row.date_changed))
-    return in_utc(row.last_run_at) <= changed_at + _MAX_SKEW

@@ -54,6 +54,10 @@ class LastRuns:
         """Return the key for an entry's name."""
         return f"{self._access.key_prefix}beat/{name}"
 
+    def future_key_of(self, name: str) -> str:
+        """Return the key for a copy of an entry's run that a wrong clock dated in the future."""
+        return f"{self._access.key_prefix}beat-future/{name}"
+
     def read(self, key: str) -> StoredRun | None:
         """Return the last run in a key, or None if the key does not exist."""
         store = self._access.store
@@ -77,6 +81,14 @@ class LastRuns:
     def replace(self, stored: StoredRun, run: LastRun) -> bool:
         """Write a key if it is unchanged since it was read, and return whether it was written."""
         return self._put_if(stored.key, run, revision=stored.revision)
+
+    def put_if_different(self, key: str, run: LastRun) -> None:
+        """Write a key, unless it already has the value or another beat writes it meanwhile."""
+        stored = self.read(key)
+        if stored is None:
+            self.create(key, run)
+        elif stored.run != run:
+            self.replace(stored, run)
 
     def undo(self, run: LastRun, replaced: StoredRun) -> None:
         """Restore the value that a run has replaced, unless another beat has written since."""
