@@ -479,6 +479,23 @@ def test_signal_ends_the_worker_only_if_it_kills_a_serving_child(system, is_exit
     return -SIGHUP
 
 
+@pytest.mark.parametrize(
+    ("is_exiting", "number", "expected"),
+    [(True, SIGTERM, 0), (True, SIGINT, 0), (True, SIGSEGV, 1), (False, SIGTERM, 1)],
+)
+@scenario
+def test_stop_signal_that_kills_an_exiting_child_is_no_failure(
+    system, is_exiting, number, expected
+):
+    first, second = yield from system.start()
+    if is_exiting:
+        first.report(is_exiting=True)
+    system.send_signals(SIGTERM)
+    first.exit(-number)
+    second.exit(0)
+    return expected
+
+
 @scenario
 def test_parent_adopts_and_ends_only_the_tree_of_a_killed_keeper(system):
     first, second = yield from system.start()

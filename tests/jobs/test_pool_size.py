@@ -47,7 +47,7 @@ def pool(monkeypatch):
     )
     monkeypatch.setattr(os, "fork", lambda: 1)
     monkeypatch.setattr(pool_parent, "steady_seconds", lambda: pool.now)
-    pool = Pool(3, [])
+    pool = Pool(3, [], Mock())
     pool._program = {"queues": 1, "schedules": 10, "stop_seconds": 30}
     pool.advance()
     yield pool

@@ -414,6 +414,31 @@ def test_process_runs_one_job_at_a_time_and_the_sweep_gets_no_process(site):
     assert len(site.lines("imports")) == 1
 
 
+EXIT_HOOK = """
+import atexit
+
+@atexit.register
+def flush():
+    note("hooks")
+    wait()
+    note("flushed")
+"""
+
+
+@slow
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("option", ["--processes", "--threads"])
+def test_stop_signal_does_not_interrupt_the_exit_hook_of_a_child(site, option, number):
+    worker = start(site, 1, more=EXIT_HOOK, option=option)
+    until_started(site, 1)
+    worker.terminate()
+    [child] = until(lambda: pids(site, "hooks"))
+    os.kill(child, number)
+    site.write("release", "")
+    assert (worker.wait(PATIENCE), pids(site, "flushed")) == (0, [child])
+    assert [line for line in site.lines("log") if " INFO " not in line] == []
+
+
 LATE_SIGNALS = """
 import gc, signal, socket
 from clusterconsensus.jobs.worker import pool_keeper, pool_parent, threads_parent

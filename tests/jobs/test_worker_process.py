@@ -77,6 +77,7 @@ class Worker(contextlib.ExitStack):
             self.loop_handlers[number] = lambda: function(*arguments)
 
         asyncio.get_running_loop().add_signal_handler = add_handler
+        asyncio.get_running_loop().remove_signal_handler = self.loop_handlers.pop
         self.life = process._Worker(self.jobs, self.parent, reloader, later)
         return await started(self.life.serve())
 
@@ -128,6 +129,7 @@ async def test_only_a_second_stop_from_one_source_interrupts_a_job(
     assert (await serving, now()) == (0, about(2 if finishes else 0))
     assert await cluster.process().queue("q").size() == (1 if finishes else 2)
     assert (worker.handlers[SIGINT] is SIG_DFL) == (len(own) == 2)
+    assert (not worker.loop_handlers) == (bool(role) and len(own) < 2)
     assert ("the old job failed" in caplog.text) == bool(role)
     subject = f"process {os.getpid()} of the worker" if role == "queues" else "the worker"
     assert (caplog.messages[-1], RunningJob.observer) == (f"{subject} has stopped", None)

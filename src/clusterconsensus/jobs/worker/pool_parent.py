@@ -481,8 +481,11 @@ class _Pool:
             self._stop(status)
         elif self._status is not None:  # the worker is stopping
             # An unclean exit fails the worker, unless the child was killed for its job, was still
-            # loading, or died of the user's signal.
-            is_excused = child.culprit_title or not child.is_ready or died_of_users_signal
+            # loading, or died of the user's signal. A stop signal to the process group also kills
+            # a child that is exiting, once Python has removed its handlers.
+            was_stopped_at_exit = child.is_exiting and -status in threads_parent.STOPS
+            died_of_a_signal = died_of_users_signal or was_stopped_at_exit
+            is_excused = child.culprit_title or not child.is_ready or died_of_a_signal
             self._stop(1 if status and not is_excused else 0)
         elif not (child.is_ready or self._was_complete or died_of_users_signal):
             # It died while loading, and the program has never run in all children at once.

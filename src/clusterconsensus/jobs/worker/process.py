@@ -212,6 +212,9 @@ class _Worker:
                 self.must_restart and not await asyncio.to_thread(is_loadable)
             ):
                 await asyncio.sleep(reloading.POLL_SECONDS)
+        must_next_signal_kill = self._stop_counts["own"] >= 2
+        if self._parent is not None and not must_next_signal_kill:
+            self._ignore_further_signals()
         return self._status
 
     def _install_signal_handlers(self) -> None:
@@ -228,6 +231,16 @@ class _Worker:
             self._keep_awake()
         else:
             os.register_at_fork(after_in_child=_reset_signals)
+
+    def _ignore_further_signals(self) -> None:
+        """Let the exit hooks finish despite a stop signal. The parent kills at the third one.
+
+        Closing the event loop would otherwise make these signals fatal again. The handler is not
+        ``SIG_IGN``, which the subprocesses of a hook would inherit.
+        """
+        for number in SIGNALS:
+            self._loop.remove_signal_handler(number)
+            signal.signal(number, lambda *details: None)
 
     def _keep_awake(self) -> None:
         """Wake the event loop periodically, so that signal handlers can run on Windows.
