@@ -18,6 +18,8 @@ from freezegun import freeze_time
 
 from clusterconsensus.celery.beat import Scheduler
 from clusterconsensus.celery.stores import access_for
+from clusterconsensus.store.model.operations import SetQuota
+from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from tests.celery_adapter.beat_project import (
     OUTAGES,
     START,
@@ -379,15 +381,38 @@ def test_remedy_for_a_wrong_clock_works_although_the_row_is_saved_again(
             assert sent == [[], ["a"], []]
 
 
-def test_row_can_be_postponed_after_the_recovery_from_a_wrong_clock(project, store):
+@pytest.mark.parametrize("has_run_again", [False, True])
+@pytest.mark.parametrize("fields", [{}, {"total_run_count": 0}])
+def test_row_can_be_postponed_after_the_recovery_from_a_wrong_clock(
+    project, store, fields, has_run_again
+):
     save("a", **every(60))
     assert project.run(DAY, project.start()) == ["a"]
     beat = project.start()
     assert project.run(60, beat) == []
     store.delete("celery/beat/a")
-    assert [project.run(seconds, beat) for seconds in (70, 130)] == [[], ["a"]]
-    save("a", last_run_at=at(1000))
+    assert project.run(70, beat) == []
+    if has_run_again:
+        assert project.run(130, beat) == ["a"]
+    save("a", last_run_at=at(1000), **fields)
     assert [project.run(seconds, beat) for seconds in (140, 200, 1059, 1060)] == [[], [], [], ["a"]]
+
+
+def test_wrong_clock_is_reported_on_a_full_store_and_stops_no_other_row(project, store, caplog):
+    save("a", **every(60))
+    assert project.run(DAY, project.start()) == ["a"]
+    project.move_to(1)
+    save("b", **every(60))
+    copy = "celery/beat-future/a"
+    beat = project.start()
+    assert project.run(61, beat) == ["b"]
+    written = store.entry(copy)
+    assert (project.run(80, beat), store.entry(copy)) == ([], written)  # it is written only once
+    store.delete(copy)
+    bridge_of(store).call(lambda: wrapped(store).change(SetQuota(100)))
+    caplog.clear()
+    assert project.run(121, beat) == ["b"]
+    assert ("beat does not send 'a'" in caplog.text, store.get(copy)) == (True, None)
 
 
 @pytest.mark.parametrize("is_aware", [False, True])

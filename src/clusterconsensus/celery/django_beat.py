@@ -147,7 +147,7 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
         now = self._now()
         if stored.run.time > now + _MAX_SKEW:
             # The operator will delete the key, which may be the only evidence of the wrong clock.
-            self.last_runs.put_if_different(self.last_runs.future_key_of(entry.name), stored.run)
+            self.last_runs.try_to_put(self.last_runs.future_key_of(entry.name), stored.run)
         if stored.run.time > now:
             return delay_for_future_run(entry, stored, now)
         current = self._reload_entry(entry, stored)
@@ -217,9 +217,8 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
             return True
         for key in (self.key_of(entry), self.last_runs.future_key_of(entry.name)):
             stored = self.last_runs.read(key)
-            if stored is not None and stored.run.time > now + _MAX_SKEW:
-                has_run_since = row.total_run_count > stored.run.count
-                return not has_run_since
+            if stored is not None and abs(stored.run.time - in_utc(row.last_run_at)) <= _MAX_SKEW:
+                return True
         return False
 
     def _is_due_without_saving(self, entry: ModelEntry) -> tuple[bool, float]:

@@ -2,10 +2,12 @@
 
 import socket
 import uuid
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 import msgspec
+from kombu.exceptions import OperationalError
 
 from clusterconsensus.celery.outages import call_store
 from clusterconsensus.celery.stores import StoreAccess
@@ -45,7 +47,7 @@ _decode_run = msgspec.json.Decoder(LastRun).decode
 
 
 class LastRuns:
-    """The keys of one namespace. Each request waits for the end of an outage."""
+    """The keys of one namespace. Requests wait for the end of an outage, except ``try_to_put``."""
 
     def __init__(self, access: StoreAccess) -> None:
         self._access = access
@@ -82,13 +84,13 @@ class LastRuns:
         """Write a key if it is unchanged since it was read, and return whether it was written."""
         return self._put_if(stored.key, run, revision=stored.revision)
 
-    def put_if_different(self, key: str, run: LastRun) -> None:
-        """Write a key, unless it already has the value or another beat writes it meanwhile."""
-        stored = self.read(key)
-        if stored is None:
-            self.create(key, run)
-        elif stored.run != run:
-            self.replace(stored, run)
+    def try_to_put(self, key: str, run: LastRun) -> None:
+        """Write a key unless it has that value. If the store is full or down, do not wait."""
+        store = self._access.store
+        value = msgspec.json.encode(run)
+        with suppress(OperationalError):
+            if call_store(store, lambda: store.get(key)) != value:
+                call_store(store, lambda: store.put(key, value, ttl=KEY_TTL))
 
     def undo(self, run: LastRun, replaced: StoredRun) -> None:
         """Restore the value that a run has replaced, unless another beat has written since."""
