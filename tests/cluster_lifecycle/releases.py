@@ -36,6 +36,7 @@ ALL_RELEASES = [
     Release(8, "a0852116"),  # 0.8.0
     Release(9, "7be35e00"),  # 0.9.0
     Release(9, "0417d319"),  # 0.10.0
+    Release(9, "0d2792a5"),  # 0.11.0
 ]
 """The releases, oldest first. The store and ``Machine`` begin at level 3."""
 
