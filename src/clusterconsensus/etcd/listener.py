@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import ssl
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Any, cast
 
 from starlette.types import ASGIApp
@@ -97,10 +95,6 @@ class _ProtocolDetector(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._timer = asyncio.get_running_loop().call_later(DETECTION_SECONDS, self.abort)
-        # A client that waits for events sends nothing, so only the kernel can notice its death.
-        sock = self._transport.get_extra_info("socket")
-        with suppress(OSError):  # macOS refuses it after a reset
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self._connected.add(self)
         if len(self._connected) > self._max_connections:
             self.abort()

@@ -231,9 +231,6 @@ class IncomingConnection(asyncio.BufferedProtocol):
         """
         opener, context = self._endpoint.loop.connect_accepted_socket, self._endpoint.accepting
         with suppress(OSError):  # the first read reports that the client has disconnected
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            # This side rarely sends, so only TCP keepalive can detect a dead host.
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             self.host = str(sock.getpeername()[0])
         try:
             if context is None:
