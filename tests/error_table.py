@@ -39,6 +39,7 @@ SettingsError              settings                   NOT_APPLIED  final  422  U
 BlockingCallError          blocking_call              NOT_APPLIED  final  500  UNKNOWN
 WrongLoopError             wrong_loop                 NOT_APPLIED  final  500  UNKNOWN
 UnsupportedError           unsupported                NOT_APPLIED  final  500  UNKNOWN
+StateFailedError           state_failed               UNKNOWN      final  500  UNKNOWN
 SnapshotError              snapshot                   NOT_APPLIED  retry  503  UNKNOWN
 StorageError               storage                    NOT_APPLIED  final  500  UNAVAILABLE
 DirectoryInUseError        directory_in_use           NOT_APPLIED  retry  500  UNAVAILABLE

@@ -20,6 +20,7 @@ from clusterconsensus.errors import (
     QueryError,
     ReadFailedError,
     SessionExpiredError,
+    StateFailedError,
     StorageError,
     TransportError,
     UnsupportedError,
@@ -82,6 +83,7 @@ def reason(error: ConsensusError) -> ConsensusError:
 TROUBLE = (
     BlockingCallError,
     BrokenInvariantError,
+    StateFailedError,
     StorageError,
     TransportError,
     UnsupportedError,
