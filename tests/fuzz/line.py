@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager, closing, suppress
 from tempfile import TemporaryDirectory
 
 from clusterconsensus import ConsensusError
-from clusterconsensus.runtime import outcomes
+from clusterconsensus.calls import outcomes
 from clusterconsensus.store import Store, line
 from clusterconsensus.store.caller.remote.line_client import result_in
 from clusterconsensus.store.caller.remote.line_connections import LoopLine

@@ -26,10 +26,9 @@ from clusterconsensus import (
     query,
     sync,
 )
-from clusterconsensus.calls import refusals
+from clusterconsensus.calls import outcomes, refusals
 from clusterconsensus.client import Client
 from clusterconsensus.levels import REFUSAL_LEVEL
-from clusterconsensus.runtime import outcomes
 from clusterconsensus.transport.http import HttpTransport
 from tests.harness.ports import Ports
 from tests.participant.helpers import STEADY, Book, cluster, error_of, run

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from clusterconsensus.calls import outcomes
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.errors import ApplyError, Outcome
-from clusterconsensus.runtime import outcomes
 
 codec = MsgpackCodec()
 

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from clusterconsensus.calls.outcomes import STALE
 from clusterconsensus.consensus.messages import Group, Refusal
 from clusterconsensus.consensus.sessions import decode_requests
 from clusterconsensus.consensus.types import NO_MEMBER, Incarnation
@@ -20,7 +21,6 @@ from clusterconsensus.errors import (
     ParticipantClosedError,
     SessionExpiredError,
 )
-from clusterconsensus.runtime.outcomes import STALE
 from clusterconsensus.runtime.requests.flow_control import SendWindow
 from clusterconsensus.runtime.requests.submits import MAX_REQUESTS_PER_GROUP, SubmitQueue
 from clusterconsensus.settings import KIB

@@ -2,7 +2,7 @@
 
 import json
 
-from clusterconsensus.runtime import outcomes
+from clusterconsensus.calls import outcomes
 from clusterconsensus.state import Context
 from clusterconsensus.store import Put, StoreError, StoreState, Transaction
 from clusterconsensus.store.model import atomic_operations as atomic

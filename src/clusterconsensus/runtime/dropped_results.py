@@ -14,8 +14,8 @@ import math
 import re
 from collections.abc import Callable, Iterator
 
+from clusterconsensus.calls import outcomes
 from clusterconsensus.consensus.sessions import SessionTable
-from clusterconsensus.runtime import outcomes
 from clusterconsensus.util.checksum import crc32
 
 SMALL_BYTES = 1024

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from clusterconsensus.calls import outcomes
 from clusterconsensus.errors import ApplyError
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.calls.commits import as_method_call
-from clusterconsensus.runtime import outcomes
 from clusterconsensus.runtime.callbacks import Callbacks
 from clusterconsensus.runtime.status import (
     BecameMaster,

@@ -14,8 +14,8 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
+from clusterconsensus.calls import outcomes
 from clusterconsensus.errors import ApplyError
-from clusterconsensus.runtime import outcomes
 from clusterconsensus.util.printable import printable
 
 MAX_FRAMES = 20

@@ -10,9 +10,9 @@ from typing import Any
 
 import msgspec
 
+from clusterconsensus.calls import outcomes
 from clusterconsensus.consensus.sessions import encode_saved
 from clusterconsensus.consensus.types import Configuration, Entry, EntryKind, Position
-from clusterconsensus.runtime import outcomes
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.state import Context, Readable
 from clusterconsensus.verification.cores.disk import Content, Head, Snapshot
