@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+import msgspec
+
 FILL_STEP = 2_000
 CALL_PAUSE_SECONDS = 0.01
 """The pause between two calls. A call is timed from when it was due."""
@@ -17,6 +19,11 @@ class Order:
 
 
 def add_orders(orders: dict[int, Order]) -> None:
-    """Add the next ``FILL_STEP`` orders."""
+    """Add the next ``FILL_STEP`` orders, decoded from plain data that omits a default."""
     for number in range(len(orders), len(orders) + FILL_STEP):
-        orders[number] = Order(f"customer {number}", number % 9973, [f"item {number % 500}"])
+        fields = {
+            "customer": f"customer {number}",
+            "cents": number % 9973,
+            "items": [f"item {number % 500}"],
+        }
+        orders[number] = msgspec.convert(fields, Order)

@@ -14,6 +14,7 @@ import msgspec
 import pydantic
 import pytest
 
+from clusterconsensus.codec import models
 from clusterconsensus.codec.models import decode_as
 from clusterconsensus.machine.snapshots import encoder
 from clusterconsensus.machine.snapshots.shapes import Shape, is_passive_record
@@ -82,6 +83,71 @@ class Model(pydantic.BaseModel):
     number: pydantic.NonNegativeInt
 
 
+class Tally(pydantic.BaseModel):
+    number: int | None = 5
+    note: str = pydantic.Field("", alias="Note", description="an alias changes nothing")
+
+
+class Basket(pydantic.BaseModel, frozen=True, extra="allow"):
+    tallies: list[Tally] = []
+    inner: "Basket | None" = None
+
+
+class Stripping(Tally, str_strip_whitespace=True):
+    pass
+
+
+class Validating(Tally):
+    @pydantic.field_validator("number")
+    @classmethod
+    def double(cls, number):
+        return 2 * number
+
+
+class Serializing(Tally):
+    @pydantic.field_serializer("number")
+    def double(self, number):
+        return 2 * number
+
+
+class Excluding(Tally):
+    number: int = pydantic.Field(0, exclude=True)
+
+
+class Dumping(Tally):
+    def model_dump(self, **options):
+        return {"number": 1}
+
+
+class Initialising(Tally):
+    def __init__(self, number):
+        super().__init__(number=2 * number)
+
+
+class Secretive(Tally):
+    _seen: int = 0
+
+
+class Computing(Tally):
+    @pydantic.computed_field
+    def twice(self) -> int:
+        return 2 * self.number
+
+
+ACTIVE_MODELS = (Model, Stripping, Validating, Serializing, Excluding, Dumping, Initialising)
+ACTIVE_MODELS += (Secretive, Computing)
+
+
+def with_attribute(model, name):
+    vars(model)[name] = vars(model).pop(name, 1)
+    return model
+
+
+def with_marked(model, name):
+    model.model_fields_set.add(name)
+    return model
+
+
 def without_number(record):
     del record.number
     return record
@@ -126,11 +192,22 @@ EXACT = [
     (dict, [{"a": [1.0]}]),
     (tuple[int, ...], [(), (1, 2)]),
     (set[UUID], [{UUID(int=1), UUID(int=9)}]),
+    (Plain, [msgspec.convert({}, Plain), msgspec.convert({"note": "a"}, Plain), Plain()]),
+    (Tally, [Tally(number=1, Note=" a "), Tally(), Tally(number=None)]),
 ]
+
+IN_MODELS = [
+    (int | bool | bytes | str, [1, True, b"1", "1"]),
+    (float | int, [1, 1.0]),
+    (timedelta, [timedelta(1, 86_399, 999_999), timedelta(-400, 1, 7), timedelta(0)]),
+    (Literal[1, "1", None], [1, "1", None]),
+    (dict[str, Any], [{"a": [1, {"b": b"c"}], "d": None}]),
+]
+"""Further values whose validation by pydantic could differ from their decoding by msgspec."""
 
 ALWAYS_DECODED = [
     *((kind, [kind(0)]) for kind in (Doubling, Computed, Intercepting, Bounded)),
-    (Model, [Model(number=0)]),
+    *((kind, [kind(number=0)]) for kind in ACTIVE_MODELS),
     (deque[int], [deque([1])]),
     (Decimal | int, [Decimal(1)]),
 ]
@@ -145,6 +222,11 @@ STRAYS = [
     *(Plain("1"), Derived(), with_extra(Plain()), Plain(msgspec.UNSET), Cat(1), Tree([None])),
     *(without_number(Plain()), without_number(Slotted()), with_extra(without_number(Plain()))),
     *(Doubling(1), Computed(1), Intercepting(1), Bounded(-1), Model.model_construct(number=-1)),
+    *(kind(number=1) for kind in ACTIVE_MODELS),
+    *(Tally.model_construct(number="1"), Tally.model_construct(number=2**64), Basket(other=1)),
+    *(with_attribute(Tally(), "other"), with_attribute(Tally(), "number")),
+    *(with_marked(Tally(number=1), "other"), without_number(Tally())),
+    *(Stripping.model_construct(note=" a "), Basket(tallies=[Validating(number=1)])),
 ]
 
 
@@ -172,6 +254,7 @@ def compare_paths(value, annotation):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Shape, "match", lambda *_: None)
         patch.setattr(encoder, "is_passive_record", lambda _: False)
+        patch.setattr(encoder, "find_inherited", lambda *_: [])
         verified, many = encoded(value, annotation)
     assert quick == verified, annotation
     return many - few
@@ -236,6 +319,89 @@ def test_object_that_exact_chunks_share_stays_shared(other):
     restored = restarted(holding(list[Plain], records)).value
     assert restored[31] is restored[other]
     assert len(set(map(id, restored))) == 59
+
+
+@pytest.mark.parametrize("kind", [Plain, Derived, Doubling])
+def test_inherited_defaults_are_saved_without_a_walk_or_a_change_of_the_records(kind, monkeypatch):
+    omitted = [msgspec.convert({"number": 0}, kind) for _ in range(40)]
+    given = [msgspec.convert({"number": 0, "note": ""}, kind) for _ in range(40)]
+    before = [dict(vars(each)) for each in omitted]
+    monkeypatch.setattr(encoder, "encode_canonical", None)
+    assert encoded(omitted, list[kind]) == encoded(given, list[kind])
+    assert list(map(vars, omitted)) == before
+
+
+def test_inherited_defaults_leave_the_records_when_the_encoding_fails():
+    record = without_number(Plain(note="\ud800"))
+    assert "cannot be saved" in encoded([record], list[Plain])[0]
+    assert vars(record) == {"note": "\ud800"}
+
+
+def test_nested_models_are_decoded_once_and_strays_have_the_same_outcome(monkeypatch):
+    monkeypatch.setattr(encoder, "STEP_OBJECTS", 100)
+    baskets = [Basket(tallies=[Tally()], inner=Basket()), Basket(tallies=[], inner=None)] * 9
+    assert encoded(baskets, list[Basket])[1] == 1
+    for stray in STRAYS:
+        compare_paths([*baskets, stray], list[Basket])
+        compare_paths([*baskets, Basket.model_construct(tallies=[stray])], list[Basket])
+
+
+def test_passive_models_are_dumped_only_in_the_first_chunk(monkeypatch):
+    dumped = []
+    dump = models.model_fields
+    monkeypatch.setattr(models, "model_fields", lambda model: dumped.append(model) or dump(model))
+    tallies = [Tally(number=number) for number in range(60)]
+    restored = restarted(holding(list[Tally], tallies)).value
+    assert {model.number for model in dumped} == {0}
+    assert restored == tallies
+    assert all(each.model_fields_set == {"number"} for each in restored)
+
+
+def random_model_field(rng, depth):
+    """Return an annotation for a model's field, and a function that makes its values."""
+    if not depth:
+        annotation, values = rng.choice([*SCALARS, *IN_MODELS])
+        return annotation, lambda: rng.choice(STRAYS if rng.random() < 0.003 else values)
+    inner, make = random_model_field(rng, depth - 1)
+    key, keys = rng.choice(SCALARS)
+    return rng.choice(
+        [
+            random_model(rng, depth - 1),
+            (list[inner], lambda: [make() for _ in range(rng.randrange(3))]),
+            (tuple[inner, ...], lambda: (make(), make())),
+            (dict[key, inner], lambda: {each: make() for each in keys[:2]}),
+            (set[key], lambda: set(rng.choices(keys, k=3))),
+            (Optional[inner], lambda: rng.choice([None, make()])),  # noqa: UP045
+        ]
+    )
+
+
+def random_model(rng, depth):
+    """Return a model, and a function that makes unvalidated instances, some with a default."""
+    first, make_first = random_model_field(rng, depth)
+    second, make_second = random_model_field(rng, 0)
+    config = rng.choice([{}, {"frozen": True}, {"extra": "forbid"}, {"use_enum_values": True}])
+    model = pydantic.create_model(
+        "Random", __config__=config, first=(first, ...), second=(second, make_second())
+    )
+
+    def make():
+        optional = {"second": make_second()} if rng.random() < 0.5 else {}
+        return model.model_construct(first=make_first(), **optional)
+
+    return model, make
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(30), pytest.param(range(30, 300), marks=pytest.mark.slow)], ids=["few", "many"]
+)
+def test_random_models_have_the_same_bytes_and_refusals(seeds, monkeypatch):
+    monkeypatch.setattr(encoder, "STEP_OBJECTS", 100)
+    shortened = 0
+    for rng in map(Random, seeds):
+        model, make = random_model(rng, rng.randrange(3))
+        shortened += compare_paths([make() for _ in range(30)], list[model]) > 0
+    assert shortened > len(seeds) / 3
 
 
 def random_type(rng, depth):

@@ -1,0 +1,66 @@
+"""Lets msgspec encode the defaults that dataclasses inherit from their class.
+
+Decoding does not store a constant default in the instance, and encoding skips a field that the
+instance lacks. A snapshot must hold that value, because a later version may change the default.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, is_dataclass
+from functools import lru_cache
+from inspect import getattr_static
+from typing import Any
+
+from clusterconsensus.machine.fields import record_fields
+
+
+@dataclass(frozen=True)
+class Inherited:
+    """A default, and the ``__dict__`` of each record that inherits it."""
+
+    name: str
+    value: Any
+    records: list[dict[str, Any]]
+
+
+def find_inherited(kind: type, attributes: list[dict[str, Any]]) -> list[Inherited]:
+    """Return the defaults that records inherit. ``attributes`` has the ``__dict__`` of each."""
+    return [
+        Inherited(name, value, lacking)
+        for name, value in _class_defaults(kind).items()
+        if (lacking := [each for each in attributes if name not in each])
+    ]
+
+
+@lru_cache(maxsize=1024)
+def _class_defaults(kind: type) -> dict[str, Any]:
+    """Return the class attributes of a dataclass that an instance shows for a missing field."""
+    if not is_dataclass(kind) or kind.__getattribute__ is not object.__getattribute__:
+        return {}
+    found = {
+        field.name: getattr_static(kind, field.name, ...) for field in record_fields(kind) or ()
+    }
+    return {
+        name: value
+        for name, value in found.items()
+        if value is not ... and not hasattr(type(value), "__get__")
+    }
+
+
+@contextmanager
+def stored_in_records(defaults: list[Inherited]) -> Iterator[None]:
+    """Store the defaults in their records for the duration of the block.
+
+    They are removed again, or ``vars`` would show whether this member has taken a snapshot.
+    """
+    try:
+        for default in defaults:
+            for record in default.records:
+                record[default.name] = default.value
+        yield
+    finally:
+        for default in defaults:
+            for record in default.records:
+                record.pop(default.name, None)  # a shared record occurs twice
