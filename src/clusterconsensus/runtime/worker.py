@@ -9,6 +9,7 @@ from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from typing import Protocol, TypeVar
 
+from clusterconsensus.util.chunks import close_chunks
 from clusterconsensus.util.green_threads import check_threads
 
 ResultT = TypeVar("ResultT")
@@ -124,6 +125,27 @@ class ThreadWorker:
             self._jobs.put(None)
         await asyncio.shield(ended)
         thread.join()
+
+
+def consume_chunks(
+    worker: Worker,
+    content: object,
+    function: Callable[[], ResultT],
+    done: Callable[[ResultT | None, Exception | None], None],
+) -> None:
+    """Like ``Worker.call``, for a function that reads a copy of the state. Close that copy."""
+
+    def consume() -> ResultT:
+        try:
+            return function()
+        finally:
+            close_chunks(content)
+
+    def finish(result: ResultT | None, error: Exception | None) -> None:
+        close_chunks(content)  # in case the worker could not start
+        done(result, error)
+
+    worker.call(consume, finish)
 
 
 async def call(worker: Worker, function: Callable[[], ResultT]) -> ResultT:

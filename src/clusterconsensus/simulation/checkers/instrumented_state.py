@@ -9,15 +9,15 @@ compared with a reference state that applied the same changes (I-14).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from contextvars import ContextVar
-from itertools import chain, count
-from typing import Any, Protocol
+from itertools import count
+from typing import Any, BinaryIO, Protocol
 
 from clusterconsensus.codec import result_encoder
 from clusterconsensus.state import (
     Codec,
     Context,
-    Readable,
     State,
     chosen_version,
     hooks_of,
@@ -26,6 +26,7 @@ from clusterconsensus.state import (
     whole,
 )
 from clusterconsensus.util.checksum import crc32
+from clusterconsensus.util.chunks import Chunks
 
 HEAD_BYTES = 6
 """The size of a change's prefix: the operation number, and the change's index in the operation."""
@@ -46,6 +47,13 @@ def digest(content: bytes) -> tuple[int, int]:
 def operation_of(data: bytes) -> int:
     """Return the number of the operation that an encoded change belongs to."""
     return int.from_bytes(data[:4], "big")
+
+
+def _prefixed(head: bytes, chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield ``head`` and then the chunks. Close them too if the snapshot is abandoned."""
+    with closing(Chunks(chunks, start=False)) as rest:
+        yield head
+        yield from rest
 
 
 class ApplyObserver(Protocol):
@@ -157,13 +165,13 @@ class InstrumentedState:
         """Return the state's snapshot, prefixed with the number of changes that it contains."""
         head = self.applied.to_bytes(APPLIED_BYTES, "big")
         snapshot = self.state.snapshot()
-        return head + snapshot if isinstance(snapshot, bytes) else chain((head,), snapshot)
+        return head + snapshot if isinstance(snapshot, bytes) else _prefixed(head, snapshot)
 
     def state_digest(self) -> bytes | Iterable[bytes]:
         """Let members compare their states. Equal ones must have equal snapshots here (I-14)."""
         return self.snapshot()
 
-    def install(self, snapshot: Readable) -> None:
+    def install(self, snapshot: BinaryIO) -> None:
         applied = int.from_bytes(snapshot.read(APPLIED_BYTES), "big")
         self.state.install(snapshot)
         self.applied = applied

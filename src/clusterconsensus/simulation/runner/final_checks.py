@@ -6,7 +6,6 @@ the log, the log with the disks, and the members' states with each other.
 
 from __future__ import annotations
 
-import io
 from typing import Any
 
 from clusterconsensus.simulation.checkers.history import NEVER, History, Operation, describe
@@ -19,6 +18,7 @@ from clusterconsensus.simulation.clients import Clients
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.machine import WALL_START
 from clusterconsensus.state import whole
+from clusterconsensus.util.streams import install_snapshot
 
 MAX_CHECK_STEPS = 200_000
 """The linearizability search limit for each key. A history that exceeds it is checked in log order
@@ -128,7 +128,7 @@ class FinalChecks:
                 cluster.ghost.on_memory(machine.id, memory_of(machine.participant))
         for applied, (machine_id, snapshot) in by_applied.items():
             fresh = cluster.make_state()
-            fresh.install(io.BytesIO(snapshot))
+            install_snapshot(fresh.install, snapshot)
             if whole(fresh.snapshot()) != snapshot:
                 raise BrokenError(
                     "I-14",

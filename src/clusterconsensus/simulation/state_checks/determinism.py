@@ -7,7 +7,6 @@ in everything else, which separates hash order from the other causes.
 
 from __future__ import annotations
 
-import io
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Literal
@@ -19,6 +18,7 @@ from clusterconsensus.simulation.state_checks.apply import FoundError, first_dif
 from clusterconsensus.simulation.state_checks.findings import Finding
 from clusterconsensus.simulation.state_checks.messages import ChildReply, Task, digest_all
 from clusterconsensus.simulation.state_checks.result_checks import Trial
+from clusterconsensus.util.streams import install_snapshot
 
 TIMEOUT_SECONDS = 60.0
 """The timeout of the subprocesses, which run concurrently."""
@@ -166,8 +166,8 @@ def _describe_divergence(trial: Trial, one: bytes, other: bytes) -> str:
         return ""
     states = trial.fresh(), trial.fresh()
     try:
-        states[0].install(io.BytesIO(one))
-        states[1].install(io.BytesIO(other))
+        install_snapshot(states[0].install, one)
+        install_snapshot(states[1].install, other)
     except Exception:
         return ""  # check_install reports it
     left, right = (trial.run(state, trial.foreign) for state in states)

@@ -10,7 +10,6 @@ in another thread with a reader that only has ``read``.
 
 from __future__ import annotations
 
-import io
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +23,8 @@ from clusterconsensus.simulation.state_checks.apply import (
 )
 from clusterconsensus.simulation.state_checks.findings import Finding, shown
 from clusterconsensus.simulation.state_checks.result_checks import Trial
-from clusterconsensus.state import Readable, State
+from clusterconsensus.state import State
+from clusterconsensus.util.streams import install_snapshot
 
 ResultT = TypeVar("ResultT")
 
@@ -50,16 +50,6 @@ def elsewhere(function: Callable[[], ResultT]) -> ResultT:
     """Call a function in another thread, and return its result or raise its exception."""
     with ThreadPoolExecutor(1, THREAD) as thread:
         return thread.submit(function).result()
-
-
-class _Reader:
-    """A snapshot as ``install`` receives it: a stream that only has ``read``."""
-
-    def __init__(self, snapshot: bytes) -> None:
-        self._content = io.BytesIO(snapshot)
-
-    def read(self, size: int = -1, /) -> bytes:
-        return self._content.read(size)
 
 
 def take(trial: Trial, state: State, moment: str) -> bytes:
@@ -153,16 +143,15 @@ def put(trial: Trial, state: State, snapshot: bytes, moment: str) -> None:
         FoundError: ``install`` raised.
     """
     try:
-        reader: Readable = _Reader(snapshot)
-        elsewhere(lambda: state.install(reader))
+        elsewhere(lambda: install_snapshot(state.install, snapshot))
     except Exception as error:
         raise FoundError(
             Finding(
                 "install",
                 f"install raised {type(error).__name__}: {error}",
                 "install must accept every snapshot, including that of an empty state. It runs "
-                "in another thread and receives a reader: snapshot.read() returns everything, "
-                "snapshot.read(1000) up to 1000 bytes.",
+                "in another thread and receives a binary file that cannot seek: snapshot.read() "
+                "returns everything, snapshot.read(1000) up to 1000 bytes.",
                 trial.where("install"),
                 moment,
             )
