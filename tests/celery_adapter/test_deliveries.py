@@ -110,7 +110,9 @@ async def test_pause_of_a_requeued_task_grows_to_ten_seconds(cluster):
     pauses = []
     for _ in range(14):
         began = store.now()
-        await channel.claim(store, deliveries.QueueFeed("a"), timeout=None, is_wanted=lambda: True)
+        feed = deliveries.QueueFeed("a")
+        claim = channel.begin_claim(store, feed, waits=True)
+        await channel.receive(store, feed, claim, room=lambda: 1)
         pauses.append(store.now() - began)
         await channel.requeue(*channel.held.values())
     assert pauses[1] < 0.1

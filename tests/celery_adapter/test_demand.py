@@ -63,10 +63,10 @@ async def test_one_read_resumes_all_queues(cluster, is_slow, has_backlog):
 @at_levels(9)
 async def test_idle_channel_does_not_poll(cluster):
     channel = new_prefetch()
-    channel._refill = Mock(wraps=channel._refill)
+    channel._advance = Mock(wraps=channel._advance)
     await channel.add_feed(cluster.process(), QueueFeed("a"))
     await asyncio.sleep(10 * REFILL_SECONDS)
-    assert channel._refill.call_count == 1
+    assert channel._advance.call_count == 1
 
 
 @at_levels(9)
@@ -90,8 +90,9 @@ async def test_claim_that_overtakes_an_acknowledgement_takes_no_room(cluster):
     await cluster.apply(RevokeLease(*cluster.state.leases))
     store.is_partitioned = True
     removal = channel.acknowledge(*channel.held.values())
-    claim = channel.claim(cluster.process(), QueueFeed("a"), timeout=0, is_wanted=lambda: True)
-    assert await claim is None
+    other, feed = cluster.process(), QueueFeed("a")
+    claim = channel.begin_claim(other, feed)
+    assert await channel.receive(other, feed, claim, room=lambda: 1) == 0
     assert channel.held == {}
     store.is_partitioned = False
     await removal

@@ -9,7 +9,7 @@ from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.store.recipes.held_entries import (
     VALUES_PER_PAGE,
-    claim_entry,
+    Claim,
     new_entry_key,
     read_values,
 )
@@ -17,7 +17,7 @@ from tests.store.virtual import at_levels
 
 
 async def claim(store):
-    entry, _ = await claim_entry(store, "q", ttl=40, timeout=None)
+    [(entry, _)] = await Claim(store, "q", ttl=40, waits=True).entries()
     return entry
 
 

@@ -46,6 +46,13 @@ class Feed:
         except IndexError:
             return None
 
+    def pop_newest(self) -> Payload | None:
+        """Remove and return the newest message, if there is one. Any thread may call this."""
+        try:
+            return self.unseen.pop()
+        except IndexError:
+            return None
+
 
 class Reader:
     """The thread that reads a connection, in ``drain_events`` or in a worker's hub.
@@ -88,6 +95,14 @@ class Reader:
     def wants_message(self) -> bool:
         """Whether the reader waits, or will probably return in a moment."""
         return self.is_waiting or (self.is_present and not self.is_slow)
+
+    @property
+    def waiting_tasks(self) -> int:
+        """The number of tasks that wait for the pool. It is 0 unless the reader is a hub."""
+        if self.hub is None:
+            return 0
+        state = worker_state()
+        return max(0, len(state.reserved_requests) - len(state.active_requests))
 
     def note_ignored_message(self) -> None:
         """Note that the reader has not reacted to a message for ``ABSENCE_SECONDS``.

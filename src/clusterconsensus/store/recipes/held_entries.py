@@ -3,6 +3,13 @@
 ``Queue.take`` would run the entries of a killed process one by one, to find the cause. A framework
 with its own workers has only prefetched most of them, so these entries are never isolated, and
 their deliveries are not limited.
+
+A holder gets a queue's entries in order if it has one ``Claim`` at a time, and returns only the
+newest entries. Three rules ensure that:
+
+- A claim yields its entries only when all its changes have a result, and sorts them.
+- If one change fails, it may have taken an earlier entry, so the claim returns all that it took.
+- A claim begins only when the entries that its store object is returning are back in the queue.
 """
 
 import asyncio
@@ -13,12 +20,25 @@ from collections.abc import AsyncIterator, Sequence
 
 from msgspec.structs import replace
 
-from clusterconsensus.errors import ConsensusError
+from clusterconsensus.errors import ConsensusError, NotAppliedError, ParticipantClosedError
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.caller.base import KeyStore
-from clusterconsensus.store.caller.waiting import Deadline, read_at_least
-from clusterconsensus.store.model.atomic_operations import Reject, Settle, TakeResult, Verdict
+from clusterconsensus.store.caller.keeper import CLOSED
+from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS, is_transient, read_at_least
+from clusterconsensus.store.model.atomic_operations import (
+    Applied,
+    Reject,
+    Settle,
+    TakeResult,
+    Verdict,
+)
 from clusterconsensus.store.model.atomic_validation import MAX_COUNT
+from clusterconsensus.store.model.errors import (
+    KeyNotFoundError,
+    LeaseLostError,
+    LeaseNotFoundError,
+    UnsupportedOperationError,
+)
 from clusterconsensus.store.model.layout import QueueKeys, end_of_directory, entry_name, written_in
 from clusterconsensus.store.model.operations import (
     Compare,
@@ -30,6 +50,10 @@ from clusterconsensus.store.model.operations import (
     Transaction,
 )
 from clusterconsensus.store.recipes.consumer import Consumer, Terms
+from clusterconsensus.store.recipes.lease_guard import LeaseGuard
+
+RETURN_SECONDS = 10.0
+"""How long a claim waits for entries that are being returned, before it reports an outage."""
 
 VALUES_PER_PAGE = 32
 """The entries that one request reads. Each can have 1.5 MiB."""
@@ -38,33 +62,31 @@ _ENTRY_ID = re.compile(rb"(?P<priority>[0-9]{3})/[0-9a-f]{16}-(?P<suffix>.+)")
 """The form of ``layout.entry_name``. The revision in the middle orders a priority's entries."""
 
 
+class _Returns(dict[asyncio.Task[None], bytes]):
+    """The tasks in which a store object returns entries, each with the name of its queue."""
+
+
 class HeldEntry:
     """A claimed entry, whose lease the store object renews until the entry is settled.
 
-    Each method that settles it can be repeated after an error.
+    Each coroutine that settles it can be repeated after an error.
     """
 
     def __init__(
-        self,
-        store: KeyStore,
-        queue: bytes,
-        consumer: Consumer,
-        lease: Acquisition,
-        claim: TakeResult,
+        self, store: KeyStore, queue: bytes, lease: Acquisition, claim: TakeResult
     ) -> None:
         self.id = claim.name
         self.deliveries = claim.tries
         """How often the entry was claimed, including this time."""
-        self.has_successor = claim.more
-        """Whether the queue had another available entry."""
         self.id_key = b""
         """The ``id_key`` of ``Queue.put``. If the holder sets it, it is removed with the entry."""
         self._store = store
         self._queue = queue
         self._keys = QueueKeys(queue)
-        self._consumer = consumer
         self._lease = lease
         self._claimed_in = claim.revision
+        self._is_removed_by_claim: asyncio.Future[bool] | None = None
+        """The outcome of a ``Claim`` that also removes this entry, if there is one."""
 
     async def has_id_key(self) -> bool | None:
         """Return whether ``id_key`` exists, or None if an earlier holder has removed the entry."""
@@ -80,28 +102,14 @@ class HeldEntry:
         """Continue with a newer claim of the same entry."""
         self._lease = newer._lease
 
-    def claim_next_on_removal(self) -> None:
-        """Have ``remove`` claim another entry in the same change. There must be no ``id_key``.
-
-        That entry goes to a call of ``claim_entry`` that directly follows ``until_released``.
-        """
-        self._consumer.acknowledge(self._lease, self._settlement(Verdict.DONE), claim_ahead=True)
-
-    async def until_released(self) -> None:
-        """Wait for the change that ``claim_next_on_removal`` has prepared."""
-        ending = self._lease.end_soon()
-        try:
-            await asyncio.wait([ending])
-        except asyncio.CancelledError:
-            await asyncio.wait([ending])
-            await self._consumer.stop()  # returns the entry that was claimed ahead
-            raise
-
     # -- settling
 
     async def remove(self) -> None:
         """Remove the entry and its ``id_key``, even if the claim was lost."""
         self._lease.undo = self._settlement(Verdict.DONE)
+        if self._is_removed_by_claim is not None and await self._is_removed_by_claim:
+            self._lease.stop()
+            return
         if not self.id_key and await self._lease.end_soon() is True:
             return
         keys = self._keys_of(self.id)
@@ -110,13 +118,15 @@ class HeldEntry:
         await self._store.transaction([], [Delete(key) for key in keys])
         self._lease.end_soon()
 
-    async def release(self) -> None:
-        """Return the entry to its position in the queue."""
-        await self._end_lease(self._settlement(Verdict.FAILED))
+    def release(self) -> asyncio.Task[None]:
+        """Begin to return the entry to its position in the queue."""
+        self._lease.undo = self._settlement(Verdict.FAILED)
+        return _begin_return(self._store, self._queue, self._lease)
 
-    async def release_unseen(self) -> None:
-        """Return the entry to its position, and do not count this delivery."""
-        await self._end_lease(self._settlement(Verdict.UNSEEN))
+    def release_unseen(self) -> asyncio.Task[None]:
+        """Begin to return the entry to its position, and do not count this delivery."""
+        self._lease.undo = self._settlement(Verdict.UNSEEN)
+        return _begin_return(self._store, self._queue, self._lease)
 
     async def requeue(self, pause_seconds: float, *, new_id_key: bytes = b"") -> None:
         """Move the entry after the others of its priority, and return it after a pause.
@@ -179,22 +189,149 @@ class HeldEntry:
         return [self._keys.entries + id, self._keys.claims + id, self._keys.tries + id]
 
 
-async def claim_entry(
-    store: KeyStore, queue: str, *, ttl: int, timeout: float | None
-) -> tuple[HeldEntry, bytes]:
-    """Claim a queue's next entry, and return it with its value, or raise ``TimeoutError``.
+class Claim:
+    """A request for the next entries of a queue. It begins when it is created.
 
-    A cancelled call ends only after it has returned an entry whose claim was in flight.
+    Each entry needs one change and one lease. The store object sends these changes as a batch.
+
+    Arguments:
+        ttl: The seconds after which a dead holder's entries return to the queue.
+        count: The largest number of entries to claim.
+        waits: Wait for an entry if the queue has none. ``count`` must then be 1.
+        removing: Entries of this queue whose ``remove`` is about to be called. As far as possible,
+            this request removes them, which saves a change for each.
     """
-    name = queue.encode()
-    consumer = Consumer.resume(store, Terms(name, queue, ttl, MAX_COUNT))
-    try:
-        lease, claim = await consumer.take(Deadline(timeout))
-    except asyncio.CancelledError:
-        if consumer.latest_lease is not None:
-            await asyncio.wait([consumer.latest_lease.end_soon()])
-        raise
-    return HeldEntry(store, name, consumer, lease, claim), claim.value
+
+    def __init__(
+        self,
+        store: KeyStore,
+        queue: str,
+        *,
+        ttl: int,
+        count: int = 1,
+        waits: bool = False,
+        removing: Sequence[HeldEntry] = (),
+    ) -> None:
+        self.has_left_entries = False
+        """Whether the queue had further available entries. ``entries`` sets it."""
+        self._store = store
+        self._queue = queue.encode()
+        self._consumer = Consumer.resume(store, Terms(self._queue, queue, ttl, MAX_COUNT))
+        self._waits = waits
+        returns = store.internals.singleton(_Returns)
+        self._earlier_returns = [task for task, name in returns.items() if name == self._queue]
+        # A removal must not wait for returns, and one change cannot also delete an ``id_key``.
+        removable = (each for each in removing if not (each.id_key or self._earlier_returns))
+        leases = [Acquisition(store, ttl) for _ in range(count)]
+        self._changes = {each: self._begin(each, next(removable, None)) for each in leases}
+
+    async def entries(self) -> list[tuple[HeldEntry, bytes]]:
+        """Return the claimed entries with their values, in the order of the queue.
+
+        After an error or a **cancellation**, all claimed entries return to the queue.
+        """
+        try:
+            results = await asyncio.gather(*self._changes.values())
+        except (LeaseLostError, LeaseNotFoundError, KeyNotFoundError):
+            is_closed = any(lease.loss == CLOSED for lease in self._changes)
+            self.abandon()
+            if is_closed:
+                raise ParticipantClosedError(CLOSED) from None
+            self.has_left_entries = True  # a lease has expired, so the caller must claim again
+            return []
+        except (Exception, asyncio.CancelledError):
+            self.abandon()
+            raise
+        self.has_left_entries = all(result.more for result in results)
+        claimed = []
+        for lease, result in zip(self._changes, results, strict=True):
+            if result.name:
+                claimed.append((HeldEntry(self._store, self._queue, lease, result), result.value))
+            else:
+                lease.stop()  # it was never granted
+        return sorted(claimed, key=lambda pair: pair[0].id)
+
+    def abandon(self) -> list[asyncio.Task[None]]:
+        """Stop claiming, and begin to return all entries, also those of changes in flight.
+
+        The caller must not have used any of the entries. Return the tasks that return them.
+        """
+        changes, self._changes = self._changes, {}
+        for change in changes.values():
+            change.cancel()
+        return [_begin_return(self._store, self._queue, lease) for lease in changes]
+
+    def _begin(self, lease: Acquisition, done: HeldEntry | None) -> asyncio.Task[TakeResult]:
+        """Start the task that claims one entry, in a change that also removes ``done``."""
+        if done is None:
+            return self._store.spawn(self._claim_entry(lease))
+        is_removed = done._is_removed_by_claim = asyncio.get_running_loop().create_future()
+        task = self._store.spawn(
+            self._claim_entry(lease, done._settlement(Verdict.DONE), is_removed)
+        )
+        task.add_done_callback(lambda _: _resolve(is_removed, False))
+        return task
+
+    async def _claim_entry(
+        self,
+        lease: Acquisition,
+        done: Settle | None = None,
+        is_removed: asyncio.Future[bool] | None = None,
+    ) -> TakeResult:
+        await self._until_returned()
+        await lease.begin()
+        consumer = self._consumer
+        with LeaseGuard(lease, "the claim"):
+            try:
+                result = await consumer.claim_once(lease, wait=self._waits, done=done)
+            except UnsupportedOperationError:  # the members are too old to settle in a claim
+                result = await consumer.claim_once(lease, wait=self._waits)
+            if is_removed is not None:
+                _resolve(is_removed, result.acknowledged)
+            while self._waits and not result.name:
+                await consumer.until_claimable(lease, result)
+                result = await consumer.claim_once(lease, wait=True)
+        return result
+
+    async def _until_returned(self) -> None:
+        if self._earlier_returns:
+            _, pending = await asyncio.wait(self._earlier_returns, timeout=RETURN_SECONDS)
+            if pending:
+                raise NotAppliedError("timed out while earlier messages were returned to the queue")
+
+
+def _resolve(future: asyncio.Future[bool], value: bool) -> None:
+    if not future.done():
+        future.set_result(value)
+
+
+def _begin_return(store: KeyStore, queue: bytes, lease: Acquisition) -> asyncio.Task[None]:
+    """End a lease in a task that later claims wait for."""
+    returns = store.internals.singleton(_Returns)
+    task = store.spawn(_confirm_return(store, lease, lease.end_soon()))
+    returns[task] = queue
+    task.add_done_callback(returns.pop)
+    return task
+
+
+async def _confirm_return(
+    store: KeyStore, lease: Acquisition, ending: asyncio.Task[bool | ConsensusError]
+) -> None:
+    """Wait for the end of a lease, however long an outage lasts.
+
+    ``ending`` stops trying after a TTL. But a lease can outlast an outage of that length, and its
+    entry would then be overtaken.
+    """
+    outcome: object = await ending
+    while isinstance(outcome, ConsensusError) and is_transient(outcome):
+        if store.internals.keeper.is_closing:
+            return
+        await asyncio.sleep(OUTAGE_RETRY_SECONDS)
+        assert isinstance(lease.undo, Settle)
+        try:
+            outcome = await store.internals.atomic(lease.undo, Applied)
+        except ConsensusError as error:
+            outcome = error
 
 
 def new_entry_key(queue: str, priority: int) -> bytes:

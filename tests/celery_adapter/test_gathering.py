@@ -1,0 +1,101 @@
+"""A busy worker gathers late acknowledgements, and no others."""
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+from celery import signals
+from celery.worker import state
+
+from clusterconsensus.celery import messages, prefetch
+from clusterconsensus.celery.deliveries import QueueFeed
+from clusterconsensus.store.model.atomic_operations import Take
+from tests.celery_adapter.broker_parts import new_prefetch
+from tests.harness.waiting import until
+from tests.store.virtual import at_levels
+
+TASK = messages.encode({"body": "", "headers": {"task": "a"}, "properties": {"delivery_info": {}}})
+
+
+@pytest.fixture
+def worker(app, store, read, monkeypatch):
+    """Provide a function that gives four tasks to a worker, which gathers without a time limit."""
+
+    def start(*, acks_late, waiting, hub):
+        for name in "abcd":
+            app.send_task(name)
+        reader = read(prefetch=4)
+        received = [reader.next() for _ in range(4)]
+        reader.consumer.cancel()
+        if hub:
+            reader.connection.register_with_event_loop(Mock())
+        for message in received:
+            request = Mock(message=message, **{"task.acks_late": acks_late})
+            signals.task_received.send(sender=Mock(hub=None), request=request)
+        monkeypatch.setattr(state, "reserved_requests", range(waiting + 2))
+        monkeypatch.setattr(state, "active_requests", range(2))
+        return reader.connection.default_channel, received
+
+    monkeypatch.setattr(prefetch, "GATHER_SECONDS", 1000)
+    return start
+
+
+@pytest.mark.parametrize(
+    ("acks_late", "waiting", "hub"), [(False, 9, True), (True, 0, True), (True, 9, False)]
+)
+def test_early_or_idle_acknowledgement_is_not_delayed(worker, store, acks_late, waiting, hub):
+    _, received = worker(acks_late=acks_late, waiting=waiting, hub=hub)
+    received[0].ack()
+    until(lambda: store.queue("celery:celery").size() == 3)
+
+
+@pytest.mark.parametrize("end", ["as many as wait", "close", "recover"])
+def test_late_acknowledgements_wait_and_are_not_lost(worker, store, end):
+    channel, received = worker(acks_late=True, waiting=3, hub=True)
+    received[0].ack()
+    received[1].ack()
+    assert store.queue("celery:celery").size() == 4
+    assert len(channel._prefetch.gathered) == 2
+    {"close": channel.close, "recover": channel.basic_recover}.get(end, received[2].ack)()
+    until(lambda: store.queue("celery:celery").size() == (1 if end == "as many as wait" else 2))
+
+
+@at_levels(9)
+async def test_gathered_acknowledgements_leave_after_ten_milliseconds_in_the_next_claims(cluster):
+    store, channel = cluster.process(), new_prefetch(hub=Mock())
+    await store.queue("celery:a").put_many([TASK] * 20)
+    await channel.set_limit(store, 8)
+    await channel.add_feed(store, QueueFeed("a"))
+    await asyncio.sleep(1)
+    cluster.reset_counts()
+    for tag in list(channel.deliveries.held)[:3]:
+        channel.gathered.append(tag)
+        await channel.acknowledge_soon(store)
+        await asyncio.sleep(0.003)
+    assert len(channel.gathered) == 3
+    await asyncio.sleep(0.0011)
+    assert not channel.gathered
+    await asyncio.sleep(1)
+    assert [isinstance(each, Take) and bool(each.done) for each in cluster.changes] == [True] * 3
+    assert len(channel.deliveries.held) == len(cluster.state.leases) == 8
+
+
+@at_levels(9)
+@pytest.mark.parametrize("is_partitioned", [False, True])
+async def test_acknowledgement_does_not_wait_for_a_round_in_flight(cluster, is_partitioned):
+    store, channel = cluster.process(), new_prefetch(hub=Mock())
+    await store.queue("celery:a").put_many([TASK] * 4)
+    await channel.set_limit(store, 2)
+    await channel.add_feed(store, QueueFeed("a"))
+    await asyncio.sleep(1)
+    store.response_seconds = 5
+    store.is_partitioned = is_partitioned
+    first, second = channel.deliveries.held
+    await channel.acknowledge(store, first)
+    await asyncio.sleep(0.1)
+    store.is_partitioned = False
+    await channel.acknowledge(store, second)
+    await asyncio.sleep(0.1)
+    assert await store.queue("celery:a").size() == (3 if is_partitioned else 2)
+    await asyncio.sleep(30)
+    assert await store.queue("celery:a").size() == 2

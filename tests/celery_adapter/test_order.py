@@ -1,0 +1,197 @@
+"""The only consumer of a queue gets its messages in the order in which they were stored."""
+
+import asyncio
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from clusterconsensus import NoMasterError, NotAppliedError, OutcomeUnknownError
+from clusterconsensus.celery import deliveries, messages, prefetch
+from clusterconsensus.celery.deliveries import Deliveries, QueueFeed
+from clusterconsensus.celery.reader import Reader
+from clusterconsensus.store.model.atomic_operations import RenewLeases, Settle, Take
+from tests.celery_adapter.broker_parts import ACCESS, new_prefetch
+from tests.store.virtual import at_levels, only_at_levels
+
+
+def numbered(count):
+    form = {"body": "", "properties": {"delivery_info": {}}}
+    return [messages.encode(form | {"headers": {"number": each}}) for each in range(count)]
+
+
+@pytest.fixture(autouse=True)
+def virtual_readers(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
+    monkeypatch.setattr("clusterconsensus.celery.reader.time", clock)
+
+
+class SoloWorker:
+    """A consumer that runs each task in its reader, as the ``solo`` pool does."""
+
+    def __init__(self, store, queues="a"):
+        self.store = store
+        self.feeds = [QueueFeed(name) for name in queues]
+        self.received = []
+        self._woken = asyncio.Event()
+        self._reader = Reader(self._deliver_one)
+        self._reader.wake = self._woken.set
+        self.prefetch = prefetch.Prefetch(Deliveries(ACCESS, self._reader.fail), self._reader)
+
+    def _deliver_one(self):
+        if self.prefetch.awaits_demand and not any(feed.unseen for feed in self.feeds):
+            self.prefetch.awaits_demand = False
+            self.store.spawn(self.prefetch.resume(self.store))
+        for feed in self.feeds:
+            if feed.unseen:
+                self.feeds.append(self.feeds.pop(self.feeds.index(feed)))
+                self.received.append(feed.pop())
+                self._reader.leave()
+                return True
+        return False
+
+    async def run(self, count, limit, task_seconds):
+        await self.prefetch.set_limit(self.store, limit)
+        for feed in self.feeds:
+            await self.prefetch.add_feed(self.store, feed)
+        while len(self.received) < count:
+            self._woken.clear()
+            if self._reader._look():
+                await asyncio.sleep(task_seconds())
+                self.store.spawn(self.prefetch.acknowledge(self.store, self.tags[-1]))
+            else:
+                await self._woken.wait()
+        await self.prefetch.close(self.store)
+
+    @property
+    def tags(self):
+        return [each["properties"]["delivery_tag"] for each in self.received]
+
+    def numbers(self, queue="a"):
+        pairs = zip(self.tags, self.received, strict=True)
+        return [each["headers"]["number"] for tag, each in pairs if tag.startswith(queue)]
+
+
+def disturb(store, rng, failure_rate):
+    """Delay a store's changes at random, and let some claims and returns fail in each way."""
+    change = store.change
+
+    async def disturbed(operation, *, timeout=None):
+        fails = not isinstance(operation, RenewLeases) and rng.random() < failure_rate
+        fate = rng.choice(["refused", "lost", "unanswered", "late"]) if fails else "answered"
+        await asyncio.sleep(rng.uniform(0, 0.03))
+        if fate == "refused":
+            raise NoMasterError("no master")
+        result = await change(operation) if fate in ("answered", "unanswered") else None
+        await asyncio.sleep(rng.uniform(0, 0.03))
+        if fate == "answered":
+            return result
+        error = OutcomeUnknownError("timed out")
+        error.asked = operation if fate == "late" else None
+        raise error
+
+    async def retry(error, *, timeout=None):
+        if error.asked is None:
+            raise NotAppliedError("the outcome is settled")
+        return await change(error.asked)
+
+    store.change, store.retry = disturbed, retry
+
+
+@at_levels(9)
+@pytest.mark.parametrize("failure_rate", [0, 0.05])
+@pytest.mark.parametrize("limit", [1, 4, 16, 0])
+async def test_order_survives_long_tasks_slow_responses_and_failures(cluster, limit, failure_rate):
+    rng, store = random.Random(limit), cluster.process()
+    for queue in "ab":
+        await store.queue(f"celery:{queue}").put_many(numbered(25))
+    disturb(store, rng, failure_rate)
+    worker = SoloWorker(store, "ab")
+    await worker.run(50, limit, lambda: rng.choice([0, 0, 0, rng.uniform(0.15, 0.5)]))
+    assert worker.numbers("a") == worker.numbers("b") == list(range(25))
+    assert not any(each["properties"]["delivery_info"]["redelivered"] for each in worker.received)
+
+
+@at_levels(9)
+async def test_claim_waits_for_a_return_that_an_outage_delays_beyond_a_lease(cluster):
+    async def refuse_returns(operation, *, timeout=None):
+        if isinstance(operation, Settle) and store.now() < 2 * deliveries.LEASE_SECONDS:
+            await cluster.apply(RenewLeases((operation.lease,)))  # as a new master extends it
+            raise NoMasterError("no master")
+        return await change(operation)
+
+    store = cluster.process()
+    await store.queue("celery:a").put_many(numbered(3))
+    change, store.change = store.change, refuse_returns
+    closed = new_prefetch().deliveries
+    await closed.fetch(store, "a")
+    closed.release_unseen(*closed.held.values())
+    with pytest.raises(NotAppliedError, match="earlier messages were returned"):
+        await new_prefetch().deliveries.fetch(store, "a")
+    worker = SoloWorker(store)
+    await worker.run(3, 4, lambda: 0)
+    assert worker.numbers() == [0, 1, 2]
+
+
+@at_levels(9)
+async def test_return_of_one_queue_does_not_delay_another(cluster):
+    store, channel = cluster.process(), new_prefetch().deliveries
+    for queue in "ab":
+        await store.queue(f"celery:{queue}").put_many(numbered(1))
+    await channel.fetch(store, "a")
+    store.is_partitioned = True
+    returning = channel.release_unseen(*channel.held.values())
+    await asyncio.sleep(1)
+    store.is_partitioned = False
+    assert await channel.fetch(store, "b")
+    assert not returning.done()
+
+
+def test_reader_that_returns_while_its_messages_do_gets_the_oldest():
+    def release_and_read(delivery):
+        taken.append(feed.pop())
+
+    channel, feed, taken = new_prefetch(), QueueFeed("a"), []
+    channel.deliveries.release_unseen = release_and_read
+    for tag in "abcd":
+        feed.unseen.append({"properties": {"delivery_tag": tag}})
+        channel.deliveries.held[tag] = tag
+    channel._release_unseen(feed)
+    assert [each["properties"]["delivery_tag"] for each in taken] == ["a", "b"]
+
+
+@at_levels(9)
+@pytest.mark.parametrize("limit", [1, 2, 4, 16])
+async def test_two_backlogs_get_equal_turns(cluster, limit):
+    store = cluster.process()
+    for queue in "ab":
+        await store.queue(f"celery:{queue}").put_many(numbered(40))
+    worker = SoloWorker(store, "ab")
+    await worker.run(40, limit, lambda: 0.001)
+    assert abs(len(worker.numbers("a")) - 20) <= limit
+
+
+@at_levels(9)
+async def test_round_has_a_limit_and_few_claims_pass_the_end_of_a_backlog(cluster, monkeypatch):
+    monkeypatch.setattr(prefetch, "MAX_ROUND", 4)
+    store, channel = cluster.process(), new_prefetch()
+    await store.queue("celery:a").put_many(numbered(12))
+    store.response_seconds = 1
+    cluster.reset_counts()
+    await channel.add_feed(store, QueueFeed("a"))
+    await asyncio.sleep(0.5)
+    for count in (1, 3, 7, 11, 12, 12):
+        await asyncio.sleep(1)
+        assert len(channel.deliveries.held) == count
+    claims = [each for each in cluster.changes if isinstance(each, Take)]
+    assert [each.wait for each in claims] == [True, *[False] * 14, True]
+
+
+@only_at_levels(3, reason="later levels remove and claim in one change")
+async def test_members_that_cannot_settle_in_a_claim_still_deliver_all(cluster):
+    store = cluster.process()
+    for value in numbered(5):
+        await store.queue("celery:a").put(value)
+    worker = SoloWorker(store)
+    await worker.run(5, 1, lambda: 0)
+    assert worker.numbers() == list(range(5))
