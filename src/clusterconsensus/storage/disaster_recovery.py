@@ -59,6 +59,7 @@ from clusterconsensus.storage.files import (
     shortage,
 )
 from clusterconsensus.storage.identity import (
+    BOOKMARK,
     DEFAULTS,
     LOCK,
     Identity,
@@ -265,6 +266,9 @@ def recover(
             if retired:
                 take_back(files, source)
             raise
+        if is_held:
+            with contextlib.suppress(OSError):  # only a DiskState has one
+                files.remove(f"{source}/{BOOKMARK}")
     return msgspec.structs.replace(rebuilt, source_given_up=is_held)
 
 

@@ -52,6 +52,8 @@ SUPERSEDED = "superseded"
 """Marks a cluster that was bootstrapped by mistake, and holds the reason (I7)."""
 DEFAULTS = "defaults"
 """Holds the defaults that a ``Machine`` has given to data which is older than a field."""
+BOOKMARK = "bookmark"
+"""Lets the next start resume with the files of a ``DiskState``."""
 LOCK = "lock"
 COME_BACK = (
     "Start this member on an empty directory, then readmit it: `clusterconsensus member replace "

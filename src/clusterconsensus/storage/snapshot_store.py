@@ -178,6 +178,8 @@ class SnapshotStore:
         self._incoming: Incoming | None = None
         self.damaged: list[str] = []
         """Descriptions of the corrupt snapshots that ``open`` found."""
+        self.is_adopted = False
+        """Whether the snapshots were taken over by ``adopt``, and so not verified at startup."""
 
     @property
     def ids(self) -> tuple[SnapshotId, ...]:
@@ -198,7 +200,7 @@ class SnapshotStore:
         """
         files, directory = self._files, self._directory
         found: list[SnapshotId] = []
-        self.damaged = []
+        self.damaged, self.is_adopted = [], False
         try:
             names = files.list_directory(directory)
             leftovers = [name for name in names if is_unfinished(name)]
@@ -220,6 +222,30 @@ class SnapshotStore:
             raise StorageError(f"{directory}: the snapshots cannot be opened: {error}") from error
         self._ids = tuple(found)
         return found
+
+    def adopt(self, snapshots: tuple[SnapshotId, ...]) -> bool:
+        """Take over the snapshots that a clean stop has recorded, in place of ``open``.
+
+        Only their names, sizes and headers are checked, so the caller must ``verify`` them later.
+
+        Returns:
+            Whether the directory holds exactly these. If not, the caller must use ``open``.
+        """
+        files, directory = self._files, self._directory
+        paths = [snapshot_path(directory, snapshot.seq) for snapshot in snapshots]
+        try:
+            names = files.list_directory(directory)
+            stored = [f"{directory}/{name}" for name in snapshot_names(names)]
+            if stored != paths or any(map(is_unfinished, names)):
+                return False
+            for path, snapshot in zip(paths, snapshots, strict=True):
+                position = SnapshotFile(files, path, PACE_BYTES).head.position
+                if (position, files.size(path)) != (snapshot.position, snapshot.size_bytes):
+                    return False
+        except (OSError, StorageError):
+            return False
+        self._ids, self.is_adopted = snapshots, True
+        return True
 
     # -- writing
 

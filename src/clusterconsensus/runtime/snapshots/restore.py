@@ -80,7 +80,7 @@ def restore(
     newest = snapshots[0] if snapshots else None
     older_seq = snapshots[1].seq if len(snapshots) > 1 else 0
     try:
-        journal = _open_journal(files, path, identity, settings, newest)
+        journal = open_journal(files, path, identity, settings, newest)
     except DamagedError as error:
         _check_may_recover(files, path, identity, settings, store, newest, error)
         logger.error(
@@ -104,7 +104,7 @@ def restore(
         # promise to its ballot (R1b).
         journal.append([Persist(0, promised=ballot)])
         found = msgspec.structs.replace(found, promised=ballot)
-    if newest is not None and _ballot_at(found, newest.seq) != newest.position.ballot:
+    if newest is not None and ballot_at(found, newest.seq) != newest.position.ballot:
         if newest.seq <= found.commit_hint:
             raise DamagedError(
                 f"{path}: the log and the snapshot of sequence {newest.seq} are of different "
@@ -136,9 +136,10 @@ def _remains(files: Files, path: str, identity: Identity) -> SalvageResult:
     return SalvageResult()
 
 
-def _open_journal(
+def open_journal(
     files: Files, path: str, identity: Identity, settings: Settings, newest: SnapshotId | None
 ) -> Journal:
+    """Open the journal, and raise ``DamagedError`` if it starts after the newest snapshot."""
     journal = Journal.open(
         files,
         path,
@@ -157,7 +158,7 @@ def _open_journal(
     return journal
 
 
-def _ballot_at(found: ScanResult, seq: int) -> Ballot | None:
+def ballot_at(found: ScanResult, seq: int) -> Ballot | None:
     """Return the ballot of the log entry or log base at ``seq``, or None if there is none."""
     if seq == found.base.seq:
         return found.base.ballot

@@ -7,19 +7,23 @@ the corrupt file.
 
 Only a timer is active between slices. A longer pause between passes keeps a small journal from
 being reread constantly.
+
+A member that has resumed from a bookmark has not read its snapshots. It verifies them at once, in a
+faster first pass (S8).
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable, Iterator
 from typing import Literal
 
 from clusterconsensus.consensus.types import SnapshotId
 from clusterconsensus.errors import ConsensusError, DamagedError, SnapshotError
 from clusterconsensus.runtime.worker import Worker
-from clusterconsensus.settings import KIB
+from clusterconsensus.settings import KIB, MIB
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.storage.snapshot_store import SnapshotStore
 
@@ -27,6 +31,9 @@ SLICE_BYTES = 256 * KIB
 
 PASS_PAUSE_SECONDS = 60.0
 """The pause before each pass over the files."""
+
+RESUMED_BYTES_PER_SECOND = 32 * MIB
+"""The least read rate for the snapshots that startup has not verified."""
 
 Kind = Literal["journal", "snapshot"]
 
@@ -71,6 +78,9 @@ class Scrubber:
         """Which snapshot is being read; None for the journal."""
         self._slices: Iterator[int] | None = None
         self._stopped = False
+        self._on_verified: Callable[[], None] | None = None
+        self._least_rate = 0.0
+        self._is_interrupted = False
         self.passes = 0
         self.bytes = 0
         self.found = 0
@@ -78,6 +88,21 @@ class Scrubber:
     def start(self) -> None:
         """Schedule the first pass."""
         self._after(self._pass_pause_seconds, self._begin_pass)
+
+    def start_with_snapshots(self, on_verified: Callable[[], None]) -> None:
+        """Verify the snapshots now, call ``on_verified``, and then continue as after ``start``."""
+        self._on_verified, self._least_rate = on_verified, RESUMED_BYTES_PER_SECOND
+        self._begin_pass()
+
+    @property
+    def is_verifying(self) -> bool:
+        """Whether the snapshots of ``start_with_snapshots`` have not all been read yet."""
+        return self._on_verified is not None
+
+    def hurry(self) -> None:
+        """Read the rest of those snapshots without pauses."""
+        if self.is_verifying:
+            self._least_rate = math.inf
 
     def stop(self) -> None:
         """Stop scrubbing, and ignore the result of a read in progress."""
@@ -96,7 +121,8 @@ class Scrubber:
     def _begin_pass(self) -> None:
         self._left = list(self._store.ids)
         self._reading = None
-        self._slices = self._scrub()
+        self._is_interrupted = False
+        self._slices = iter(()) if self.is_verifying else self._scrub()
         self._read()
 
     def _read(self) -> None:
@@ -109,11 +135,12 @@ class Scrubber:
             return
         if isinstance(error, MemoryError | RuntimeError):
             self._left = []  # a lack of memory or threads is not corruption; the next pass retries
+            self._is_interrupted = True
         elif error is not None:
             self._note(error)
         elif count is not None:
             self.bytes += count
-            self._after(count / self._bytes_per_second, self._read)
+            self._after(count / max(self._bytes_per_second, self._least_rate), self._read)
             return
         # This file is finished; continue with the next one that still exists.
         while self._left:
@@ -126,6 +153,9 @@ class Scrubber:
         self._slices = None
         self.passes += 1
         self._after(self._pass_pause_seconds, self._begin_pass)
+        if self._on_verified is not None and not self._is_interrupted:
+            on_verified, self._on_verified, self._least_rate = self._on_verified, None, 0.0
+            on_verified()
 
     # These are generators so that all of their code runs on the worker thread.
 
@@ -134,7 +164,9 @@ class Scrubber:
 
     def _verify(self, snapshot: SnapshotId) -> Iterator[int]:
         try:
-            yield from self._store.verify(snapshot, self._slice_bytes)
+            yield from self._store.verify(
+                snapshot, SLICE_BYTES if self.is_verifying else self._slice_bytes
+            )
         except DamagedError:
             with contextlib.suppress(SnapshotError):  # the snapshot is no longer used either way
                 self._store.set_aside(snapshot)

@@ -1,0 +1,4 @@
+"""The life of a ``DiskState``, whose files are a cache of the snapshots and the journal (S8).
+
+``bookmark`` decides whether a start may use those files. ``custodian`` opens and closes the state.
+"""

@@ -1,0 +1,1 @@
+"""Tests of a ``DiskState``, which keeps its data in files."""
