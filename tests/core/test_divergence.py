@@ -52,7 +52,7 @@ def test_followers_do_not_outvote_the_master(checksums):
     one = led()
     for name, checksum in zip((B, C), checksums, strict=True):
         (send,) = of_kind(report(one, name, checksum), effects.Send)
-        assert send == effects.Send((name,), Quarantine(one.ballot, 2, 2, checksum))
+        assert send == effects.Send((name,), Quarantine(one.ballot, 2, 2, checksum, agreed_seq=1))
     assert one.local.role is Role.MASTER
 
 

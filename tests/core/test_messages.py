@@ -23,6 +23,7 @@ from clusterconsensus.consensus.types import (
     Incarnation,
 )
 from clusterconsensus.simulation.report.describe import describe
+from clusterconsensus.simulation.world.network import kind_of
 from tests.core.messages import (
     EARLIER,
     EXAMPLES,
@@ -45,6 +46,7 @@ def test_message_round_trips(message: Message) -> None:
     assert arrived == message
     assert type(arrived) is type(message)
     assert describe(arrived)
+    assert kind_of(bytes(2) + encode(message)) == type(message).__name__
 
 
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
@@ -55,7 +57,7 @@ def test_message_encoding_matches_golden_bytes(message: Message) -> None:
 
 
 def test_message_type_tags_are_unique() -> None:
-    tags = [encode(message)[1] for message in EXAMPLES]
+    tags = [msgspec.msgpack.decode(encode(message))[0] for message in EXAMPLES]
     assert len(set(tags)) == len(EXAMPLES)
 
 
@@ -87,7 +89,7 @@ def test_earlier_version_ignores_new_fields(name: str) -> None:
         (field.name, field.type) for field in msgspec.structs.fields(type(message))[: int(count)]
     ]
     earlier: Any = msgspec.defstruct(
-        kind, fields, frozen=True, array_like=True, tag=encode(message)[1]
+        kind, fields, frozen=True, array_like=True, tag=message.__struct_config__.tag
     )
     arrived = msgspec.msgpack.decode(encode(message), type=earlier)
     assert msgspec.structs.astuple(arrived) == msgspec.structs.astuple(message)[: int(count)]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from clusterconsensus.consensus.messages import Action, Group, Message
+from clusterconsensus.consensus.messages import Action, Group, Message, Raised
 from clusterconsensus.consensus.sessions import CloseSessions
 from clusterconsensus.consensus.types import (
     Ballot,
@@ -47,7 +47,8 @@ class Applied(msgspec.Struct, frozen=True, gc=False):
 
     ``checksum`` is the rolling checksum at that point (R9), and ``level`` the feature level of the
     newest applied changes (R8). ``changed`` is the sequence of those changes, or 0 if unknown.
-    ``version`` is the version of the state machine that is in force (V8).
+    ``version`` is the version of the state machine that is in force (V8). ``raised`` has the first
+    exception of each class that ``apply`` has raised since the previous event (V11).
     """
 
     seq: int
@@ -55,6 +56,7 @@ class Applied(msgspec.Struct, frozen=True, gc=False):
     level: int = 0
     changed: int = 0
     version: int = 0
+    raised: tuple[Raised, ...] = ()
 
 
 class Compared(msgspec.Struct, frozen=True, gc=False):

@@ -232,7 +232,8 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     clock, even across a restart (L2). ``leases`` is an obsolete flag without a duration and must
     not be relied on. ``condition`` and ``trust`` (V4) describe the sender's copy of the state.
     ``program`` identifies the code of its state machine; 0 if it can neither compare nor repair.
-    ``wall_seconds`` is its wall clock, or 0 (R10).
+    ``wall_seconds`` is its wall clock, or 0 (R10). ``is_suspect`` means that the sender has raised
+    an exception which others did not share, and should not become master (V11).
     """
 
     ballot: Ballot
@@ -249,6 +250,7 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     program: int = 0
     wall_seconds: float = 0.0
     build: Build = NO_BUILD
+    is_suspect: bool = False
 
 
 class Reject(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
@@ -366,11 +368,22 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
     cluster_id: str
 
 
+class Raised(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An exception that ``apply`` raised in the entry ``seq``: its class name and text (V11)."""
+
+    seq: int
+    kind: str
+    detail: str
+    is_refusal: bool
+
+
 class Quarantine(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     """Master to a member whose copy differs from the master's at ``seq``: stop using it (V2).
 
     ``expected`` and ``found`` are the rolling checksums. ``difference`` names the parts of the
-    state that differ, if the checksums are equal.
+    state that differ, if the checksums are equal. If only the results of one program differ,
+    they were equal up to ``agreed_seq``, and ``raised`` has the later exceptions of the master
+    (V11).
     """
 
     ballot: Ballot
@@ -378,6 +391,8 @@ class Quarantine(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False)
     expected: int
     found: int
     difference: str = ""
+    agreed_seq: int = 0
+    raised: tuple[Raised, ...] = ()
 
 
 class StartParticipation(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):

@@ -41,6 +41,8 @@ KINDS: dict[int, str] = {
 }
 """Message type names by wire tag."""
 
+LONG_ARRAY = b"\xdc"
+"""Begins a MessagePack array of 16 or more items, whose length follows in two bytes."""
 
 KEEP_EVERY = 4
 """One message in this many replaces one of those kept for ``replay``."""
@@ -48,7 +50,8 @@ KEEP_EVERY = 4
 
 def kind_of(content: bytes) -> str:
     """Return the type name of an encoded message, or "?" if its tag is unknown."""
-    at = 2 + int.from_bytes(content[:2], "big") + 1
+    at = 2 + int.from_bytes(content[:2], "big")
+    at += 3 if content[at : at + 1] == LONG_ARRAY else 1
     return KINDS.get(content[at] if at < len(content) else -1, "?")
 
 

@@ -425,7 +425,7 @@ class Accept(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., previous: _Optional[_Union[Position, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., commit: _Optional[int] = ..., round: _Optional[int] = ..., level: _Optional[int] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ...) -> None: ...
 
 class Accepted(_message.Message):
-    __slots__ = ("ballot", "match", "round", "applied", "checksum", "level", "leases", "recovering", "lease_seconds", "condition", "trust", "program", "wall_seconds", "build")
+    __slots__ = ("ballot", "match", "round", "applied", "checksum", "level", "leases", "recovering", "lease_seconds", "condition", "trust", "program", "wall_seconds", "build", "is_suspect")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     MATCH_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -440,6 +440,7 @@ class Accepted(_message.Message):
     PROGRAM_FIELD_NUMBER: _ClassVar[int]
     WALL_SECONDS_FIELD_NUMBER: _ClassVar[int]
     BUILD_FIELD_NUMBER: _ClassVar[int]
+    IS_SUSPECT_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     match: int
     round: int
@@ -454,7 +455,8 @@ class Accepted(_message.Message):
     program: int
     wall_seconds: float
     build: Build
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., match: _Optional[int] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., checksum: _Optional[int] = ..., level: _Optional[int] = ..., leases: bool = ..., recovering: bool = ..., lease_seconds: _Optional[float] = ..., condition: _Optional[_Union[Condition, str]] = ..., trust: _Optional[int] = ..., program: _Optional[int] = ..., wall_seconds: _Optional[float] = ..., build: _Optional[_Union[Build, _Mapping]] = ...) -> None: ...
+    is_suspect: bool
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., match: _Optional[int] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., checksum: _Optional[int] = ..., level: _Optional[int] = ..., leases: bool = ..., recovering: bool = ..., lease_seconds: _Optional[float] = ..., condition: _Optional[_Union[Condition, str]] = ..., trust: _Optional[int] = ..., program: _Optional[int] = ..., wall_seconds: _Optional[float] = ..., build: _Optional[_Union[Build, _Mapping]] = ..., is_suspect: bool = ...) -> None: ...
 
 class Reject(_message.Message):
     __slots__ = ("ballot", "refusal", "promised", "previous_seq", "hint", "round")
@@ -473,18 +475,34 @@ class Reject(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, str]] = ..., promised: _Optional[_Union[Ballot, _Mapping]] = ..., previous_seq: _Optional[int] = ..., hint: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
 
 class Quarantine(_message.Message):
-    __slots__ = ("ballot", "seq", "expected", "found", "difference")
+    __slots__ = ("ballot", "seq", "expected", "found", "difference", "agreed_seq", "raised")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
     EXPECTED_FIELD_NUMBER: _ClassVar[int]
     FOUND_FIELD_NUMBER: _ClassVar[int]
     DIFFERENCE_FIELD_NUMBER: _ClassVar[int]
+    AGREED_SEQ_FIELD_NUMBER: _ClassVar[int]
+    RAISED_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     seq: int
     expected: int
     found: int
     difference: str
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., seq: _Optional[int] = ..., expected: _Optional[int] = ..., found: _Optional[int] = ..., difference: _Optional[str] = ...) -> None: ...
+    agreed_seq: int
+    raised: _containers.RepeatedCompositeFieldContainer[Raised]
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., seq: _Optional[int] = ..., expected: _Optional[int] = ..., found: _Optional[int] = ..., difference: _Optional[str] = ..., agreed_seq: _Optional[int] = ..., raised: _Optional[_Iterable[_Union[Raised, _Mapping]]] = ...) -> None: ...
+
+class Raised(_message.Message):
+    __slots__ = ("seq", "kind", "detail", "is_refusal")
+    SEQ_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    DETAIL_FIELD_NUMBER: _ClassVar[int]
+    IS_REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    seq: int
+    kind: str
+    detail: str
+    is_refusal: bool
+    def __init__(self, seq: _Optional[int] = ..., kind: _Optional[str] = ..., detail: _Optional[str] = ..., is_refusal: bool = ...) -> None: ...
 
 class Group(_message.Message):
     __slots__ = ("session", "acked_below", "first", "count", "body")

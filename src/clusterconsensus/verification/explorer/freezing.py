@@ -44,6 +44,7 @@ PLACES = (
     "local.time",
     "local.clocks",
     "local.trust",
+    "local.suspicion",
     "acceptor",
     "election",
     "master",
