@@ -4,157 +4,158 @@
 # source: clusterconsensus/transport/grpc/members.proto
 # Protobuf Python Version: 6.31.1
 """Generated protocol buffer code."""
-
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pool as _descriptor_pool
 from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
-
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC, 6, 31, 1, "", "clusterconsensus/transport/grpc/members.proto"
+    _runtime_version.Domain.PUBLIC,
+    6,
+    31,
+    1,
+    '',
+    'clusterconsensus/transport/grpc/members.proto'
 )
 # @@protoc_insertion_point(imports)
 
 _sym_db = _symbol_database.Default()
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(
-    b'\n-clusterconsensus/transport/grpc/members.proto\x12\x1b\x63lusterconsensus.members.v1"(\n\x06Parcel\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\x12\r\n\x05\x63rc32\x18\x02 \x01(\x07"\x8d\x01\n\x07\x43ontent\x12\x31\n\x05hello\x18\x01 \x01(\x0b\x32".clusterconsensus.members.v1.Hello\x12\x34\n\x07letters\x18\x02 \x03(\x0b\x32#.clusterconsensus.members.v1.Letter\x12\x0c\n\x04left\x18\x03 \x03(\t\x12\x0b\n\x03\x61sk\x18\x04 \x01(\x08"%\n\x05Hello\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0b\n\x03run\x18\x02 \x01(\x06"\xf6\x01\n\x06Notice\x12\x37\n\x07welcome\x18\x01 \x01(\x0b\x32$.clusterconsensus.members.v1.WelcomeH\x00\x12\x39\n\x08refusing\x18\x02 \x01(\x0b\x32%.clusterconsensus.members.v1.RefusingH\x00\x12;\n\taccepting\x18\x03 \x01(\x0b\x32&.clusterconsensus.members.v1.AcceptingH\x00\x12\x33\n\x05heard\x18\x04 \x01(\x0b\x32".clusterconsensus.members.v1.HeardH\x00\x42\x06\n\x04kind"\'\n\x07Welcome\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0b\n\x03run\x18\x02 \x01(\x06"+\n\x08Refusing\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t",\n\tAccepting\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0e\n\x06member\x18\x02 \x01(\t"\x07\n\x05Heard"\x85\x01\n\x06Letter\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x33\n\x06header\x18\x02 \x01(\x0b\x32#.clusterconsensus.members.v1.Header\x12\x35\n\x07message\x18\x03 \x01(\x0b\x32$.clusterconsensus.members.v1.Message"\x8d\x01\n\x06Header\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x11\n\tsource_id\x18\x03 \x01(\t\x12\x13\n\x0bsource_disk\x18\x04 \x01(\t\x12\x16\n\x0esource_address\x18\x05 \x01(\t\x12\r\n\x05to_id\x18\x06 \x01(\t\x12\x0f\n\x07to_disk\x18\x07 \x01(\t"\x93\x13\n\x07Message\x12\x33\n\x05probe\x18\x01 \x01(\x0b\x32".clusterconsensus.members.v1.ProbeH\x00\x12>\n\x0bprobe_reply\x18\x02 \x01(\x0b\x32\'.clusterconsensus.members.v1.ProbeReplyH\x00\x12\x37\n\x07prepare\x18\x03 \x01(\x0b\x32$.clusterconsensus.members.v1.PrepareH\x00\x12\x37\n\x07promise\x18\x04 \x01(\x0b\x32$.clusterconsensus.members.v1.PromiseH\x00\x12@\n\x0cpromise_pull\x18\x05 \x01(\x0b\x32(.clusterconsensus.members.v1.PromisePullH\x00\x12@\n\x0cpromise_part\x18\x06 \x01(\x0b\x32(.clusterconsensus.members.v1.PromisePartH\x00\x12\x35\n\x06\x61\x63\x63\x65pt\x18\x07 \x01(\x0b\x32#.clusterconsensus.members.v1.AcceptH\x00\x12\x39\n\x08\x61\x63\x63\x65pted\x18\x08 \x01(\x0b\x32%.clusterconsensus.members.v1.AcceptedH\x00\x12\x35\n\x06reject\x18\t \x01(\x0b\x32#.clusterconsensus.members.v1.RejectH\x00\x12\x35\n\x06submit\x18\n \x01(\x0b\x32#.clusterconsensus.members.v1.SubmitH\x00\x12@\n\x0csubmit_reply\x18\x0b \x01(\x0b\x32(.clusterconsensus.members.v1.SubmitReplyH\x00\x12@\n\x0copen_session\x18\x0c \x01(\x0b\x32(.clusterconsensus.members.v1.OpenSessionH\x00\x12\x44\n\x0esession_opened\x18\r \x01(\x0b\x32*.clusterconsensus.members.v1.SessionOpenedH\x00\x12\x38\n\x08read_ask\x18\x0e \x01(\x0b\x32$.clusterconsensus.members.v1.ReadAskH\x00\x12:\n\tread_tell\x18\x0f \x01(\x0b\x32%.clusterconsensus.members.v1.ReadTellH\x00\x12<\n\nadd_member\x18\x10 \x01(\x0b\x32&.clusterconsensus.members.v1.AddMemberH\x00\x12H\n\x10membership_reply\x18\x11 \x01(\x0b\x32,.clusterconsensus.members.v1.MembershipReplyH\x00\x12\x39\n\x08identify\x18\x12 \x01(\x0b\x32%.clusterconsensus.members.v1.IdentifyH\x00\x12\x39\n\x08identity\x18\x13 \x01(\x0b\x32%.clusterconsensus.members.v1.IdentityH\x00\x12=\n\nquarantine\x18\x14 \x01(\x0b\x32\'.clusterconsensus.members.v1.QuarantineH\x00\x12N\n\x13start_participation\x18\x15 \x01(\x0b\x32/.clusterconsensus.members.v1.StartParticipationH\x00\x12@\n\x0csnapshot_ack\x18\x16 \x01(\x0b\x32(.clusterconsensus.members.v1.SnapshotAckH\x00\x12>\n\x0brecover_ask\x18\x17 \x01(\x0b\x32\'.clusterconsensus.members.v1.RecoverAskH\x00\x12@\n\x0crecover_tell\x18\x18 \x01(\x0b\x32(.clusterconsensus.members.v1.RecoverTellH\x00\x12\x46\n\x0ftransfer_master\x18\x19 \x01(\x0b\x32+.clusterconsensus.members.v1.TransferMasterH\x00\x12\x42\n\rchange_member\x18\x1a \x01(\x0b\x32).clusterconsensus.members.v1.ChangeMemberH\x00\x12\x38\n\x08join_ask\x18\x1b \x01(\x0b\x32$.clusterconsensus.members.v1.JoinAskH\x00\x12;\n\tregressed\x18\x1c \x01(\x0b\x32&.clusterconsensus.members.v1.RegressedH\x00\x12M\n\x13open_client_session\x18\x1d \x01(\x0b\x32..clusterconsensus.members.v1.OpenClientSessionH\x00\x12\x42\n\rclose_session\x18\x1e \x01(\x0b\x32).clusterconsensus.members.v1.CloseSessionH\x00\x12\x38\n\x08\x66orm_ask\x18  \x01(\x0b\x32$.clusterconsensus.members.v1.FormAskH\x00\x12:\n\tform_tell\x18! \x01(\x0b\x32%.clusterconsensus.members.v1.FormTellH\x00\x12J\n\x11machine_interface\x18" \x01(\x0b\x32-.clusterconsensus.members.v1.MachineInterfaceH\x00\x12\x42\n\rcompare_state\x18# \x01(\x0b\x32).clusterconsensus.members.v1.CompareStateH\x00\x12@\n\x0cstate_report\x18$ \x01(\x0b\x32(.clusterconsensus.members.v1.StateReportH\x00\x12\x42\n\rstate_matched\x18% \x01(\x0b\x32).clusterconsensus.members.v1.StateMatchedH\x00\x12>\n\x0b\x63heck_calls\x18& \x01(\x0b\x32\'.clusterconsensus.members.v1.CheckCallsH\x00\x12\x42\n\rcalls_checked\x18\' \x01(\x0b\x32).clusterconsensus.members.v1.CallsCheckedH\x00\x42\x06\n\x04kind")\n\x06\x42\x61llot\x12\x10\n\x08instance\x18\x01 \x01(\x04\x12\r\n\x05owner\x18\x02 \x01(\t"%\n\x06Member\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t"L\n\x08Position\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0b\n\x03seq\x18\x02 \x01(\x04"i\n\x05\x42uild\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x16\n\x0eoldest_version\x18\x02 \x01(\r\x12\x10\n\x08packages\x18\x03 \x01(\r\x12\x0e\n\x06is_new\x18\x04 \x01(\x08\x12\x15\n\ris_undeclared\x18\x05 \x01(\x08"\x83\x01\n\x0c\x41\x63knowledged\x12\x0b\n\x03seq\x18\x01 \x01(\x04\x12\x10\n\x08is_final\x18\x02 \x01(\x08\x12\x10\n\x08\x63hecksum\x18\x03 \x01(\r\x12\x0f\n\x07program\x18\x04 \x01(\x04\x12\x31\n\x05\x62uild\x18\x05 \x01(\x0b\x32".clusterconsensus.members.v1.Build"\x83\x01\n\x05\x45ntry\x12\x0b\n\x03seq\x18\x01 \x01(\x04\x12\x33\n\x06\x62\x61llot\x18\x02 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0c\n\x04kind\x18\x03 \x01(\r\x12\x0c\n\x04time\x18\x04 \x01(\x01\x12\x0f\n\x07payload\x18\x05 \x01(\x0c\x12\x0b\n\x03\x63rc\x18\x06 \x01(\r"f\n\nSnapshotId\x12\x37\n\x08position\x18\x01 \x01(\x0b\x32%.clusterconsensus.members.v1.Position\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x0b\n\x03\x63rc\x18\x03 \x01(\r"\x9a\x01\n\x05Probe\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x19\n\x11\x63onfiguration_seq\x18\x02 \x01(\x04\x12\x0c\n\x04\x62\x61se\x18\x03 \x01(\x04\x12\x33\n\x04last\x18\x04 \x01(\x0b\x32%.clusterconsensus.members.v1.Position"\xe4\x01\n\nProbeReply\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x35\n\x07refusal\x18\x02 \x01(\x0e\x32$.clusterconsensus.members.v1.Refusal\x12\x35\n\x08promised\x18\x03 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x33\n\x04last\x18\x04 \x01(\x0b\x32%.clusterconsensus.members.v1.Position"\xbd\x01\n\x07Prepare\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0c\n\x04\x62\x61se\x18\x02 \x01(\x04\x12\x33\n\x04last\x18\x03 \x01(\x0b\x32%.clusterconsensus.members.v1.Position\x12:\n\rtransfer_from\x18\x04 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot"\xfa\x02\n\x07Promise\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x35\n\x07refusal\x18\x02 \x01(\x0e\x32$.clusterconsensus.members.v1.Refusal\x12\x35\n\x08promised\x18\x03 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x33\n\x04last\x18\x04 \x01(\x0b\x32%.clusterconsensus.members.v1.Position\x12\x32\n\x06suffix\x18\x05 \x03(\x0b\x32".clusterconsensus.members.v1.Entry\x12\x0c\n\x04more\x18\x06 \x01(\x08\x12\x14\n\x0cwall_seconds\x18\x07 \x01(\x01\x12?\n\x0c\x61\x63knowledged\x18\x08 \x01(\x0b\x32).clusterconsensus.members.v1.Acknowledged"Q\n\x0bPromisePull\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\r\n\x05\x66irst\x18\x02 \x01(\x04"\x94\x01\n\x0bPromisePart\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\x33\n\x07\x65ntries\x18\x03 \x03(\x0b\x32".clusterconsensus.members.v1.Entry\x12\x0c\n\x04more\x18\x04 \x01(\x08"W\n\x0eTransferMaster\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x10\n\x08last_seq\x18\x02 \x01(\x04"\xa9\x02\n\x06\x41\x63\x63\x65pt\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x37\n\x08previous\x18\x02 \x01(\x0b\x32%.clusterconsensus.members.v1.Position\x12\x33\n\x07\x65ntries\x18\x03 \x03(\x0b\x32".clusterconsensus.members.v1.Entry\x12\x0e\n\x06\x63ommit\x18\x04 \x01(\x04\x12\r\n\x05round\x18\x05 \x01(\x04\x12\x12\n\x05level\x18\x06 \x01(\rH\x00\x88\x01\x01\x12?\n\x0c\x61\x63knowledged\x18\x07 \x01(\x0b\x32).clusterconsensus.members.v1.AcknowledgedB\x08\n\x06_level"\x91\x03\n\x08\x41\x63\x63\x65pted\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\r\n\x05match\x18\x02 \x01(\x04\x12\r\n\x05round\x18\x03 \x01(\x04\x12\x0f\n\x07\x61pplied\x18\x04 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x05 \x01(\r\x12\x12\n\x05level\x18\x06 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06leases\x18\x07 \x01(\x08\x12\x12\n\nrecovering\x18\x08 \x01(\x08\x12\x15\n\rlease_seconds\x18\t \x01(\x01\x12\x39\n\tcondition\x18\n \x01(\x0e\x32&.clusterconsensus.members.v1.Condition\x12\r\n\x05trust\x18\x0b \x01(\x04\x12\x0f\n\x07program\x18\x0c \x01(\x04\x12\x14\n\x0cwall_seconds\x18\r \x01(\x01\x12\x31\n\x05\x62uild\x18\x0e \x01(\x0b\x32".clusterconsensus.members.v1.Build\x12\x12\n\nis_suspect\x18\x0f \x01(\x08\x42\x08\n\x06_level"\xde\x01\n\x06Reject\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x35\n\x07refusal\x18\x02 \x01(\x0e\x32$.clusterconsensus.members.v1.Refusal\x12\x35\n\x08promised\x18\x03 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x14\n\x0cprevious_seq\x18\x04 \x01(\x04\x12\x0c\n\x04hint\x18\x05 \x01(\x04\x12\r\n\x05round\x18\x06 \x01(\x04"\xcc\x01\n\nQuarantine\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0b\n\x03seq\x18\x02 \x01(\x04\x12\x10\n\x08\x65xpected\x18\x03 \x01(\r\x12\r\n\x05\x66ound\x18\x04 \x01(\r\x12\x12\n\ndifference\x18\x05 \x01(\t\x12\x12\n\nagreed_seq\x18\x06 \x01(\x04\x12\x33\n\x06raised\x18\x07 \x03(\x0b\x32#.clusterconsensus.members.v1.Raised"G\n\x06Raised\x12\x0b\n\x03seq\x18\x01 \x01(\x04\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x03 \x01(\t\x12\x12\n\nis_refusal\x18\x04 \x01(\x08"Y\n\x05Group\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\x13\n\x0b\x61\x63ked_below\x18\x02 \x01(\x04\x12\r\n\x05\x66irst\x18\x03 \x01(\x04\x12\r\n\x05\x63ount\x18\x04 \x01(\r\x12\x0c\n\x04\x62ody\x18\x05 \x01(\x0c"`\n\x06Submit\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\x12\x12\x31\n\x05group\x18\x02 \x01(\x0b\x32".clusterconsensus.members.v1.Group\x12\x12\n\nsignatures\x18\x03 \x01(\x0c"\x9d\x01\n\x0bSubmitReply\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\x12\x12\x35\n\x07refusal\x18\x02 \x01(\x0e\x32$.clusterconsensus.members.v1.Refusal\x12\x36\n\x08outcomes\x18\x03 \x03(\x0b\x32$.clusterconsensus.members.v1.Outcome\x12\x0e\n\x06offset\x18\x04 \x01(\r"\'\n\x07Outcome\x12\x12\n\x05value\x18\x01 \x01(\x0cH\x00\x88\x01\x01\x42\x08\n\x06_value"\x1c\n\x0bOpenSession\x12\r\n\x05nonce\x18\x01 \x01(\x04"/\n\rSessionOpened\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\x0f\n\x07session\x18\x02 \x01(\x04"B\n\x11OpenClientSession\x12\x0e\n\x06\x63lient\x18\x01 \x01(\t\x12\r\n\x05nonce\x18\x02 \x01(\x04\x12\x0e\n\x06secret\x18\x03 \x01(\x04"\x1f\n\x0c\x43loseSession\x12\x0f\n\x07session\x18\x01 \x01(\x04"n\n\x07ReadAsk\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\r\n\x05lease\x18\x02 \x01(\x08\x12\x35\n\x08promised\x18\x03 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0e\n\x06\x63ommit\x18\x04 \x01(\x04"Z\n\x08ReadTell\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\x0f\n\x07granted\x18\x02 \x01(\x08\x12\x0b\n\x03seq\x18\x03 \x01(\x04\x12\x0f\n\x07\x61pplied\x18\x04 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x05 \x01(\r"7\n\tAddMember\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t"\xa2\x01\n\x0c\x43hangeMember\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\x33\n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32#.clusterconsensus.members.v1.Action\x12\n\n\x02id\x18\x03 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\x12\x15\n\x08priority\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\r\n\x05\x66orce\x18\x06 \x01(\x08\x42\x0b\n\t_priority"D\n\x0fMembershipReply\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\x0f\n\x07refusal\x18\x02 \x01(\t\x12\x11\n\tretryable\x18\x03 \x01(\x08"\x19\n\x08Identify\x12\r\n\x05nonce\x18\x01 \x01(\x04"-\n\x08Identity\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\x12\n\ncluster_id\x18\x02 \x01(\t"\'\n\x07\x46ormAsk\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\r\n\x05\x66ound\x18\x02 \x01(\x08"\xa2\x01\n\x08\x46ormTell\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x19\n\x11\x63onfiguration_seq\x18\x03 \x01(\x04\x12\x11\n\tseat_disk\x18\x04 \x01(\t\x12\x0f\n\x07removed\x18\x05 \x01(\x08\x12\x34\n\x07members\x18\x06 \x03(\x0b\x32#.clusterconsensus.members.v1.Member"j\n\x07JoinAsk\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0f\n\x07learner\x18\x04 \x01(\x08\x12\x15\n\x08priority\x18\x05 \x01(\x04H\x00\x88\x01\x01\x42\x0b\n\t_priority"\xb0\x01\n\x12StartParticipation\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x39\n\x08snapshot\x18\x02 \x01(\x0b\x32\'.clusterconsensus.members.v1.SnapshotId\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\r\n\x05\x63hunk\x18\x04 \x01(\x0c\x12\x0b\n\x03\x63rc\x18\x05 \x01(\r"\xa5\x01\n\x0bSnapshotAck\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x39\n\x08snapshot\x18\x02 \x01(\x0b\x32\'.clusterconsensus.members.v1.SnapshotId\x12\x13\n\x0bnext_offset\x18\x03 \x01(\x04\x12\x11\n\tinstalled\x18\x04 \x01(\x04"\x1b\n\nRecoverAsk\x12\r\n\x05nonce\x18\x01 \x01(\x04"c\n\x0bRecoverTell\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\r\n\x05nonce\x18\x02 \x01(\x04\x12\x10\n\x08last_seq\x18\x03 \x01(\x04"y\n\tRegressed\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x37\n\x08position\x18\x02 \x01(\x0b\x32%.clusterconsensus.members.v1.Position"8\n\x10MachineInterface\x12\x0f\n\x07methods\x18\x01 \x01(\x0c\x12\x13\n\x0bis_response\x18\x02 \x01(\x08"\x86\x01\n\x0c\x43ompareState\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x0b\n\x03seq\x18\x03 \x01(\x04\x12\x14\n\x0cwith_digests\x18\x04 \x01(\x08\x12\x0e\n\x06sample\x18\x05 \x03(\x04"\x84\x01\n\x0bStateReport\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x03 \x01(\r\x12\r\n\x05trust\x18\x04 \x01(\x04\x12\x0f\n\x07\x64igests\x18\x05 \x01(\x0c"p\n\x0cStateMatched\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0b\n\x03seq\x18\x02 \x01(\x04\x12\r\n\x05trust\x18\x03 \x01(\x04\x12\x0f\n\x07program\x18\x04 \x01(\x04">\n\nCheckCalls\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12\x12\n\nsignatures\x18\x03 \x01(\x0c"A\n\x0c\x43\x61llsChecked\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x10\n\x08rejected\x18\x02 \x03(\x04\x12\x0f\n\x07reasons\x18\x03 \x03(\t*\xf3\x01\n\x07Refusal\x12\x10\n\x0cREFUSAL_NONE\x10\x00\x12\x11\n\rREFUSAL_LOWER\x10\x01\x12\x12\n\x0eREFUSAL_STICKY\x10\x02\x12\x16\n\x12REFUSAL_NOT_MEMBER\x10\x03\x12\x0f\n\x0bREFUSAL_GAP\x10\x04\x12\x18\n\x14REFUSAL_NOT_APPENDED\x10\x05\x12\x16\n\x12REFUSAL_OVERLOADED\x10\x06\x12\x15\n\x11REFUSAL_COMPACTED\x10\x07\x12\x16\n\x12REFUSAL_RECOVERING\x10\x08\x12\x13\n\x0fREFUSAL_REMOVED\x10\t\x12\x10\n\x0cREFUSAL_LOST\x10\n*\x8b\x01\n\tCondition\x12\x14\n\x10\x43ONDITION_INTACT\x10\x00\x12\x18\n\x14\x43ONDITION_UNCOMPARED\x10\x01\x12\x16\n\x12\x43ONDITION_DIVERGED\x10\x02\x12\x1c\n\x18\x43ONDITION_NEEDS_SNAPSHOT\x10\x03\x12\x18\n\x14\x43ONDITION_INSTALLING\x10\x04*\xd1\x01\n\x06\x41\x63tion\x12\x0e\n\nACTION_ADD\x10\x00\x12\x16\n\x12\x41\x43TION_ADD_LEARNER\x10\x01\x12\x11\n\rACTION_REMOVE\x10\x02\x12\x12\n\x0e\x41\x43TION_REPLACE\x10\x03\x12\x0f\n\x0b\x41\x43TION_MOVE\x10\x04\x12\x12\n\x0e\x41\x43TION_PROMOTE\x10\x05\x12\x11\n\rACTION_DEMOTE\x10\x06\x12\x13\n\x0f\x41\x43TION_PRIORITY\x10\x07\x12\x13\n\x0f\x41\x43TION_TRANSFER\x10\x08\x12\x16\n\x12\x41\x43TION_RESET_CLOCK\x10\t2\xf1\x04\n\x07Members\x12X\n\x08\x45xchange\x12#.clusterconsensus.members.v1.Parcel\x1a#.clusterconsensus.members.v1.Notice(\x01\x30\x01\x12S\n\x07Prepare\x12#.clusterconsensus.members.v1.Letter\x1a#.clusterconsensus.members.v1.Letter\x12R\n\x06\x41\x63\x63\x65pt\x12#.clusterconsensus.members.v1.Letter\x1a#.clusterconsensus.members.v1.Letter\x12U\n\tAddMember\x12#.clusterconsensus.members.v1.Letter\x1a#.clusterconsensus.members.v1.Letter\x12X\n\x0cRemoveMember\x12#.clusterconsensus.members.v1.Letter\x1a#.clusterconsensus.members.v1.Letter\x12^\n\x12StartParticipation\x12#.clusterconsensus.members.v1.Letter\x1a#.clusterconsensus.members.v1.Letter\x12R\n\x06Submit\x12#.clusterconsensus.members.v1.Letter\x1a#.clusterconsensus.members.v1.LetterB\x1cP\x01Z\x18\x63lusterconsensus/membersb\x06proto3'
-)
+
+
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n-clusterconsensus/transport/grpc/members.proto\x12\x1b\x63lusterconsensus.members.v1\"(\n\x06Parcel\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\x12\r\n\x05\x63rc32\x18\x02 \x01(\x07\"\x8d\x01\n\x07\x43ontent\x12\x31\n\x05hello\x18\x01 \x01(\x0b\x32\".clusterconsensus.members.v1.Hello\x12\x34\n\x07letters\x18\x02 \x03(\x0b\x32#.clusterconsensus.members.v1.Letter\x12\x0c\n\x04left\x18\x03 \x03(\t\x12\x0b\n\x03\x61sk\x18\x04 \x01(\x08\"%\n\x05Hello\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0b\n\x03run\x18\x02 \x01(\x06\"\xf6\x01\n\x06Notice\x12\x37\n\x07welcome\x18\x01 \x01(\x0b\x32$.clusterconsensus.members.v1.WelcomeH\x00\x12\x39\n\x08refusing\x18\x02 \x01(\x0b\x32%.clusterconsensus.members.v1.RefusingH\x00\x12;\n\taccepting\x18\x03 \x01(\x0b\x32&.clusterconsensus.members.v1.AcceptingH\x00\x12\x33\n\x05heard\x18\x04 \x01(\x0b\x32\".clusterconsensus.members.v1.HeardH\x00\x42\x06\n\x04kind\"\'\n\x07Welcome\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\x0b\n\x03run\x18\x02 \x01(\x06\"+\n\x08Refusing\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\",\n\tAccepting\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0e\n\x06member\x18\x02 \x01(\t\"\x07\n\x05Heard\"\x85\x01\n\x06Letter\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x33\n\x06header\x18\x02 \x01(\x0b\x32#.clusterconsensus.members.v1.Header\x12\x35\n\x07message\x18\x03 \x01(\x0b\x32$.clusterconsensus.members.v1.Message\"\x8d\x01\n\x06Header\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x11\n\tsource_id\x18\x03 \x01(\t\x12\x13\n\x0bsource_disk\x18\x04 \x01(\t\x12\x16\n\x0esource_address\x18\x05 \x01(\t\x12\r\n\x05to_id\x18\x06 \x01(\t\x12\x0f\n\x07to_disk\x18\x07 \x01(\t\"\x93\x13\n\x07Message\x12\x33\n\x05probe\x18\x01 \x01(\x0b\x32\".clusterconsensus.members.v1.ProbeH\x00\x12>\n\x0bprobe_reply\x18\x02 \x01(\x0b\x32\'.clusterconsensus.members.v1.ProbeReplyH\x00\x12\x37\n\x07prepare\x18\x03 \x01(\x0b\x32$.clusterconsensus.members.v1.PrepareH\x00\x12\x37\n\x07promise\x18\x04 \x01(\x0b\x32$.clusterconsensus.members.v1.PromiseH\x00\x12@\n\x0cpromise_pull\x18\x05 \x01(\x0b\x32(.clusterconsensus.members.v1.PromisePullH\x00\x12@\n\x0cpromise_part\x18\x06 \x01(\x0b\x32(.clusterconsensus.members.v1.PromisePartH\x00\x12\x35\n\x06\x61\x63\x63\x65pt\x18\x07 \x01(\x0b\x32#.clusterconsensus.members.v1.AcceptH\x00\x12\x39\n\x08\x61\x63\x63\x65pted\x18\x08 \x01(\x0b\x32%.clusterconsensus.members.v1.AcceptedH\x00\x12\x35\n\x06reject\x18\t \x01(\x0b\x32#.clusterconsensus.members.v1.RejectH\x00\x12\x35\n\x06submit\x18\n \x01(\x0b\x32#.clusterconsensus.members.v1.SubmitH\x00\x12@\n\x0csubmit_reply\x18\x0b \x01(\x0b\x32(.clusterconsensus.members.v1.SubmitReplyH\x00\x12@\n\x0copen_session\x18\x0c \x01(\x0b\x32(.clusterconsensus.members.v1.OpenSessionH\x00\x12\x44\n\x0esession_opened\x18\r \x01(\x0b\x32*.clusterconsensus.members.v1.SessionOpenedH\x00\x12\x38\n\x08read_ask\x18\x0e \x01(\x0b\x32$.clusterconsensus.members.v1.ReadAskH\x00\x12:\n\tread_tell\x18\x0f \x01(\x0b\x32%.clusterconsensus.members.v1.ReadTellH\x00\x12<\n\nadd_member\x18\x10 \x01(\x0b\x32&.clusterconsensus.members.v1.AddMemberH\x00\x12H\n\x10membership_reply\x18\x11 \x01(\x0b\x32,.clusterconsensus.members.v1.MembershipReplyH\x00\x12\x39\n\x08identify\x18\x12 \x01(\x0b\x32%.clusterconsensus.members.v1.IdentifyH\x00\x12\x39\n\x08identity\x18\x13 \x01(\x0b\x32%.clusterconsensus.members.v1.IdentityH\x00\x12=\n\nquarantine\x18\x14 \x01(\x0b\x32\'.clusterconsensus.members.v1.QuarantineH\x00\x12N\n\x13start_participation\x18\x15 \x01(\x0b\x32/.clusterconsensus.members.v1.StartParticipationH\x00\x12@\n\x0csnapshot_ack\x18\x16 \x01(\x0b\x32(.clusterconsensus.members.v1.SnapshotAckH\x00\x12>\n\x0brecover_ask\x18\x17 \x01(\x0b\x32\'.clusterconsensus.members.v1.RecoverAskH\x00\x12@\n\x0crecover_tell\x18\x18 \x01(\x0b\x32(.clusterconsensus.members.v1.RecoverTellH\x00\x12\x46\n\x0ftransfer_master\x18\x19 \x01(\x0b\x32+.clusterconsensus.members.v1.TransferMasterH\x00\x12\x42\n\rchange_member\x18\x1a \x01(\x0b\x32).clusterconsensus.members.v1.ChangeMemberH\x00\x12\x38\n\x08join_ask\x18\x1b \x01(\x0b\x32$.clusterconsensus.members.v1.JoinAskH\x00\x12;\n\tregressed\x18\x1c \x01(\x0b\x32&.clusterconsensus.members.v1.RegressedH\x00\x12M\n\x13open_client_session\x18\x1d \x01(\x0b\x32..clusterconsensus.members.v1.OpenClientSessionH\x00\x12\x42\n\rclose_session\x18\x1e \x01(\x0b\x32).clusterconsensus.members.v1.CloseSessionH\x00\x12\x38\n\x08\x66orm_ask\x18  \x01(\x0b\x32$.clusterconsensus.members.v1.FormAskH\x00\x12:\n\tform_tell\x18! \x01(\x0b\x32%.clusterconsensus.members.v1.FormTellH\x00\x12J\n\x11machine_interface\x18\" \x01(\x0b\x32-.clusterconsensus.members.v1.MachineInterfaceH\x00\x12\x42\n\rcompare_state\x18# \x01(\x0b\x32).clusterconsensus.members.v1.CompareStateH\x00\x12@\n\x0cstate_report\x18$ \x01(\x0b\x32(.clusterconsensus.members.v1.StateReportH\x00\x12\x42\n\rstate_matched\x18% \x01(\x0b\x32).clusterconsensus.members.v1.StateMatchedH\x00\x12>\n\x0b\x63heck_calls\x18& \x01(\x0b\x32\'.clusterconsensus.members.v1.CheckCallsH\x00\x12\x42\n\rcalls_checked\x18\' \x01(\x0b\x32).clusterconsensus.members.v1.CallsCheckedH\x00\x42\x06\n\x04kind\")\n\x06\x42\x61llot\x12\x10\n\x08instance\x18\x01 \x01(\x04\x12\r\n\x05owner\x18\x02 \x01(\t\"%\n\x06Member\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"L\n\x08Position\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0b\n\x03seq\x18\x02 \x01(\x04\"i\n\x05\x42uild\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x16\n\x0eoldest_version\x18\x02 \x01(\r\x12\x10\n\x08packages\x18\x03 \x01(\r\x12\x0e\n\x06is_new\x18\x04 \x01(\x08\x12\x15\n\ris_undeclared\x18\x05 \x01(\x08\"\x83\x01\n\x0c\x41\x63knowledged\x12\x0b\n\x03seq\x18\x01 \x01(\x04\x12\x10\n\x08is_final\x18\x02 \x01(\x08\x12\x10\n\x08\x63hecksum\x18\x03 \x01(\r\x12\x0f\n\x07program\x18\x04 \x01(\x04\x12\x31\n\x05\x62uild\x18\x05 \x01(\x0b\x32\".clusterconsensus.members.v1.Build\"\x83\x01\n\x05\x45ntry\x12\x0b\n\x03seq\x18\x01 \x01(\x04\x12\x33\n\x06\x62\x61llot\x18\x02 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0c\n\x04kind\x18\x03 \x01(\r\x12\x0c\n\x04time\x18\x04 \x01(\x01\x12\x0f\n\x07payload\x18\x05 \x01(\x0c\x12\x0b\n\x03\x63rc\x18\x06 \x01(\r\"f\n\nSnapshotId\x12\x37\n\x08position\x18\x01 \x01(\x0b\x32%.clusterconsensus.members.v1.Position\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x0b\n\x03\x63rc\x18\x03 \x01(\r\"\x9a\x01\n\x05Probe\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x19\n\x11\x63onfiguration_seq\x18\x02 \x01(\x04\x12\x0c\n\x04\x62\x61se\x18\x03 \x01(\x04\x12\x33\n\x04last\x18\x04 \x01(\x0b\x32%.clusterconsensus.members.v1.Position\"\xe4\x01\n\nProbeReply\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x35\n\x07refusal\x18\x02 \x01(\x0e\x32$.clusterconsensus.members.v1.Refusal\x12\x35\n\x08promised\x18\x03 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x33\n\x04last\x18\x04 \x01(\x0b\x32%.clusterconsensus.members.v1.Position\"\xbd\x01\n\x07Prepare\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0c\n\x04\x62\x61se\x18\x02 \x01(\x04\x12\x33\n\x04last\x18\x03 \x01(\x0b\x32%.clusterconsensus.members.v1.Position\x12:\n\rtransfer_from\x18\x04 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\"\xfa\x02\n\x07Promise\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x35\n\x07refusal\x18\x02 \x01(\x0e\x32$.clusterconsensus.members.v1.Refusal\x12\x35\n\x08promised\x18\x03 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x33\n\x04last\x18\x04 \x01(\x0b\x32%.clusterconsensus.members.v1.Position\x12\x32\n\x06suffix\x18\x05 \x03(\x0b\x32\".clusterconsensus.members.v1.Entry\x12\x0c\n\x04more\x18\x06 \x01(\x08\x12\x14\n\x0cwall_seconds\x18\x07 \x01(\x01\x12?\n\x0c\x61\x63knowledged\x18\x08 \x01(\x0b\x32).clusterconsensus.members.v1.Acknowledged\"Q\n\x0bPromisePull\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\"\x94\x01\n\x0bPromisePart\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\x33\n\x07\x65ntries\x18\x03 \x03(\x0b\x32\".clusterconsensus.members.v1.Entry\x12\x0c\n\x04more\x18\x04 \x01(\x08\"W\n\x0eTransferMaster\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x10\n\x08last_seq\x18\x02 \x01(\x04\"\xa9\x02\n\x06\x41\x63\x63\x65pt\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x37\n\x08previous\x18\x02 \x01(\x0b\x32%.clusterconsensus.members.v1.Position\x12\x33\n\x07\x65ntries\x18\x03 \x03(\x0b\x32\".clusterconsensus.members.v1.Entry\x12\x0e\n\x06\x63ommit\x18\x04 \x01(\x04\x12\r\n\x05round\x18\x05 \x01(\x04\x12\x12\n\x05level\x18\x06 \x01(\rH\x00\x88\x01\x01\x12?\n\x0c\x61\x63knowledged\x18\x07 \x01(\x0b\x32).clusterconsensus.members.v1.AcknowledgedB\x08\n\x06_level\"\x91\x03\n\x08\x41\x63\x63\x65pted\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\r\n\x05match\x18\x02 \x01(\x04\x12\r\n\x05round\x18\x03 \x01(\x04\x12\x0f\n\x07\x61pplied\x18\x04 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x05 \x01(\r\x12\x12\n\x05level\x18\x06 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06leases\x18\x07 \x01(\x08\x12\x12\n\nrecovering\x18\x08 \x01(\x08\x12\x15\n\rlease_seconds\x18\t \x01(\x01\x12\x39\n\tcondition\x18\n \x01(\x0e\x32&.clusterconsensus.members.v1.Condition\x12\r\n\x05trust\x18\x0b \x01(\x04\x12\x0f\n\x07program\x18\x0c \x01(\x04\x12\x14\n\x0cwall_seconds\x18\r \x01(\x01\x12\x31\n\x05\x62uild\x18\x0e \x01(\x0b\x32\".clusterconsensus.members.v1.Build\x12\x12\n\nis_suspect\x18\x0f \x01(\x08\x42\x08\n\x06_level\"\xde\x01\n\x06Reject\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x35\n\x07refusal\x18\x02 \x01(\x0e\x32$.clusterconsensus.members.v1.Refusal\x12\x35\n\x08promised\x18\x03 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x14\n\x0cprevious_seq\x18\x04 \x01(\x04\x12\x0c\n\x04hint\x18\x05 \x01(\x04\x12\r\n\x05round\x18\x06 \x01(\x04\"\xcc\x01\n\nQuarantine\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0b\n\x03seq\x18\x02 \x01(\x04\x12\x10\n\x08\x65xpected\x18\x03 \x01(\r\x12\r\n\x05\x66ound\x18\x04 \x01(\r\x12\x12\n\ndifference\x18\x05 \x01(\t\x12\x12\n\nagreed_seq\x18\x06 \x01(\x04\x12\x33\n\x06raised\x18\x07 \x03(\x0b\x32#.clusterconsensus.members.v1.Raised\"G\n\x06Raised\x12\x0b\n\x03seq\x18\x01 \x01(\x04\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x03 \x01(\t\x12\x12\n\nis_refusal\x18\x04 \x01(\x08\"Y\n\x05Group\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\x13\n\x0b\x61\x63ked_below\x18\x02 \x01(\x04\x12\r\n\x05\x66irst\x18\x03 \x01(\x04\x12\r\n\x05\x63ount\x18\x04 \x01(\r\x12\x0c\n\x04\x62ody\x18\x05 \x01(\x0c\"`\n\x06Submit\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\x12\x12\x31\n\x05group\x18\x02 \x01(\x0b\x32\".clusterconsensus.members.v1.Group\x12\x12\n\nsignatures\x18\x03 \x01(\x0c\"\x9d\x01\n\x0bSubmitReply\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\x12\x12\x35\n\x07refusal\x18\x02 \x01(\x0e\x32$.clusterconsensus.members.v1.Refusal\x12\x36\n\x08outcomes\x18\x03 \x03(\x0b\x32$.clusterconsensus.members.v1.Outcome\x12\x0e\n\x06offset\x18\x04 \x01(\r\"\'\n\x07Outcome\x12\x12\n\x05value\x18\x01 \x01(\x0cH\x00\x88\x01\x01\x42\x08\n\x06_value\"\x1c\n\x0bOpenSession\x12\r\n\x05nonce\x18\x01 \x01(\x04\"/\n\rSessionOpened\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\x0f\n\x07session\x18\x02 \x01(\x04\"B\n\x11OpenClientSession\x12\x0e\n\x06\x63lient\x18\x01 \x01(\t\x12\r\n\x05nonce\x18\x02 \x01(\x04\x12\x0e\n\x06secret\x18\x03 \x01(\x04\"\x1f\n\x0c\x43loseSession\x12\x0f\n\x07session\x18\x01 \x01(\x04\"n\n\x07ReadAsk\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\r\n\x05lease\x18\x02 \x01(\x08\x12\x35\n\x08promised\x18\x03 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0e\n\x06\x63ommit\x18\x04 \x01(\x04\"Z\n\x08ReadTell\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\x0f\n\x07granted\x18\x02 \x01(\x08\x12\x0b\n\x03seq\x18\x03 \x01(\x04\x12\x0f\n\x07\x61pplied\x18\x04 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x05 \x01(\r\"7\n\tAddMember\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\"\xa2\x01\n\x0c\x43hangeMember\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\x33\n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32#.clusterconsensus.members.v1.Action\x12\n\n\x02id\x18\x03 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\x12\x15\n\x08priority\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\r\n\x05\x66orce\x18\x06 \x01(\x08\x42\x0b\n\t_priority\"D\n\x0fMembershipReply\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\x0f\n\x07refusal\x18\x02 \x01(\t\x12\x11\n\tretryable\x18\x03 \x01(\x08\"\x19\n\x08Identify\x12\r\n\x05nonce\x18\x01 \x01(\x04\"-\n\x08Identity\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\x12\n\ncluster_id\x18\x02 \x01(\t\"\'\n\x07\x46ormAsk\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\r\n\x05\x66ound\x18\x02 \x01(\x08\"\xa2\x01\n\x08\x46ormTell\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x19\n\x11\x63onfiguration_seq\x18\x03 \x01(\x04\x12\x11\n\tseat_disk\x18\x04 \x01(\t\x12\x0f\n\x07removed\x18\x05 \x01(\x08\x12\x34\n\x07members\x18\x06 \x03(\x0b\x32#.clusterconsensus.members.v1.Member\"j\n\x07JoinAsk\x12\r\n\x05nonce\x18\x01 \x01(\x04\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0f\n\x07learner\x18\x04 \x01(\x08\x12\x15\n\x08priority\x18\x05 \x01(\x04H\x00\x88\x01\x01\x42\x0b\n\t_priority\"\xb0\x01\n\x12StartParticipation\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x39\n\x08snapshot\x18\x02 \x01(\x0b\x32\'.clusterconsensus.members.v1.SnapshotId\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\r\n\x05\x63hunk\x18\x04 \x01(\x0c\x12\x0b\n\x03\x63rc\x18\x05 \x01(\r\"\xa5\x01\n\x0bSnapshotAck\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x39\n\x08snapshot\x18\x02 \x01(\x0b\x32\'.clusterconsensus.members.v1.SnapshotId\x12\x13\n\x0bnext_offset\x18\x03 \x01(\x04\x12\x11\n\tinstalled\x18\x04 \x01(\x04\"\x1b\n\nRecoverAsk\x12\r\n\x05nonce\x18\x01 \x01(\x04\"c\n\x0bRecoverTell\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\r\n\x05nonce\x18\x02 \x01(\x04\x12\x10\n\x08last_seq\x18\x03 \x01(\x04\"y\n\tRegressed\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x37\n\x08position\x18\x02 \x01(\x0b\x32%.clusterconsensus.members.v1.Position\"8\n\x10MachineInterface\x12\x0f\n\x07methods\x18\x01 \x01(\x0c\x12\x13\n\x0bis_response\x18\x02 \x01(\x08\"\x86\x01\n\x0c\x43ompareState\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x0b\n\x03seq\x18\x03 \x01(\x04\x12\x14\n\x0cwith_digests\x18\x04 \x01(\x08\x12\x0e\n\x06sample\x18\x05 \x03(\x04\"\x84\x01\n\x0bStateReport\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x03 \x01(\r\x12\r\n\x05trust\x18\x04 \x01(\x04\x12\x0f\n\x07\x64igests\x18\x05 \x01(\x0c\"p\n\x0cStateMatched\x12\x33\n\x06\x62\x61llot\x18\x01 \x01(\x0b\x32#.clusterconsensus.members.v1.Ballot\x12\x0b\n\x03seq\x18\x02 \x01(\x04\x12\r\n\x05trust\x18\x03 \x01(\x04\x12\x0f\n\x07program\x18\x04 \x01(\x04\">\n\nCheckCalls\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12\x12\n\nsignatures\x18\x03 \x01(\x0c\"A\n\x0c\x43\x61llsChecked\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\x10\n\x08rejected\x18\x02 \x03(\x04\x12\x0f\n\x07reasons\x18\x03 \x03(\t*\xf3\x01\n\x07Refusal\x12\x10\n\x0cREFUSAL_NONE\x10\x00\x12\x11\n\rREFUSAL_LOWER\x10\x01\x12\x12\n\x0eREFUSAL_STICKY\x10\x02\x12\x16\n\x12REFUSAL_NOT_MEMBER\x10\x03\x12\x0f\n\x0bREFUSAL_GAP\x10\x04\x12\x18\n\x14REFUSAL_NOT_APPENDED\x10\x05\x12\x16\n\x12REFUSAL_OVERLOADED\x10\x06\x12\x15\n\x11REFUSAL_COMPACTED\x10\x07\x12\x16\n\x12REFUSAL_RECOVERING\x10\x08\x12\x13\n\x0fREFUSAL_REMOVED\x10\t\x12\x10\n\x0cREFUSAL_LOST\x10\n*\x8b\x01\n\tCondition\x12\x14\n\x10\x43ONDITION_INTACT\x10\x00\x12\x18\n\x14\x43ONDITION_UNCOMPARED\x10\x01\x12\x16\n\x12\x43ONDITION_DIVERGED\x10\x02\x12\x1c\n\x18\x43ONDITION_NEEDS_SNAPSHOT\x10\x03\x12\x18\n\x14\x43ONDITION_INSTALLING\x10\x04*\xd1\x01\n\x06\x41\x63tion\x12\x0e\n\nACTION_ADD\x10\x00\x12\x16\n\x12\x41\x43TION_ADD_LEARNER\x10\x01\x12\x11\n\rACTION_REMOVE\x10\x02\x12\x12\n\x0e\x41\x43TION_REPLACE\x10\x03\x12\x0f\n\x0b\x41\x43TION_MOVE\x10\x04\x12\x12\n\x0e\x41\x43TION_PROMOTE\x10\x05\x12\x11\n\rACTION_DEMOTE\x10\x06\x12\x13\n\x0f\x41\x43TION_PRIORITY\x10\x07\x12\x13\n\x0f\x41\x43TION_TRANSFER\x10\x08\x12\x16\n\x12\x41\x43TION_RESET_CLOCK\x10\t2\xf1\x04\n\x07Members\x12X\n\x08\x45xchange\x12#.clusterconsensus.members.v1.Parcel\x1a#.clusterconsensus.members.v1.Notice(\x01\x30\x01\x12S\n\x07Prepare\x12#.clusterconsensus.members.v1.Letter\x1a#.clusterconsensus.members.v1.Letter\x12R\n\x06\x41\x63\x63\x65pt\x12#.clusterconsensus.members.v1.Letter\x1a#.clusterconsensus.members.v1.Letter\x12U\n\tAddMember\x12#.clusterconsensus.members.v1.Letter\x1a#.clusterconsensus.members.v1.Letter\x12X\n\x0cRemoveMember\x12#.clusterconsensus.members.v1.Letter\x1a#.clusterconsensus.members.v1.Letter\x12^\n\x12StartParticipation\x12#.clusterconsensus.members.v1.Letter\x1a#.clusterconsensus.members.v1.Letter\x12R\n\x06Submit\x12#.clusterconsensus.members.v1.Letter\x1a#.clusterconsensus.members.v1.LetterB\x1cP\x01Z\x18\x63lusterconsensus/membersb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
-_builder.BuildTopDescriptorsAndMessages(
-    DESCRIPTOR, "clusterconsensus.transport.grpc.members_pb2", _globals
-)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'clusterconsensus.transport.grpc.members_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-    _globals["DESCRIPTOR"]._loaded_options = None
-    _globals["DESCRIPTOR"]._serialized_options = b"P\001Z\030clusterconsensus/members"
-    _globals["_REFUSAL"]._serialized_start = 9189
-    _globals["_REFUSAL"]._serialized_end = 9432
-    _globals["_CONDITION"]._serialized_start = 9435
-    _globals["_CONDITION"]._serialized_end = 9574
-    _globals["_ACTION"]._serialized_start = 9577
-    _globals["_ACTION"]._serialized_end = 9786
-    _globals["_PARCEL"]._serialized_start = 78
-    _globals["_PARCEL"]._serialized_end = 118
-    _globals["_CONTENT"]._serialized_start = 121
-    _globals["_CONTENT"]._serialized_end = 262
-    _globals["_HELLO"]._serialized_start = 264
-    _globals["_HELLO"]._serialized_end = 301
-    _globals["_NOTICE"]._serialized_start = 304
-    _globals["_NOTICE"]._serialized_end = 550
-    _globals["_WELCOME"]._serialized_start = 552
-    _globals["_WELCOME"]._serialized_end = 591
-    _globals["_REFUSING"]._serialized_start = 593
-    _globals["_REFUSING"]._serialized_end = 636
-    _globals["_ACCEPTING"]._serialized_start = 638
-    _globals["_ACCEPTING"]._serialized_end = 682
-    _globals["_HEARD"]._serialized_start = 684
-    _globals["_HEARD"]._serialized_end = 691
-    _globals["_LETTER"]._serialized_start = 694
-    _globals["_LETTER"]._serialized_end = 827
-    _globals["_HEADER"]._serialized_start = 830
-    _globals["_HEADER"]._serialized_end = 971
-    _globals["_MESSAGE"]._serialized_start = 974
-    _globals["_MESSAGE"]._serialized_end = 3425
-    _globals["_BALLOT"]._serialized_start = 3427
-    _globals["_BALLOT"]._serialized_end = 3468
-    _globals["_MEMBER"]._serialized_start = 3470
-    _globals["_MEMBER"]._serialized_end = 3507
-    _globals["_POSITION"]._serialized_start = 3509
-    _globals["_POSITION"]._serialized_end = 3585
-    _globals["_BUILD"]._serialized_start = 3587
-    _globals["_BUILD"]._serialized_end = 3692
-    _globals["_ACKNOWLEDGED"]._serialized_start = 3695
-    _globals["_ACKNOWLEDGED"]._serialized_end = 3826
-    _globals["_ENTRY"]._serialized_start = 3829
-    _globals["_ENTRY"]._serialized_end = 3960
-    _globals["_SNAPSHOTID"]._serialized_start = 3962
-    _globals["_SNAPSHOTID"]._serialized_end = 4064
-    _globals["_PROBE"]._serialized_start = 4067
-    _globals["_PROBE"]._serialized_end = 4221
-    _globals["_PROBEREPLY"]._serialized_start = 4224
-    _globals["_PROBEREPLY"]._serialized_end = 4452
-    _globals["_PREPARE"]._serialized_start = 4455
-    _globals["_PREPARE"]._serialized_end = 4644
-    _globals["_PROMISE"]._serialized_start = 4647
-    _globals["_PROMISE"]._serialized_end = 5025
-    _globals["_PROMISEPULL"]._serialized_start = 5027
-    _globals["_PROMISEPULL"]._serialized_end = 5108
-    _globals["_PROMISEPART"]._serialized_start = 5111
-    _globals["_PROMISEPART"]._serialized_end = 5259
-    _globals["_TRANSFERMASTER"]._serialized_start = 5261
-    _globals["_TRANSFERMASTER"]._serialized_end = 5348
-    _globals["_ACCEPT"]._serialized_start = 5351
-    _globals["_ACCEPT"]._serialized_end = 5648
-    _globals["_ACCEPTED"]._serialized_start = 5651
-    _globals["_ACCEPTED"]._serialized_end = 6052
-    _globals["_REJECT"]._serialized_start = 6055
-    _globals["_REJECT"]._serialized_end = 6277
-    _globals["_QUARANTINE"]._serialized_start = 6280
-    _globals["_QUARANTINE"]._serialized_end = 6484
-    _globals["_RAISED"]._serialized_start = 6486
-    _globals["_RAISED"]._serialized_end = 6557
-    _globals["_GROUP"]._serialized_start = 6559
-    _globals["_GROUP"]._serialized_end = 6648
-    _globals["_SUBMIT"]._serialized_start = 6650
-    _globals["_SUBMIT"]._serialized_end = 6746
-    _globals["_SUBMITREPLY"]._serialized_start = 6749
-    _globals["_SUBMITREPLY"]._serialized_end = 6906
-    _globals["_OUTCOME"]._serialized_start = 6908
-    _globals["_OUTCOME"]._serialized_end = 6947
-    _globals["_OPENSESSION"]._serialized_start = 6949
-    _globals["_OPENSESSION"]._serialized_end = 6977
-    _globals["_SESSIONOPENED"]._serialized_start = 6979
-    _globals["_SESSIONOPENED"]._serialized_end = 7026
-    _globals["_OPENCLIENTSESSION"]._serialized_start = 7028
-    _globals["_OPENCLIENTSESSION"]._serialized_end = 7094
-    _globals["_CLOSESESSION"]._serialized_start = 7096
-    _globals["_CLOSESESSION"]._serialized_end = 7127
-    _globals["_READASK"]._serialized_start = 7129
-    _globals["_READASK"]._serialized_end = 7239
-    _globals["_READTELL"]._serialized_start = 7241
-    _globals["_READTELL"]._serialized_end = 7331
-    _globals["_ADDMEMBER"]._serialized_start = 7333
-    _globals["_ADDMEMBER"]._serialized_end = 7388
-    _globals["_CHANGEMEMBER"]._serialized_start = 7391
-    _globals["_CHANGEMEMBER"]._serialized_end = 7553
-    _globals["_MEMBERSHIPREPLY"]._serialized_start = 7555
-    _globals["_MEMBERSHIPREPLY"]._serialized_end = 7623
-    _globals["_IDENTIFY"]._serialized_start = 7625
-    _globals["_IDENTIFY"]._serialized_end = 7650
-    _globals["_IDENTITY"]._serialized_start = 7652
-    _globals["_IDENTITY"]._serialized_end = 7697
-    _globals["_FORMASK"]._serialized_start = 7699
-    _globals["_FORMASK"]._serialized_end = 7738
-    _globals["_FORMTELL"]._serialized_start = 7741
-    _globals["_FORMTELL"]._serialized_end = 7903
-    _globals["_JOINASK"]._serialized_start = 7905
-    _globals["_JOINASK"]._serialized_end = 8011
-    _globals["_STARTPARTICIPATION"]._serialized_start = 8014
-    _globals["_STARTPARTICIPATION"]._serialized_end = 8190
-    _globals["_SNAPSHOTACK"]._serialized_start = 8193
-    _globals["_SNAPSHOTACK"]._serialized_end = 8358
-    _globals["_RECOVERASK"]._serialized_start = 8360
-    _globals["_RECOVERASK"]._serialized_end = 8387
-    _globals["_RECOVERTELL"]._serialized_start = 8389
-    _globals["_RECOVERTELL"]._serialized_end = 8488
-    _globals["_REGRESSED"]._serialized_start = 8490
-    _globals["_REGRESSED"]._serialized_end = 8611
-    _globals["_MACHINEINTERFACE"]._serialized_start = 8613
-    _globals["_MACHINEINTERFACE"]._serialized_end = 8669
-    _globals["_COMPARESTATE"]._serialized_start = 8672
-    _globals["_COMPARESTATE"]._serialized_end = 8806
-    _globals["_STATEREPORT"]._serialized_start = 8809
-    _globals["_STATEREPORT"]._serialized_end = 8941
-    _globals["_STATEMATCHED"]._serialized_start = 8943
-    _globals["_STATEMATCHED"]._serialized_end = 9055
-    _globals["_CHECKCALLS"]._serialized_start = 9057
-    _globals["_CHECKCALLS"]._serialized_end = 9119
-    _globals["_CALLSCHECKED"]._serialized_start = 9121
-    _globals["_CALLSCHECKED"]._serialized_end = 9186
-    _globals["_MEMBERS"]._serialized_start = 9789
-    _globals["_MEMBERS"]._serialized_end = 10414
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'P\001Z\030clusterconsensus/members'
+  _globals['_REFUSAL']._serialized_start=9189
+  _globals['_REFUSAL']._serialized_end=9432
+  _globals['_CONDITION']._serialized_start=9435
+  _globals['_CONDITION']._serialized_end=9574
+  _globals['_ACTION']._serialized_start=9577
+  _globals['_ACTION']._serialized_end=9786
+  _globals['_PARCEL']._serialized_start=78
+  _globals['_PARCEL']._serialized_end=118
+  _globals['_CONTENT']._serialized_start=121
+  _globals['_CONTENT']._serialized_end=262
+  _globals['_HELLO']._serialized_start=264
+  _globals['_HELLO']._serialized_end=301
+  _globals['_NOTICE']._serialized_start=304
+  _globals['_NOTICE']._serialized_end=550
+  _globals['_WELCOME']._serialized_start=552
+  _globals['_WELCOME']._serialized_end=591
+  _globals['_REFUSING']._serialized_start=593
+  _globals['_REFUSING']._serialized_end=636
+  _globals['_ACCEPTING']._serialized_start=638
+  _globals['_ACCEPTING']._serialized_end=682
+  _globals['_HEARD']._serialized_start=684
+  _globals['_HEARD']._serialized_end=691
+  _globals['_LETTER']._serialized_start=694
+  _globals['_LETTER']._serialized_end=827
+  _globals['_HEADER']._serialized_start=830
+  _globals['_HEADER']._serialized_end=971
+  _globals['_MESSAGE']._serialized_start=974
+  _globals['_MESSAGE']._serialized_end=3425
+  _globals['_BALLOT']._serialized_start=3427
+  _globals['_BALLOT']._serialized_end=3468
+  _globals['_MEMBER']._serialized_start=3470
+  _globals['_MEMBER']._serialized_end=3507
+  _globals['_POSITION']._serialized_start=3509
+  _globals['_POSITION']._serialized_end=3585
+  _globals['_BUILD']._serialized_start=3587
+  _globals['_BUILD']._serialized_end=3692
+  _globals['_ACKNOWLEDGED']._serialized_start=3695
+  _globals['_ACKNOWLEDGED']._serialized_end=3826
+  _globals['_ENTRY']._serialized_start=3829
+  _globals['_ENTRY']._serialized_end=3960
+  _globals['_SNAPSHOTID']._serialized_start=3962
+  _globals['_SNAPSHOTID']._serialized_end=4064
+  _globals['_PROBE']._serialized_start=4067
+  _globals['_PROBE']._serialized_end=4221
+  _globals['_PROBEREPLY']._serialized_start=4224
+  _globals['_PROBEREPLY']._serialized_end=4452
+  _globals['_PREPARE']._serialized_start=4455
+  _globals['_PREPARE']._serialized_end=4644
+  _globals['_PROMISE']._serialized_start=4647
+  _globals['_PROMISE']._serialized_end=5025
+  _globals['_PROMISEPULL']._serialized_start=5027
+  _globals['_PROMISEPULL']._serialized_end=5108
+  _globals['_PROMISEPART']._serialized_start=5111
+  _globals['_PROMISEPART']._serialized_end=5259
+  _globals['_TRANSFERMASTER']._serialized_start=5261
+  _globals['_TRANSFERMASTER']._serialized_end=5348
+  _globals['_ACCEPT']._serialized_start=5351
+  _globals['_ACCEPT']._serialized_end=5648
+  _globals['_ACCEPTED']._serialized_start=5651
+  _globals['_ACCEPTED']._serialized_end=6052
+  _globals['_REJECT']._serialized_start=6055
+  _globals['_REJECT']._serialized_end=6277
+  _globals['_QUARANTINE']._serialized_start=6280
+  _globals['_QUARANTINE']._serialized_end=6484
+  _globals['_RAISED']._serialized_start=6486
+  _globals['_RAISED']._serialized_end=6557
+  _globals['_GROUP']._serialized_start=6559
+  _globals['_GROUP']._serialized_end=6648
+  _globals['_SUBMIT']._serialized_start=6650
+  _globals['_SUBMIT']._serialized_end=6746
+  _globals['_SUBMITREPLY']._serialized_start=6749
+  _globals['_SUBMITREPLY']._serialized_end=6906
+  _globals['_OUTCOME']._serialized_start=6908
+  _globals['_OUTCOME']._serialized_end=6947
+  _globals['_OPENSESSION']._serialized_start=6949
+  _globals['_OPENSESSION']._serialized_end=6977
+  _globals['_SESSIONOPENED']._serialized_start=6979
+  _globals['_SESSIONOPENED']._serialized_end=7026
+  _globals['_OPENCLIENTSESSION']._serialized_start=7028
+  _globals['_OPENCLIENTSESSION']._serialized_end=7094
+  _globals['_CLOSESESSION']._serialized_start=7096
+  _globals['_CLOSESESSION']._serialized_end=7127
+  _globals['_READASK']._serialized_start=7129
+  _globals['_READASK']._serialized_end=7239
+  _globals['_READTELL']._serialized_start=7241
+  _globals['_READTELL']._serialized_end=7331
+  _globals['_ADDMEMBER']._serialized_start=7333
+  _globals['_ADDMEMBER']._serialized_end=7388
+  _globals['_CHANGEMEMBER']._serialized_start=7391
+  _globals['_CHANGEMEMBER']._serialized_end=7553
+  _globals['_MEMBERSHIPREPLY']._serialized_start=7555
+  _globals['_MEMBERSHIPREPLY']._serialized_end=7623
+  _globals['_IDENTIFY']._serialized_start=7625
+  _globals['_IDENTIFY']._serialized_end=7650
+  _globals['_IDENTITY']._serialized_start=7652
+  _globals['_IDENTITY']._serialized_end=7697
+  _globals['_FORMASK']._serialized_start=7699
+  _globals['_FORMASK']._serialized_end=7738
+  _globals['_FORMTELL']._serialized_start=7741
+  _globals['_FORMTELL']._serialized_end=7903
+  _globals['_JOINASK']._serialized_start=7905
+  _globals['_JOINASK']._serialized_end=8011
+  _globals['_STARTPARTICIPATION']._serialized_start=8014
+  _globals['_STARTPARTICIPATION']._serialized_end=8190
+  _globals['_SNAPSHOTACK']._serialized_start=8193
+  _globals['_SNAPSHOTACK']._serialized_end=8358
+  _globals['_RECOVERASK']._serialized_start=8360
+  _globals['_RECOVERASK']._serialized_end=8387
+  _globals['_RECOVERTELL']._serialized_start=8389
+  _globals['_RECOVERTELL']._serialized_end=8488
+  _globals['_REGRESSED']._serialized_start=8490
+  _globals['_REGRESSED']._serialized_end=8611
+  _globals['_MACHINEINTERFACE']._serialized_start=8613
+  _globals['_MACHINEINTERFACE']._serialized_end=8669
+  _globals['_COMPARESTATE']._serialized_start=8672
+  _globals['_COMPARESTATE']._serialized_end=8806
+  _globals['_STATEREPORT']._serialized_start=8809
+  _globals['_STATEREPORT']._serialized_end=8941
+  _globals['_STATEMATCHED']._serialized_start=8943
+  _globals['_STATEMATCHED']._serialized_end=9055
+  _globals['_CHECKCALLS']._serialized_start=9057
+  _globals['_CHECKCALLS']._serialized_end=9119
+  _globals['_CALLSCHECKED']._serialized_start=9121
+  _globals['_CALLSCHECKED']._serialized_end=9186
+  _globals['_MEMBERS']._serialized_start=9789
+  _globals['_MEMBERS']._serialized_end=10414
 # @@protoc_insertion_point(module_scope)
