@@ -113,9 +113,9 @@ def test_streams_under_another_server_end_regularly_and_are_resumed(tmp_path, mo
 @pytest.mark.parametrize(
     ("response", "expected"),
     [
-        (b"HTTP/1.0 200 OK\r\n\r\n7", "7"),
-        (b"HTTP/1.1 103 Early\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n7", "7"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n7" * 2, "7"),
+        (b"HTTP/1.0 200 OK\r\n\r\nnull", "None"),
+        (b"HTTP/1.1 103 Early\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nnull", "None"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nnull" * 2, "None"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n7", "closed the connection"),
         (
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\n7\r\n",
@@ -143,7 +143,7 @@ def test_unusual_responses_are_read_or_rejected(response, expected):
         ):
             [result] = await asyncio.gather(client.call(calls.Elect()), return_exceptions=True)
         assert str(result).rpartition(": ")[2].endswith(expected)
-        assert result == 7 or isinstance(result, OutcomeUnknownError)
+        assert result is None or isinstance(result, OutcomeUnknownError)
 
     run(main())
 

@@ -3,15 +3,37 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Protocol
+from typing import Protocol, runtime_checkable
+
+from clusterconsensus.transport.resolver import Addresses
 
 
 class ConnectError(Exception):
-    """A request was not sent."""
+    """A request did not reach a member."""
 
 
 class ResponseLostError(Exception):
     """A request was sent, and no response reported its outcome."""
+
+
+class NotMemberError(Exception):
+    """Something other than a member responded.
+
+    Arguments:
+        is_temporary: Whether the response is that of a proxy whose member is busy or unreachable.
+    """
+
+    def __init__(self, text: str, *, is_temporary: bool = False) -> None:
+        super().__init__(text)
+        self.is_temporary = is_temporary
+
+
+class ForeignRefusalError(NotMemberError, ConnectError):
+    """Another server refused or redirected a request."""
+
+
+class ForeignResponseError(NotMemberError, ResponseLostError):
+    """Another server responded, which may have passed the request on to a member."""
 
 
 class Response(Protocol):
@@ -46,3 +68,21 @@ class Connector(Protocol):
 
     async def aclose(self) -> None:
         """Close all connections. Requests in flight fail."""
+
+
+@runtime_checkable
+class NetworkConnector(Connector, Protocol):
+    """A connector for real hosts. It also accepts the resolved addresses of ``client.names``."""
+
+    def has_name(self, address: str) -> bool:
+        """Return whether an address has a host name, instead of a numeric host or a path."""
+
+    async def look_up(self, address: str) -> Addresses:
+        """Resolve an address that has a host name.
+
+        Raises:
+            ConnectError: the name has no known address.
+        """
+
+    def drop_idle(self, address: str) -> None:
+        """Close the idle connections to an address, which may lead elsewhere next time."""

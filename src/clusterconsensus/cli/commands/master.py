@@ -89,7 +89,11 @@ async def elect(admin: AdminClient, *, as_json: bool) -> int:
         async with await admin.client(address) as client:
             try:
                 await client.start_election()
-            except (ElectionError, NotAppliedError, DivergedError, OutcomeUnknownError) as error:
+            except ConsensusError as error:
+                of_one_member = (ElectionError, NotAppliedError, DivergedError, OutcomeUnknownError)
+                # The bare class means that the address does not lead to a member.
+                if not isinstance(error, of_one_member) and type(error) is not ConsensusError:
+                    raise
                 refusals.append(f"{address}: {error}")
                 if isinstance(error, OutcomeUnknownError):
                     kind = OutcomeUnknownError

@@ -130,6 +130,7 @@ class WatchFeed:
         self._on_current()
         try:
             while self.subscriptions.active:
+                await self._failover.find_members(self._report_at)
                 address = self._failover.address
                 try:
                     self._restart.clear()
@@ -146,9 +147,12 @@ class WatchFeed:
         failover, clock = self._failover, asyncio.get_running_loop().time
         self._failures[address] = failure
         self._attempts += 1
+        if failover.are_all_foreign(self._failures):  # the addresses may be out of date
+            await failover.names.refresh(self._report_at)
+        failover.note_failure(address, failure)
         failover.leave(address)
         failover.follow_restore(self._failures)
-        # A bare ConsensusError comes from a proxy, or from an old member that got an update.
+        # A bare ConsensusError comes from an old member that got an update.
         if isinstance(failure, ConsensusError) and type(failure) is not ConsensusError:
             may_pass = failure.retryable or isinstance(failure, MEMBER_ERRORS)
             if not may_pass or failover.are_all_foreign(self._failures):

@@ -1,0 +1,162 @@
+"""Replaces a DNS name that stands for several members with one address for each.
+
+Such a *resolved address* is a string like ``store.example:7201 (10.0.0.1:7201)``, so failover
+treats it like a listed address, and errors show it. Connections go to the part in parentheses, and
+still send the name in TLS and HTTP.
+
+DNS does not show which IPv4 and IPv6 addresses belong to one host. A resolved address therefore has
+up to one of each family, which are dialed like those of any name. A name with no more than that,
+such as ``localhost``, is not replaced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import math
+import socket
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from itertools import zip_longest
+
+from clusterconsensus.client.connector import ConnectError, Connector, NetworkConnector
+from clusterconsensus.errors import TransportError
+from clusterconsensus.transport.address import format_address, parse_address
+from clusterconsensus.transport.resolver import REFRESH_SECONDS, Addresses, SocketAddress
+
+RETRY_SECONDS = 0.5
+"""The shortest interval between the lookups that failures cause."""
+MAX_AGE_SECONDS = 30.0
+"""After this long, a call has the replaced names looked up again, without waiting for that."""
+
+_OR = " or "
+
+
+def resolved_addresses(listed: str, found: Addresses) -> list[str]:
+    """Return the addresses that stand for a listed name, in the order of its lookup."""
+    # Sorted, so that a name server that rotates its records does not change the pairs.
+    families = [sorted(each for each in found if each[0] == family) for family in dict(found)]
+    hosts = [sorted(filter(None, pair), key=found.index) for pair in zip_longest(*families)]
+    if len(hosts) == 1:
+        return [listed]
+    hosts.sort(key=lambda host: found.index(host[0]))
+    return [f"{listed} ({_OR.join(_text_of(each) for _, each in host)})" for host in hosts]
+
+
+def split_resolved(address: str) -> tuple[str, Addresses]:
+    """Return the listed address, and the numeric ones if the address is a resolved one."""
+    listed, _, numeric = address.partition(" (")
+    if not numeric.endswith(")"):
+        return address, ()
+    try:
+        return listed, tuple(map(_parse_numeric, numeric[:-1].split(_OR)))
+    except (ValueError, TransportError):  # a socket's path, or an invalid address
+        return address, ()
+
+
+def _text_of(address: SocketAddress) -> str:
+    scope = f"%{address[3]}" if len(address) == 4 and address[3] else ""
+    return format_address(f"{address[0]}{scope}", address[1])
+
+
+def _parse_numeric(text: str) -> tuple[socket.AddressFamily, SocketAddress]:
+    scoped, port = parse_address(text)
+    host, _, scope = scoped.partition("%")
+    if ipaddress.ip_address(host).version == 4:
+        return socket.AF_INET, (host, port)
+    return socket.AF_INET6, (host, port, 0, int(scope or 0))
+
+
+class Names:
+    """Keeps a client's addresses in step with DNS. The owner must call ``aclose``.
+
+    Arguments:
+        addresses: The list to update in place. Resolved addresses in it are looked up again, unless
+            there is only one of a name, which then means that particular member.
+        on_changed: Called with the former addresses after each change.
+    """
+
+    def __init__(
+        self,
+        connector: Connector,
+        addresses: list[str],
+        on_changed: Callable[[Sequence[str]], None] = lambda former: None,
+    ) -> None:
+        self._connector = connector
+        self._addresses = addresses
+        self._on_changed = on_changed
+        counts = Counter(split_resolved(each)[0] for each in addresses)
+        self._names = [
+            name
+            for name, count in counts.items()
+            if isinstance(connector, NetworkConnector)
+            and (name in addresses or count > 1)
+            and connector.has_name(name)
+        ]
+        self._lookups: dict[str, asyncio.Task[None]] = {}
+        self._retry_at = -math.inf
+        self.due_at = -math.inf if self._names else math.inf
+        """When a call must next await ``prepare``."""
+
+    async def prepare(self, deadline: float) -> None:
+        """Look up the names before a call. Only the first calls wait for the result."""
+        clock = asyncio.get_running_loop().time
+        if self.due_at == -math.inf:
+            self._start(self._names)
+            # A slow lookup must not keep a call from the other listed addresses.
+            await self._wait(deadline, math.inf if len(self._addresses) == 1 else REFRESH_SECONDS)
+        else:
+            self._start(name for name in self._names if name not in self._addresses)
+        self.due_at = clock() + MAX_AGE_SECONDS
+
+    def on_failure(self) -> None:
+        """Look up the names in the background, because a member may have been replaced."""
+        if self._names and (now := asyncio.get_running_loop().time()) >= self._retry_at:
+            self._retry_at = now + RETRY_SECONDS
+            self._start(self._names)
+
+    async def refresh(self, deadline: float) -> None:
+        """Look up the names, and wait briefly for the result."""
+        self._start(self._names)
+        await self._wait(deadline, 2 * REFRESH_SECONDS)
+
+    async def aclose(self) -> None:
+        """Stop the lookups, and start no others."""
+        self._names = []
+        if running := [each for each in self._lookups.values() if each.cancel()]:
+            await asyncio.wait(running)
+
+    def _start(self, names: Iterable[str]) -> None:
+        for name in names:
+            if name not in self._lookups or self._lookups[name].done():
+                lookup = asyncio.create_task(self._look_up(name), name=f"lookup of {name}")
+                self._lookups[name] = lookup
+
+    async def _wait(self, deadline: float, seconds: float) -> None:
+        """Wait for the lookups, and leave at least half of the time to the call's attempts."""
+        if self._lookups:
+            left = deadline - asyncio.get_running_loop().time()
+            await asyncio.wait(self._lookups.values(), timeout=min(seconds, left / 2))
+
+    async def _look_up(self, name: str) -> None:
+        assert isinstance(self._connector, NetworkConnector)
+        try:
+            found = resolved_addresses(name, await self._connector.look_up(name))
+        except ConnectError:  # an attempt at the name reports it
+            return
+        self._replace(name, found)
+
+    def _replace(self, name: str, found: Sequence[str]) -> None:
+        """Keep the order of the known addresses. New ones fill the gaps, and then go to the end, so
+        that the addresses of one frozen host are not tried in a row.
+        """
+        new = [each for each in found if each not in self._addresses]
+        updated = []
+        for address in self._addresses:
+            if address in found or split_resolved(address)[0] != name:
+                updated.append(address)
+            elif new:
+                updated.append(new.pop(0))
+        if (former := self._addresses.copy()) != updated + new:
+            self._addresses[:] = updated + new
+            self._on_changed(former)

@@ -1,0 +1,74 @@
+"""Distinguishes the responses of members from those of proxies and other servers."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Any
+
+import msgspec
+
+from clusterconsensus import calls
+from clusterconsensus.client.connector import ForeignRefusalError, ForeignResponseError
+from clusterconsensus.errors import ConsensusError, InvalidChangeError
+from clusterconsensus.util.printable import printable
+
+NOT_MEMBER = "the response is not from a member"
+BUSY = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
+"""The refusals with which a proxy asks for another attempt."""
+
+_INVALID = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+_decode_failure = msgspec.json.Decoder(calls.Failure).decode
+
+
+class _Status(msgspec.Struct):
+    """Fields that the status of every version has."""
+
+    cluster: str
+    role: str
+
+
+SHAPES: dict[str, Any] = {"submit": list[dict[str, msgspec.Raw]], "session": int}
+"""The types of JSON responses that a client relies on, by endpoint."""
+LEGACY_SHAPES: dict[str, Any] = {
+    **SHAPES,
+    "read": msgspec.Raw,
+    "status": _Status,
+    "ping": float,
+    "snapshot": dict[str, msgspec.Raw],
+}
+"""The types by which a member below feature level 4 is recognized, since it sends no header of its
+own. It responds to other calls with ``null``."""
+
+
+def check_shape(body: bytes, shape: Any) -> None:
+    """Raise ``ForeignResponseError`` unless the body of a success is JSON of a type."""
+    try:
+        msgspec.json.decode(body.decode(), type=shape)
+    except _INVALID as error:
+        raise ForeignResponseError(f"{NOT_MEMBER}: {error}") from None
+
+
+def member_failure(body: bytes) -> calls.Failure | None:
+    """Decode the body of an error response, or return None if no member wrote it."""
+    try:
+        failure = _decode_failure(body)
+    except _INVALID:
+        return None
+    # Other servers send a code and a detail too. A later version's new code comes with an outcome.
+    is_unknown = (
+        failure.code != ConsensusError.code and type(calls.error(failure)) is ConsensusError
+    )
+    return None if is_unknown and b'"outcome"' not in body else failure
+
+
+def error_of(address: str, status: int, body: bytes) -> Exception:
+    """Return the error for a response whose status is not 200."""
+    is_too_large = status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+    if (failure := member_failure(body)) is not None:
+        return InvalidChangeError(failure.detail) if is_too_large else calls.error(failure)
+    text = f"answered {status}: {printable(body[:200].decode(errors='replace').strip())}"
+    if is_too_large:  # a proxy's limit, which concerns this request and not the address
+        return InvalidChangeError(f"{address} {text}")
+    if HTTPStatus.MULTIPLE_CHOICES <= status < HTTPStatus.INTERNAL_SERVER_ERROR:
+        return ForeignRefusalError(text, is_temporary=status in BUSY)
+    return ForeignResponseError(text, is_temporary=status >= HTTPStatus.INTERNAL_SERVER_ERROR)
