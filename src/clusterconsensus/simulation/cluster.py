@@ -24,6 +24,7 @@ from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.checkers.invariants import BrokenError, rule_of
 from clusterconsensus.simulation.checkers.replay import Replay
 from clusterconsensus.simulation.checkers.state_invariants import ClusterChecker
+from clusterconsensus.simulation.disk_states import Scratch
 from clusterconsensus.simulation.effect_observer import EffectObserver
 from clusterconsensus.simulation.incarnation import MemberIncarnation
 from clusterconsensus.simulation.machine import Machine
@@ -83,7 +84,9 @@ class Cluster:
         self.lives: dict[Incarnation, MemberIncarnation] = {}
         self.machines: dict[str, Machine] = {}
         self.ghost = ClusterChecker(self.lives, self.violated)
-        self.ghost.replay = Replay(make_state, self.codec, self.ghost)
+        self.scratch = Scratch()
+        """The real directories of a ``DiskState``, which ``end`` deletes."""
+        self.ghost.replay = Replay(make_state, self.codec, self.ghost, self.scratch)
         self.sometimes: Counter[str] = self.ghost.sometimes
         """Coverage counters: how often each rare path was taken."""
         self.restart_seconds: Callable[[], float] = lambda: 0.5
@@ -110,7 +113,7 @@ class Cluster:
     def run(self, main: Coroutine[Any, Any, ResultT], *, until: float = math.inf) -> ResultT:
         """Run the simulation until a coroutine finishes, then stop all machines.
 
-        The machines can still be inspected afterwards.
+        The machines can still be inspected afterwards, except for the files of a ``DiskState``.
 
         Arguments:
             main: The test scenario. It runs outside all machines.
@@ -132,6 +135,8 @@ class Cluster:
         for machine in self.machines.values():
             if machine.loop is not None:
                 machine.loop.kill()
+                machine.abandon_state()
+        self.scratch.clear()
         if self._stranger is not None:
             self._stranger.end()
 

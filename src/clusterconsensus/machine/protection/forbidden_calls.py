@@ -114,6 +114,7 @@ class CallDetector:
         hints: The first locations at which the user's code called ``hash``, ``id`` and ``set.pop``.
             These are allowed, but often explain differences between processes.
         seconds: The CPU time that the last run was observed for.
+        allows_files: Whether file operations are allowed, unless ``on_open`` objects.
     """
 
     def __init__(self, owner: type = object, limit_seconds: float = math.inf) -> None:
@@ -121,6 +122,9 @@ class CallDetector:
         self.calls: list[ForbiddenCall] = []
         self.hints: dict[str, str] = {}
         self.seconds = 0.0
+        self.allows_files = False
+        self._opening: ForbiddenCall | None = None
+        """The latest call that opens a file, until ``on_open`` has judged its path."""
         self._limit_seconds = limit_seconds
         self._known: set[tuple[str, str]] = set()
         self._method = ""
@@ -154,6 +158,12 @@ class CallDetector:
             return function(*arguments, **named)
         finally:
             self._stop()
+
+    def on_open(self, *, is_allowed: bool) -> None:
+        """Judge the file that is being opened. A profiler does not see a C function's arguments."""
+        call, self._opening = self._opening, None
+        if not is_allowed:
+            self._add(call)
 
     def _stop(self) -> None:
         """Remove the hooks, except those that the function has replaced. Idempotent."""
@@ -191,7 +201,10 @@ class CallDetector:
     def _on_c_call(self, frame: FrameType, called: Any) -> None:
         owner = getattr(called, "__self__", None)
         if (kind := _classify(called)) is not None:
-            self._note(kind, frame, _name_of(called), owner)
+            if not (self.allows_files and _is_file_operation(called)):
+                self._note(kind, frame, _name_of(called), owner)
+            elif called.__name__ in ("open", "connect"):
+                self._opening = self._describe(kind, frame, _name_of(called), owner)
         elif called is _ID or (called is _HASH and frame.f_code.co_name != "__hash__"):
             self._note_hint(frame, called.__name__)
         elif type(owner) is set and called.__name__ == "pop" and len(owner) > 1:
@@ -202,17 +215,25 @@ class CallDetector:
             self.hints[name] = _place(frame)
 
     def _note(self, kind: Forbidden, frame: FrameType, called: str, owner: object) -> None:
+        self._add(self._describe(kind, frame, called, owner))
+
+    def _describe(
+        self, kind: Forbidden, frame: FrameType, called: str, owner: object
+    ) -> ForbiddenCall | None:
+        """Return a call as the user's code has made it, or None if it is allowed there."""
         frames = self._stack(frame)
-        if not frames:
-            return
+        if not frames or (self.allows_files and "tempfile" in map(_module, frames)):
+            return None  # temporary files have random names
         # Use the innermost frame of the user's code, or else of a third-party library.
         chosen = min(frames, key=self._distance)
         for inner in reversed(frames[: frames.index(chosen)]):
             if not (_is_generated(inner) or _module(inner).startswith("pydantic.")):
                 called = _public_name(inner, called, owner)
                 break
-        call = ForbiddenCall(kind, called, _place(chosen), self._method)
-        if (call.called, call.where) not in self._known:
+        return ForbiddenCall(kind, called, _place(chosen), self._method)
+
+    def _add(self, call: ForbiddenCall | None) -> None:
+        if call is not None and (call.called, call.where) not in self._known:
             self._known.add((call.called, call.where))
             self.calls.append(call)
 
@@ -271,6 +292,17 @@ _OUTSIDE_MODULES = frozenset(
 _FILE_METHODS = frozenset(
     {"read", "read1", "readall", "readinto", "readline", "readlines", "write", "writelines"}
 )
+_FILE_MODULES = frozenset({"io", "_io", "_sqlite3", "sqlite3", "fcntl", "mmap"})
+_FILE_SYSTEM_CALLS = frozenset(
+    {
+        *("open", "close", "dup", "read", "pread", "readv", "write", "pwrite", "writev", "lseek"),
+        *("truncate", "ftruncate", "fsync", "fdatasync", "posix_fallocate", "posix_fadvise"),
+        *("stat", "lstat", "fstat", "access", "listdir", "scandir", "readlink", "getcwd"),
+        *("mkdir", "rmdir", "remove", "unlink", "rename", "replace", "link", "symlink"),
+        *("chmod", "fchmod", "utime", "listxattr", "getxattr", "setxattr"),
+        *("sendfile", "copy_file_range"),
+    }
+)
 _FILES = (io.FileIO, io.BufferedReader, io.BufferedWriter, io.BufferedRandom, io.TextIOWrapper)
 
 # The instance that random.random() and similar functions use. This works in all Python versions,
@@ -312,6 +344,14 @@ def _classify(called: Any) -> Forbidden | None:
     if module == "_thread" and name.startswith("start_"):
         return Forbidden.OUTSIDE
     return Forbidden.OUTSIDE if module in _OUTSIDE_MODULES else None
+
+
+def _is_file_operation(called: Any) -> bool:
+    """Return whether a forbidden C function works on files, and on nothing else."""
+    module = getattr(called, "__module__", None)
+    if module is None:
+        return isinstance(called.__self__, _FILES)
+    return module in _FILE_MODULES or (module == "posix" and called.__name__ in _FILE_SYSTEM_CALLS)
 
 
 def _classify_method(owner: Any, name: str) -> Forbidden | None:

@@ -15,6 +15,7 @@ from itertools import count
 from typing import Any, BinaryIO, Protocol
 
 from clusterconsensus.codec import result_encoder
+from clusterconsensus.simulation.disk_states import content_of
 from clusterconsensus.state import (
     Codec,
     Context,
@@ -23,7 +24,6 @@ from clusterconsensus.state import (
     hooks_of,
     set_hooks,
     versions_of,
-    whole,
 )
 from clusterconsensus.util.checksum import crc32
 from clusterconsensus.util.chunks import Chunks
@@ -176,4 +176,4 @@ class InstrumentedState:
         self.state.install(snapshot)
         self.applied = applied
         self._place = -1
-        self._checker.on_content(self._member, applied, whole(self.state.snapshot()))
+        self._checker.on_content(self._member, applied, content_of(self.state))

@@ -16,9 +16,9 @@ from clusterconsensus.simulation.checkers.replay import memory_of
 from clusterconsensus.simulation.checkers.snapshots import read_snapshot
 from clusterconsensus.simulation.clients import Clients
 from clusterconsensus.simulation.cluster import Cluster
+from clusterconsensus.simulation.disk_states import content_of
 from clusterconsensus.simulation.machine import WALL_START
-from clusterconsensus.state import whole
-from clusterconsensus.util.streams import install_snapshot
+from clusterconsensus.state import State, whole
 
 MAX_CHECK_STEPS = 200_000
 """The linearizability search limit for each key. A history that exceeds it is checked in log order
@@ -110,15 +110,16 @@ class FinalChecks:
     def _check_states(self) -> None:
         """Check that all states are equal, also after a snapshot round trip (I-14)."""
         cluster = self.cluster
-        by_applied: dict[int, tuple[str, bytes]] = {}
+        by_applied: dict[int, tuple[str, bytes, State]] = {}
         for machine in cluster.up:
             instrumented = machine.witness
             if instrumented is None or machine.is_lost:
                 continue
-            snapshot = whole(instrumented.state.snapshot())
-            cluster.ghost.on_content(machine.id, instrumented.applied, snapshot)
-            other, known = by_applied.setdefault(instrumented.applied, (machine.id, snapshot))
-            if known != snapshot:
+            content = content_of(instrumented.state)
+            cluster.ghost.on_content(machine.id, instrumented.applied, content)
+            copy = machine.id, content, instrumented.state
+            other, known, _ = by_applied.setdefault(instrumented.applied, copy)
+            if known != content:
                 raise BrokenError(
                     "I-13",
                     f"after the same {instrumented.applied} changes the snapshots of {other} and "
@@ -126,10 +127,9 @@ class FinalChecks:
                 )
             if machine.participant is not None:
                 cluster.ghost.on_memory(machine.id, memory_of(machine.participant))
-        for applied, (machine_id, snapshot) in by_applied.items():
-            fresh = cluster.make_state()
-            install_snapshot(fresh.install, snapshot)
-            if whole(fresh.snapshot()) != snapshot:
+        assert cluster.ghost.replay is not None
+        for applied, (machine_id, content, state) in by_applied.items():
+            if cluster.ghost.replay.once_installed(whole(state.snapshot())) != content:
                 raise BrokenError(
                     "I-14",
                     f"the snapshot that {machine_id} took after {applied} changes gives a "

@@ -15,16 +15,18 @@ gives the problem, the change that reproduces it and a suggested fix::
 
 The checks, by the name that their findings carry:
 
-- ``sentinels``: no method uses a clock, a random source, the environment, files or the network;
+- ``sentinels``: no method uses a clock, a random source, the environment, the network, or
+  other files than those of a ``DiskState``;
 - ``determinism``: processes with different hash seeds, clocks and time zones return the same
   results, and so does a second instance in one process;
 - ``snapshot`` and ``install``: a snapshot is bytes, or chunks that later changes do not affect.
   Taking it changes nothing, and installing it into an empty or used state restores the original;
+- ``resume``: a ``DiskState`` that opens the files of a closed one continues where that has stopped;
 - ``results``: every result can be encoded, and none is a mutable part of the state;
 - ``raising``: a change that raises leaves the state unchanged.
 
-Reading order: ``loading``, ``findings``, ``apply``, the in-process ``result_checks`` and
-``snapshots``, then ``determinism`` with ``messages`` and ``child``, and ``suite``.
+Reading order: ``loading``, ``findings``, ``apply``, the in-process ``result_checks``, ``snapshots``
+and ``resume``, then ``determinism`` with ``messages`` and ``child``, and ``suite``.
 """
 
 from clusterconsensus.simulation.state_checks.findings import Finding, Findings

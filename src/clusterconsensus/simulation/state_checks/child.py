@@ -14,11 +14,12 @@ import time
 
 import msgspec
 
+from clusterconsensus.simulation.disk_states import Scratch, content_of
 from clusterconsensus.simulation.state_checks.apply import draw, perform, place_in_log
 from clusterconsensus.simulation.state_checks.findings import shown
 from clusterconsensus.simulation.state_checks.loading import load_state, load_workload
 from clusterconsensus.simulation.state_checks.messages import ChildReply, Task, digest, digest_all
-from clusterconsensus.state import whole
+from clusterconsensus.state import DiskState
 
 MAX_SNAPSHOT_BYTES = 16 * 1024 * 1024
 """If the final snapshot is larger than this, only its digest is sent."""
@@ -48,7 +49,8 @@ def main() -> None:
     if task.workload:
         own = draw(load_workload(task.workload), loaded, task.seed, len(task.changes))
         reply(ChildReply("workload", 0, digest_all(own)))
-    state = loaded.factory()
+    scratch = Scratch()
+    state = scratch.open(loaded.factory())
     steps = place_in_log(task.changes, task.seed, task.version)
     every = max(1, len(steps) // 10)
     for number, step in enumerate(steps, 1):
@@ -57,11 +59,12 @@ def main() -> None:
         if number % every == 0 or number == len(steps):
             snapshot: object = None
             with contextlib.suppress(Exception):  # check_snapshot reports it
-                snapshot = whole(state.snapshot())
+                snapshot = content_of(state)
             if isinstance(snapshot, bytes):
                 fits = number == len(steps) and len(snapshot) <= MAX_SNAPSHOT_BYTES
-                data = snapshot if fits else b""
+                data = snapshot if fits and not isinstance(state, DiskState) else b""
                 reply(ChildReply("snapshot", number, digest(snapshot), shown(snapshot), data))
+    scratch.clear()
     output.close()
 
 

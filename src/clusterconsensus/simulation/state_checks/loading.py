@@ -19,7 +19,7 @@ import msgspec
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.errors import SettingsError
 from clusterconsensus.machine import Machine
-from clusterconsensus.state import Codec, State, chosen_version
+from clusterconsensus.state import Codec, DiskState, State, check_state, chosen_version
 
 Workload: TypeAlias = Callable[[random.Random], Any]
 """A function that returns one change, using only the random generator that it is passed."""
@@ -89,6 +89,8 @@ def load_state(name: str | Callable[[], State], version: int | None = None) -> L
                 "does not await it"
             )
     try:
+        if isinstance(state, DiskState):
+            check_state(state)  # for open and close
         version = chosen_version(state, version)
     except SettingsError as error:
         raise LoadError(str(error)) from None

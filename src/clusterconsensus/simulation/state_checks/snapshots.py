@@ -170,7 +170,7 @@ def check_snapshot(trial: Trial, answers: list[Answer]) -> list[Finding]:
     for begin in range(0, len(trial.steps) + 1, every):
         moment = _moment(trial, begin)
         first, second = take(trial, state, moment), take(trial, state, moment)
-        if first != second:
+        if not trial.is_same(first, second):
             return [
                 Finding(
                     "snapshot",
@@ -260,7 +260,7 @@ def check_chunks(trial: Trial, answers: list[Answer]) -> list[Finding] | None:
             late, after = _gather_late(trial, snapshot, early, go_on, moment)
             results = before + after + trial.run(state, trial.steps[later:])
             index = first_difference(answers, results)
-            if late != at_once:
+            if not trial.is_same(late, at_once):
                 seen = (
                     f"the snapshot is {shown(at_once)} if read immediately, but {shown(late)} if "
                     "read while apply continues"
@@ -329,7 +329,7 @@ def _compare(
                 f"{moment}; then {trial.describe(trial.steps[cut + index])}",
             )
         ]
-    if again == snapshot:
+    if trial.is_same(again, snapshot):
         return []
     only_order = sorted(again) == sorted(snapshot)
     return [

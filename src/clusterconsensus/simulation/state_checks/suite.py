@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from clusterconsensus.machine.protection.forbidden_calls import CallDetector
+from clusterconsensus.simulation.disk_states import Scratch
 from clusterconsensus.simulation.machine_calls import with_omitted_fields
 from clusterconsensus.simulation.state_checks.apply import FoundError, draw, place_in_log
 from clusterconsensus.simulation.state_checks.determinism import compare_processes
@@ -25,6 +26,7 @@ from clusterconsensus.simulation.state_checks.result_checks import (
     check_sentinels,
     run_for_reference,
 )
+from clusterconsensus.simulation.state_checks.resume import check_resume
 from clusterconsensus.simulation.state_checks.snapshots import (
     check_chunks,
     check_install,
@@ -50,7 +52,8 @@ def check_state(
     """Apply generated changes to a state machine, and report bugs that would break a cluster.
 
     This takes a few seconds, mostly to start subprocesses. The state's code also runs in this
-    process, including any file or network access that it makes.
+    process, including any file or network access that it makes. A ``DiskState`` gets temporary
+    directories.
 
     Arguments:
         factory: A callable that creates an empty state, or its name as ``package.module:Factory``.
@@ -76,7 +79,7 @@ def check_state(
         raise ValueError("hash_seeds must not be empty")
     loaded = load_state(factory, version)
     function = load_workload(workload)
-    examination = _Examination()
+    examination, scratch = _Examination(), Scratch()
     try:
         drawn = draw(function, loaded, seed, changes)
         examination.add(_check_workload(function, drawn, draw(function, loaded, seed, changes)))
@@ -84,7 +87,7 @@ def check_state(
         fill = partial(with_omitted_fields, loaded.example, loaded.codec)
         steps = place_in_log([*map(fill, drawn)], seed, loaded.version)
         others = place_in_log([*map(fill, foreign)], seed + 1, loaded.version)
-        trial = Trial(loaded, steps, others, drawn)
+        trial = Trial(loaded, steps, others, drawn, scratch)
         names = (
             factory if isinstance(factory, str) else import_name(factory),
             workload if isinstance(workload, str) else import_name(workload),
@@ -93,6 +96,8 @@ def check_state(
     except FoundError as error:
         examination.add([error.finding])
         examination.not_checked.append(_ALL_ELSE)
+    finally:
+        scratch.clear()
     return examination.findings()
 
 
@@ -166,6 +171,9 @@ class _Examination:
             self.add(check_raising(trial, answers))
             self.add(check_install(trial, answers))
             late = check_chunks(trial, answers)
+            if trial.is_on_disk:
+                self.add(check_resume(trial, answers))
+                self.checked.append("close, and open on the same files")
         except FoundError as error:
             self.add([error.finding])
             self.not_checked.append(f"checks that depend on {error.finding.rule}: fix it first")

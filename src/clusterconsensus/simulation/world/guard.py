@@ -1,14 +1,16 @@
 """A guard that rejects real sockets, threads, processes and sleeps inside a simulation.
 
-The guard affects only the thread that runs the simulation, and only during the run.
+The guard affects only the thread that runs the simulation, and only during the run. Its audit hook
+also shows which files a ``DiskState`` opens.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NoReturn
 
@@ -20,6 +22,8 @@ class RealWorldError(RuntimeError):
 _simulating = False
 _thread = 0
 _guarded = False
+_open_watchers: dict[int, Callable[[str], None]] = {}
+"""The callbacks of ``watching_opens``, by thread."""
 
 _FORBIDDEN = {
     "_thread.start_new_thread": "a thread",
@@ -44,6 +48,39 @@ def _guard(event: str, arguments: tuple[Any, ...]) -> None:
     """Reject forbidden audit events in the thread that runs a simulation."""
     if event in _FORBIDDEN and _in_simulation():
         _refuse(event, _FORBIDDEN[event])
+    watcher = _open_watchers.get(threading.get_ident()) if _open_watchers else None
+    if watcher is not None and (path := _opened_path(event, arguments)):
+        watcher(path)
+
+
+def _opened_path(event: str, arguments: tuple[Any, ...]) -> str:
+    """Return the file that an audit event opens, or "" if there is none or it is unknown."""
+    if event not in ("open", "sqlite3.connect"):
+        return ""
+    if not isinstance(arguments[0], str | bytes | os.PathLike):
+        return ""  # a descriptor
+    path = os.fsdecode(arguments[0])
+    # A relative name may refer to a directory's descriptor in ``os.open``, or be a URI of SQLite.
+    is_plain_open = event == "open" and arguments[1] is not None
+    return path if is_plain_open or os.path.isabs(path) else ""
+
+
+def _add_hook() -> None:
+    global _guarded
+    if not _guarded:
+        sys.addaudithook(_guard)
+        _guarded = True
+
+
+@contextmanager
+def watching_opens(watcher: Callable[[str], None]) -> Iterator[None]:
+    """Report the path of each file that the current thread is about to open in the block."""
+    _add_hook()
+    _open_watchers[threading.get_ident()] = watcher
+    try:
+        yield
+    finally:
+        del _open_watchers[threading.get_ident()]
 
 
 def _refuse(what: str, wanted: str) -> NoReturn:
@@ -60,12 +97,10 @@ def simulated() -> Iterator[None]:
     Audit hooks detect sockets and processes. Not every Python version audits sleeps and threads, so
     those functions are patched. Other threads are unaffected.
     """
-    global _simulating, _thread, _guarded
+    global _simulating, _thread
     if _simulating:
         raise RealWorldError("a world cannot run inside another one")
-    if not _guarded:
-        sys.addaudithook(_guard)
-        _guarded = True
+    _add_hook()
     real_sleep, real_start = time.sleep, threading.Thread.start
 
     def sleep(seconds: Any) -> None:
