@@ -17,7 +17,20 @@ from typing import NoReturn
 
 import msgspec
 
-from bench import etcd, expiry, growth, large, limits, many, ours, pauses, restart, theirs, workers
+from bench import (
+    disk_state,
+    etcd,
+    expiry,
+    growth,
+    large,
+    limits,
+    many,
+    ours,
+    pauses,
+    restart,
+    theirs,
+    workers,
+)
 from bench.brokers import scenarios as brokers
 from bench.django import scenarios as django
 from bench.figures import Figures
@@ -61,6 +74,7 @@ STAGES = (
     "large",
     "snapshot",
     "pauses",
+    "disk",
 )
 
 
@@ -143,6 +157,8 @@ class Benchmark:
             self._attempt("snapshot", self._snapshot)
         if "pauses" in self._stages:
             self._attempt("pauses", self._pauses)
+        if "disk" in self._stages:
+            self._attempt("disk", self._disk_state)
 
     def _store(self, path: Path) -> None:
         seconds = self._plan.load_seconds / 3
@@ -206,6 +222,9 @@ class Benchmark:
 
     def _pauses(self) -> None:
         pauses.measure(self.figures, self._directory / "pauses", quick=self._plan.rounds == 1)
+
+    def _disk_state(self) -> None:
+        disk_state.measure(self.figures, self._directory / "disk", quick=self._plan.rounds == 1)
 
     def _with_cluster(self, path: Path, stages: tuple[str, ...]) -> None:
         """Run the selected ones of these stages in order, on one fresh cluster."""

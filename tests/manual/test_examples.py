@@ -353,6 +353,20 @@ async def test_custom_state_submits_and_restarts(page, capsys):
         assert await second.read(lambda stock: stock.items["apple"]) == 4
 
 
+@examples_of("docs/disk.md")
+def test_state_on_disk_resumes_and_rebuilds(page, capsys, caplog):
+    caplog.set_level("INFO", "clusterconsensus")
+    source = page.take("class Documents")
+    page.execute(source)
+    assert capsys.readouterr().out == stated_output(source)
+    page.execute(source)
+    assert "resumed the state" in caplog.text
+    Path("archive-data/state/0").unlink()
+    page.execute(source)
+    assert "rebuilding the state" in caplog.text
+    assert capsys.readouterr().out == "2\n3\n"
+
+
 @examples_of("docs/threads.md")
 def test_admin_listener_runs_beside_a_blocking_participant(page):
     page.execute(
