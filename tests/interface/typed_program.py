@@ -2,7 +2,7 @@
 
 from typing import Any, assert_type
 
-from clusterconsensus import EventHandler, Machine, TcpTransport, calls, query, sync
+from clusterconsensus import EventHandler, Machine, Participant, TcpTransport, calls, query, sync
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 from clusterconsensus.jobs import Jobs, RunningTask, TaskResult, current_task
@@ -90,9 +90,18 @@ async def typed_calls(client: Client, blocking: sync.Client) -> None:
     assert_type(blocking.read(Till.left, "apple", 1, timeout=1), list[str])
     assert_type(blocking.call(calls.Status(), timeout=1), Any)
     assert_type(blocking.read("apple", timeout=1), Any)
-    await client.call(Till.sell, "two")  # type: ignore[call-overload]
+    await client.call(Till.sell, "two")  # type: ignore[arg-type]
     blocking.call(Till.sell, cont=2)  # type: ignore[call-overload]
     blocking.read(Till.left, 5)  # type: ignore[arg-type]
+
+
+async def calls_with_timeouts(
+    shop: Participant[Till], client: Client, blocking: sync.Client
+) -> None:
+    assert_type(await shop.call(Till.left, "apple", timeout=1), list[str])
+    assert_type(await client.call(Till.left, "apple", timeout=1), list[str])
+    assert_type(blocking.call(Till.sell, 2, call_timeout=1), int)
+    await shop.call(Till.left, 5, timeout=1)  # type: ignore[arg-type]
 
 
 def blocking_tasks(jobs: Jobs[sync.StoreClient]) -> None:

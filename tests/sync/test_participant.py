@@ -119,6 +119,20 @@ def test_blocking_call_inside_event_loop_raises(tmp_path: Path) -> None:
         assert participant.submit(["x", 1]) == 1
 
 
+def test_error_of_a_blocking_read_in_on_commit_names_the_state(tmp_path: Path) -> None:
+    seen = []
+
+    class Handler(EventHandler):
+        def on_commit(self, sequence, changes, results):
+            with pytest.raises(BlockingCallError, match=r"on_commit, use participant\.state"):
+                participant.read(lambda book: book.items["x"])
+            seen.append(participant.state.items["x"])
+
+    with founded(tmp_path, event_handler=Handler()) as participant:
+        participant.submit(["x", 5])
+    assert seen == [5]
+
+
 def test_the_event_handler_is_called_in_the_loop_thread(tmp_path: Path) -> None:
     class Handler(EventHandler):
         def __init__(self) -> None:

@@ -9,5 +9,15 @@ from clusterconsensus.machine.calls.commits import MethodCall
 from clusterconsensus.machine.calls.guard import screen
 from clusterconsensus.machine.calls.methods import Method
 from clusterconsensus.machine.calls.queries import query
+from clusterconsensus.machine.calls.timeouts import pop_timeout
 
-__all__ = ["Machine", "Method", "MethodCall", "call", "check_machine", "query", "screen"]
+__all__ = [
+    "Machine",
+    "Method",
+    "MethodCall",
+    "call",
+    "check_machine",
+    "pop_timeout",
+    "query",
+    "screen",
+]
