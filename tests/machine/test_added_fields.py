@@ -11,9 +11,9 @@ import pytest
 
 from clusterconsensus import Machine, Member, Participant, ReplayError, Settings
 from clusterconsensus.errors import DiskFullError, StorageError
-from clusterconsensus.machine.base import use_history
-from clusterconsensus.machine.default_history import DefaultHistory
-from clusterconsensus.runtime.versions.replay import recorder, records
+from clusterconsensus.machine.base import track_defaults
+from clusterconsensus.machine.default_usage import DefaultUsage
+from clusterconsensus.runtime.versions.replay import recorder
 from clusterconsensus.simulation.world.disk import PowerFailure
 from clusterconsensus.storage.disaster_recovery import recover
 from clusterconsensus.storage.identity import DEFAULTS
@@ -25,7 +25,6 @@ from tests.searches import how_many
 
 CURRENCY = "<pass¦currency: str = 'EUR'¦currency: str = 'USD'¦currency: str = 'GBP'>"
 ORDER = order("dataclass", CURRENCY)
-HISTORY = f"/data/{DEFAULTS}"
 
 
 @pytest.fixture(autouse=True)
@@ -45,18 +44,17 @@ async def reach_second_version(shops, source, names="a", count=1, **fields):
         await shops.check(name)
 
 
-def test_old_orders_keep_their_currency_without_another_snapshot():
+def test_old_orders_keep_their_currency_through_later_defaults():
     async def scenario(shops):
         await reach_second_version(
             shops, ORDER, count=100, name="x" * 1000
         )  # large enough to be decoded in pieces
-        files = shops.disks["a"].list_directory("/data")
         for number in (2, 3, 3, 4):
             await shops.restart("a", shop(ORDER, number))
             await shops.place("a")
         state = await shops.on("a", lambda member: member.read(lambda state: state))
         assert [each.currency for each in state.orders] == ["EUR"] * 102 + ["USD", "USD", "GBP"]
-        assert shops.disks["a"].list_directory("/data") == files
+        assert DEFAULTS not in shops.disks["a"].list_directory("/data")
 
     Shops("a", shop(ORDER, 1)).run(scenario)
 
@@ -97,22 +95,15 @@ def test_added_field_keeps_its_exact_value(edit):
     Shops("a", shop(EDITS[edit], 1)).run(scenario)
 
 
-UNKEEPABLE = {
-    "retyped": order("dataclass", added("size: {}", "str = 'large'", "int = 2")),
-    "not savable": order("dataclass", added("size: Any = made(lambda: [Decimal({})])", 1, 2)),
-}
-
-
-@pytest.mark.parametrize("edit", UNKEEPABLE)
-def test_value_that_cannot_be_kept_refuses_only_the_new_class(edit):
+def test_value_that_cannot_be_kept_refuses_only_the_new_class():
     async def scenario(shops):
         await reach_second_version(shops, source)
-        with pytest.raises(ReplayError, match=r"Order\.size has changed"):
+        with pytest.raises(ReplayError, match=r"Shop\.orders cannot be loaded.*size"):
             await shops.restart("a", shop(source, 3))
         await shops.restart("a", shop(source, 2))
         await shops.check("a")
 
-    source = UNKEEPABLE[edit]
+    source = order("dataclass", added("size: {}", "str = 'large'", "int = 2"))
     Shops("a", shop(source, 1)).run(scenario)
 
 
@@ -124,15 +115,15 @@ class Paid(Generic[T]):
 class Order(Paid[Payer]):
     name: str
 """
-UNRECORDABLE = {
+UNLOGGED = {
     "random": order("struct", added("id: UUID = made({})", "uuid4", "uuid4")),
     "derived": order("model", added("code: str = made(lambda data: data['name'] * {})", 1, 2)),
     "generic base": record("struct", "Payer", "id: int = 0", CURRENCY) + GENERIC,
 }
 
 
-@pytest.mark.parametrize("edit", UNRECORDABLE)
-def test_only_voter_saves_a_value_that_no_history_can_give_before_its_start_returns(edit):
+@pytest.mark.parametrize("edit", UNLOGGED)
+def test_only_voter_saves_added_values_before_its_start_returns(edit):
     def fail_in_snapshot(operation, path):
         if operation == "create" and "snap" in path:
             raise PowerFailure
@@ -146,12 +137,10 @@ def test_only_voter_saves_a_value_that_no_history_can_give_before_its_start_retu
         assert killed.ended.done()
         await shops.restart("a", shop(source, 2))
         await shops.check("a")
-        files = shops.disks["a"].list_directory("/data")
         await shops.restart("a", shop(source, 3))
         await shops.check("a")
-        assert shops.disks["a"].list_directory("/data") == files
 
-    source = UNRECORDABLE[edit]
+    source = UNLOGGED[edit]
     Shops("a", shop(source, 1)).run(scenario)
 
 
@@ -160,10 +149,10 @@ def test_random_default_is_saved_for_a_call_that_is_applied_only_after_the_elect
         await shops.place("a")
         monkeypatch.setattr(process, "SETTINGS", Settings(segment_bytes=65536, verify_replay=False))
         for number in (2, 3):
-            await shops.restart("a", shop(UNRECORDABLE["random"], number))
+            await shops.restart("a", shop(UNLOGGED["random"], number))
             await shops.check("a")
 
-    Shops("a", shop(UNRECORDABLE["random"], 1)).run(scenario)
+    Shops("a", shop(UNLOGGED["random"], 1)).run(scenario)
 
 
 def test_peers_restore_a_field_behind_a_type_variable_in_calls_of_an_older_member():
@@ -175,15 +164,15 @@ def test_peers_restore_a_field_behind_a_type_variable_in_calls_of_an_older_membe
                 await shops.check(name)
                 await asyncio.sleep(3)
 
-    source = UNRECORDABLE["generic base"]
+    source = UNLOGGED["generic base"]
     Shops("abc", shop(source, 1)).run(scenario)
 
 
-async def restart_without_new_files(shops, version, code=errno.ENOSPC):
-    """Restart the only member on a disk that takes neither its defaults nor a snapshot."""
+async def restart_without_new_files(shops, version, code=errno.ENOSPC, files=("snap", "program")):
+    """Restart the only member on a disk that takes neither a snapshot nor its program's record."""
 
     def fail(operation, path):
-        if operation == "pwrite" and (DEFAULTS in path or "snap" in path):
+        if operation == "pwrite" and any(name in path for name in files):
             raise OSError(code, "the write failed")
 
     shops.processes["a"] = shops.processes["a"].successor(version)
@@ -219,15 +208,38 @@ def test_class_that_only_changes_a_default_starts_on_a_full_disk():
     Shops("a", shop(ORDER, 1)).run(scenario)
 
 
-def test_unchanged_class_starts_on_a_full_disk_without_the_file():
-    async def scenario(shops):
-        await reach_second_version(shops, ORDER)
-        shops.disks["a"].remove(HISTORY)
-        shops.disks["a"].sync_directory("/data")
-        await restart_without_new_files(shops, shop(ORDER, 2))
-        await shops.check("a")
+PARAMETER = """
+    def sell(self<¦, unit: str = 'kg'¦, unit: str = 'lb'>) -> None:
+        self.orders[0].name = <'kg'¦unit¦unit>
+"""
+UNSAVED = {
+    "field": (ORDER, "", r"field Order\.currency"),
+    "renamed record": (EDITS["renamed"], "", r"field New\.currency"),
+    "factory": (EDITS["factory"], "", r"field Order\.retry"),
+    "type variable": (UNLOGGED["generic base"], "", r"field Payer\.currency"),
+    "parameter": (order("struct"), PARAMETER, r"field sell\.unit"),
+    "attribute": (order("struct"), f"    {CURRENCY}", r"initial value of Shop\.currency"),
+}
 
-    Shops("a", shop(ORDER, 1)).run(scenario)
+
+@pytest.mark.parametrize("edit", UNSAVED)
+def test_next_default_is_refused_until_a_snapshot_has_saved_the_first(edit):
+    async def scenario(shops):
+        await shops.place("a", payer={})
+        await shops.on("a", Participant.snapshot)
+        if edit == "parameter":
+            await shops.on("a", lambda member: member.submit(["sell", [], {}]))
+        for _ in range(2):
+            await restart_without_new_files(shops, shop(source, 2, more=more), files=["snap"])
+            await shops.check("a")
+        with pytest.raises(ReplayError, match=f"{named} has changed.*take a snapshot"):
+            await shops.restart("a", shop(source, 3, more=more))
+        for number in (2, 3):
+            await shops.restart("a", shop(source, number, more=more))
+            await shops.check("a")
+
+    source, more, named = UNSAVED[edit]
+    Shops("a", shop(source, 1, more=more)).run(scenario)
 
 
 def test_recovered_directory_keeps_the_values():
@@ -270,34 +282,6 @@ def test_replaced_members_get_the_values_of_the_others(has_snapshot):
     Shops("abc", shop(ORDER, 1)).run(scenario)
 
 
-SELL = """
-    def sell(self<¦, unit: str = 'kg'¦, unit: str = 'lb'>) -> None:
-        self.orders[0].name = <'kg'¦unit¦unit>
-"""
-
-
-@pytest.mark.parametrize("is_rollback", [True, False])
-def test_defaults_that_a_release_without_the_file_has_added_are_kept(is_rollback):
-    async def scenario(shops):
-        disk = shops.disks["a"]
-        first = records.read(disk, HISTORY, object)
-        await shops.place("a", payer={})
-        await shops.on("a", lambda member: member.submit(["sell", [], {}]))
-        await shops.restart("a", shop(source, 2, more=SELL))
-        await shops.check("a")
-        disk.remove(HISTORY)
-        disk.sync_directory("/data")
-        if is_rollback:
-            records.write(disk, "/data", DEFAULTS, first, sync=True)
-        await shops.restart("a", shop(source, 3, more=SELL))
-        await shops.check("a")
-
-    source = record("struct", "Payer", CURRENCY) + order(
-        "struct", "payer: Payer", CURRENCY, added("tags: list[int] = made(lambda: [{}])", 1, 2)
-    )
-    Shops("a", shop(source, 1, more=SELL)).run(scenario)
-
-
 def test_added_parameter_keeps_its_first_default():
     more = """
     def sell(self<¦, name: str = 'EUR'¦, name: str = 'USD'>) -> None:
@@ -314,39 +298,24 @@ def test_added_parameter_keeps_its_first_default():
     Shops("a", shop(order("struct"), 1, more=more)).run(scenario)
 
 
-def test_changed_initial_value_of_an_added_attribute_is_refused_without_logged_calls():
+def test_added_attribute_keeps_its_first_initial_value():
     async def scenario(shops):
         await shops.place("a")
         await shops.on("a", Participant.snapshot)
-        await shops.restart("a", shop(order("struct"), 2, more=f"    {CURRENCY}"))
-        with pytest.raises(ReplayError, match=r"initial value of Shop\.currency has changed"):
-            await shops.restart("a", shop(order("struct"), 3, more=f"    {CURRENCY}"))
+        for number in (2, 3):
+            await shops.restart("a", shop(order("struct"), number, more=f"    {CURRENCY}"))
+            assert await shops.on("a", methodcaller("read", lambda state: state.currency)) == "EUR"
 
     Shops("a", shop(order("struct"), 1)).run(scenario)
 
 
-def test_rollback_forgets_the_default_of_the_added_field():
+def test_rollback_can_load_the_snapshot_that_saved_an_added_field():
     async def scenario(shops):
         await shops.place("a")
         for number in (2, 1, 3):
             await shops.restart("a", shop(ORDER, number, is_declared=False))
-        await shops.check("a")
-        assert shops.shown[".0.currency"] == "'USD'"
-
-    Shops("a", shop(ORDER, 1)).run(scenario)
-
-
-def test_corrupt_history_refuses_each_start_and_a_missing_one_uses_the_signatures():
-    async def scenario(shops):
-        await reach_second_version(shops, ORDER)
-        records.write(shops.disks["a"], "/data", DEFAULTS, "corrupt", sync=True)
-        for number in (2, 3):
-            with pytest.raises(ReplayError, match=f"{HISTORY} is corrupt"):
-                await shops.restart("a", shop(ORDER, number))
-        shops.disks["a"].remove(HISTORY)
-        shops.disks["a"].sync_directory("/data")
-        await shops.restart("a", shop(ORDER, 3))
-        await shops.check("a")
+            await shops.check("a")
+        assert shops.shown[".0.currency"] == "'EUR'"
 
     Shops("a", shop(ORDER, 1)).run(scenario)
 
@@ -371,16 +340,18 @@ def test_member_that_skips_a_version_gets_the_values_of_the_others(has_data, thi
     Shops("abc", shop(source, 1)).run(scenario)
 
 
-def test_rolling_deploys_that_add_change_and_remove_a_field_compare_no_whole_state(digests):
+def test_rolling_deploys_that_add_and_remove_a_field_compare_no_whole_state(digests):
     async def scenario(shops):
-        for number in (2, 3, 4):
+        for name in "abc":
+            await shops.on(name, Participant.snapshot)
+        for number in (2, 3):
             for name in "abc":
                 await shops.place("a")
                 await shops.restart(name, shop(source, number))
                 await shops.check(name)
         assert not digests
 
-    source = ORDER.replace("currency: str = 'GBP'", "pass")
+    source = ORDER.replace("currency: str = 'USD'", "pass")
     Shops("abc", shop(source, 1)).run(scenario)
 
 
@@ -462,11 +433,11 @@ class Tally(Machine):
 
 
 @pytest.mark.parametrize("calls", [0, 1])
-def test_pickle_of_a_machine_omits_the_history_that_older_releases_cannot_load(calls):
+def test_pickle_of_a_machine_omits_the_notes_that_older_releases_cannot_load(calls):
     tally = Tally()
     for _ in range(calls):
         tally.apply(["add", [], {}], NOW)
-    without_history = pickle.dumps(tally)
-    use_history(tally, DefaultHistory())
-    assert pickle.dumps(tally) == without_history
-    assert pickle.loads(without_history).count == calls
+    without_notes = pickle.dumps(tally)
+    track_defaults(tally, DefaultUsage())
+    assert pickle.dumps(tally) == without_notes
+    assert pickle.loads(without_notes).count == calls

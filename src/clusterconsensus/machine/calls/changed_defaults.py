@@ -43,7 +43,7 @@ from clusterconsensus.machine.calls.sameness import (
     is_same,
     parts,
 )
-from clusterconsensus.machine.default_history import DefaultHistory
+from clusterconsensus.machine.default_usage import DefaultUsage
 from clusterconsensus.machine.fields import Field
 from clusterconsensus.machine.snapshots.evolution import Adapter, as_array, changed_default
 from clusterconsensus.machine.snapshots.slots import Record, Slot
@@ -64,7 +64,7 @@ class CallAdapter(Adapter):
             describe them fully.
         own: All defaults of this version.
         attached: The records and keys to leave alone, because the call carries their values.
-        history: The defaults that this member has given to fields that the writer lacks.
+        usage: Notes the fields that the writer lacks.
     """
 
     def __init__(
@@ -74,9 +74,9 @@ class CallAdapter(Adapter):
         own: Defaults,
         *annotations: Any,
         attached: Collection[tuple[str, str]],
-        history: DefaultHistory | None,
+        usage: DefaultUsage | None,
     ) -> None:
-        super().__init__(writer, *annotations, history=history)
+        super().__init__(writer, *annotations, usage=usage)
         self._recorded_defaults = written
         self._own_defaults = own
         self._attached = attached

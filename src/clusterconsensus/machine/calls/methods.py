@@ -44,7 +44,7 @@ from clusterconsensus.machine.calls.field_owners import encode_owners, records_o
 from clusterconsensus.machine.calls.legacy.unrecorded_defaults import lost_defaults
 from clusterconsensus.machine.calls.recorded_defaults import Defaults, default_of, defaults_in
 from clusterconsensus.machine.calls.results import loose_defaults, with_fields, with_level_4_fields
-from clusterconsensus.machine.default_history import DefaultHistory
+from clusterconsensus.machine.default_usage import DefaultUsage
 from clusterconsensus.machine.fields import (
     Field,
     Fields,
@@ -106,8 +106,8 @@ class CallerVersion(msgspec.Struct, frozen=True):
     defaults: Defaults
     owners: bytes = b""
     """The result of its ``encode_owners``, which 0.10.0 did not log."""
-    history: DefaultHistory | None = None
-    """The defaults that this member has given to the fields which that version lacks."""
+    usage: DefaultUsage | None = None
+    """Notes the fields and parameters which that version lacks."""
     attached: frozenset[tuple[str, str]] = frozenset()
     """The records and keys whose recorded defaults do not matter, as the call has their values."""
 
@@ -383,7 +383,7 @@ class Method:
         """Bind a call that another version of the class received, keeping its original meaning.
 
         Omitted parameters and fields get the defaults of that version. Those that it did not have
-        get the defaults from this member's history, ``caller.history``.
+        get this version's, which ``caller.usage`` notes.
 
         Raises:
             TypeError, msgspec.ValidationError: the call would fail or change its meaning.
@@ -418,12 +418,11 @@ class Method:
         return bound.args, bound.kwargs
 
     def _added_parameters(self, caller: CallerVersion, given: Collection[str]) -> dict[str, object]:
-        """Return values for the optional parameters that were added after the caller's version.
+        """Note the optional parameters that were added after the caller's version.
 
-        This member may already have applied the call with such a parameter's earlier default, and a
-        replay must use the same value. Parameters whose default is unchanged are left out.
+        Return the values of those to which release 0.11.0 has given another default.
         """
-        if caller.history is None:
+        if caller.usage is None:
             return {}
         written = caller.signature
         known = {*given, *written.positional, *written.defaults}
@@ -433,7 +432,7 @@ class Method:
         for name, field in self.optional_parameters.items():
             if name in known:
                 continue
-            saved = caller.history.earlier_default(self.function, field)
+            saved = caller.usage.fill(self.function, field)
             if saved:
                 added[name] = saved.load(field.annotation)
         return added
@@ -504,7 +503,7 @@ class Method:
             TypeError: the data of a field would be lost.
         """
         writer = self._writer_for(caller)
-        adapter = Adapter(writer, *self.annotations.values(), history=caller.history)
+        adapter = Adapter(writer, *self.annotations.values(), usage=caller.usage)
         adapted = adapter.adapt(data, annotation)
         if adapter.has_lost_data:
             adapter.check()
@@ -518,7 +517,7 @@ class Method:
             self._field_defaults,
             *self.annotations.values(),
             attached=caller.attached,
-            history=caller.history,
+            usage=caller.usage,
         )
 
     def _writer_for(self, caller: CallerVersion) -> Writer:

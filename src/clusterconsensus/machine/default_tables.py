@@ -1,0 +1,61 @@
+"""Tables of the defaults of a class, and the differences between those of two versions.
+
+A member stores its class's table in each snapshot, and in the record of its program. A table has
+checksums, so it shows that a default has changed, but cannot restore the old one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from typing import TypeVar
+
+T = TypeVar("T")
+
+Owner = Callable[..., object]
+"""A record type, the function of a method, or for attributes the class of the machine."""
+
+Table = dict[str, dict[str, int]]
+"""By the name of the owner and the key of the field, the checksum of a default; 0 if the field has
+none, or it is unknown."""
+
+Place = tuple[str, str]
+"""The name of an owner and a key, in the table of the running class."""
+
+ATTRIBUTES = "(attributes)"
+"""The name of the machine's class. Only the incomplete tables of earlier releases lack it."""
+
+
+def names_of(owners: Collection[Owner]) -> dict[Owner, str]:
+    """Return the names under which owners are saved. Ambiguous ones include their origin."""
+    counts = Counter(owner.__name__ for owner in owners)
+    seen: Counter[str] = Counter()
+    names = {}
+    for owner in owners:
+        origin = f"{owner.__module__}.{owner.__qualname__}"
+        seen[origin] += 1
+        is_unique = counts[owner.__name__] == 1
+        names[owner] = owner.__name__ if is_unique else f"{origin} {seen[origin]}"
+    return names
+
+
+def counterpart(saved: Mapping[str, dict[str, T]], own: Table, name: str) -> dict[str, T]:
+    """Return the saved fields of an owner, or if it is renamed those of the most similar one."""
+    if name in saved:
+        return saved[name]
+    keys = own[name].keys()
+    similar = [each for other, each in saved.items() if other not in own and keys & each.keys()]
+    return min(similar, key=lambda each: len(keys ^ each.keys()), default={})
+
+
+def differences(saved: Table, own: Table) -> tuple[set[Place], set[Place]]:
+    """Return the defaults of the running class that have changed, and those that are new."""
+    changed, added = set(), set()
+    for name, fields in own.items():
+        before = counterpart(saved, own, name)
+        for key, default in fields.items():
+            if default and before.get(key, 0) not in (0, default):
+                changed.add((name, key))
+            elif default and key not in before and (before or ATTRIBUTES in saved):
+                added.add((name, key))
+    return changed, added

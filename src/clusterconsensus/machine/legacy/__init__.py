@@ -1,0 +1,1 @@
+"""Code that serves only the directories of earlier releases."""

@@ -1,0 +1,112 @@
+"""The defaults that release 0.11.0 has given to data which is older than a field or parameter.
+
+That release recorded them in the file ``defaults`` instead of taking a snapshot. The file is only
+read, and stays in the directory for a rollback.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.codec.canonical import force_setattr
+from clusterconsensus.codec.records import has_hook, is_model
+from clusterconsensus.machine.default_tables import ATTRIBUTES, Owner, Place, Table
+from clusterconsensus.machine.fields import Field, default_value
+from clusterconsensus.machine.saved_values import Adapt, SavedValue, save
+from clusterconsensus.machine.snapshots.slots import Record
+
+
+class FieldHistory(msgspec.Struct, array_like=True):
+    """The defaults of one field or parameter on one member."""
+
+    generation: int
+    """Higher for a field that a later deploy has added."""
+    is_complete: bool
+    value: SavedValue | None
+    """The latest default. It is None or has no data if it is unknown."""
+    earlier: list[tuple[int, SavedValue]]
+    """Each former default, after the last sequence that it was used for."""
+
+
+@dataclass
+class DefaultHistory:
+    """The content of the file, for the fields and parameters of the running class."""
+
+    fields: dict[Place, FieldHistory]
+    applied_seq: Callable[[], int]
+    is_latest: bool
+    """Whether an earlier release was the last to run on the directory."""
+    loss: str
+    """Why the defaults are unknown, if the file is corrupt."""
+
+    def is_superseded_by(self, saved: Table) -> bool:
+        """Return whether the snapshot with a table has saved the values."""
+        return ATTRIBUTES in saved and not self.is_latest
+
+    def has(self, place: Place) -> bool:
+        """Return whether the file decides on the value of a field."""
+        history = self.fields.get(place)
+        return bool(self.loss or (history and history.value and history.value.data))
+
+    def earlier_default(self, place: Place, owner: Owner, field: Field) -> SavedValue | None:
+        """Return the value for data that is older than a field, unless that is today's default.
+
+        Raises:
+            TypeError: the value is unknown, or does not fit the field.
+        """
+        if self.loss:
+            raise TypeError(f"the value of {owner.__name__}.{field.key} is unknown: {self.loss}")
+        history, seq = self.fields[place], self.applied_seq()
+        value = next((each for last, each in history.earlier if seq < last), history.value)
+        assert value is not None
+        with suppress(Exception):  # factories and validators may raise anything
+            if value == save(default_value(owner, field), field.annotation):
+                return None
+        with suppress(Exception):
+            value.load(field.annotation)
+            return value
+        with suppress(Exception):
+            if value.resembles(default_value(owner, field)):
+                return None
+        raise lost_default(owner.__name__, field.key)
+
+    def count_older(self, name: str, others: list[str], key: str) -> int:
+        """Return how many other records had a field before the record ``name`` got it."""
+        own = self.fields.get((name, key))
+        found = [self.fields[other, key] for other in others if (other, key) in self.fields]
+        return sum(own is None or each.generation < own.generation for each in found)
+
+
+def lost_default(owner: str, key: str) -> TypeError:
+    """Return the error for old data that cannot get the default which it had before."""
+    return TypeError(
+        f"the default of the field {owner}.{key} has changed, and older data cannot keep the "
+        "previous one: start the previous class, and take a snapshot"
+    )
+
+
+def arrive_exactly(record: Record, defaults: Mapping[str, SavedValue]) -> bool:
+    """Return whether a record treats the plain data of some defaults like the defaults."""
+    has_corrections = any(each.corrections or each.type_name for each in defaults.values())
+    return not (has_corrections or is_model(record.kind))
+
+
+def correct(made: Any, record: Record, defaults: Mapping[str, SavedValue], adapt: Adapt) -> None:
+    """Turn the values that a record has got as plain data into the exact defaults.
+
+    Raises:
+        TypeError: a validator has changed a value, and might not have changed the default.
+    """
+    for key, saved in defaults.items():
+        field = record.fields[key]
+        if not has_hook(record.kind) or saved.resembles(getattr(made, field.name)):
+            force_setattr(made, field.name, saved.load(field.annotation, adapt))
+        elif saved.corrections or is_model(record.kind):
+            raise lost_default(record.name, key)
+        if is_model(record.kind):
+            made.model_fields_set.discard(field.name)

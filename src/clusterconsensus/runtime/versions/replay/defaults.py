@@ -1,0 +1,140 @@
+"""Keeps the defaults of a changed class from changing values that reads have shown (V11).
+
+Snapshots and logged calls hold their values, with two exceptions: data that is older than a field,
+and records that a method builds. If the default behind such a value has changed since the last
+start, or in a restored backup since its snapshot, the copy cannot be rebuilt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+
+from clusterconsensus.errors import ReplayError
+from clusterconsensus.machine.base import Machine, attributes_of, methods_of, track_defaults
+from clusterconsensus.machine.calls.recorded_defaults import constant_of
+from clusterconsensus.machine.calls.sameness import encode_value
+from clusterconsensus.machine.default_tables import ATTRIBUTES, Owner, Place, differences, names_of
+from clusterconsensus.machine.default_usage import DefaultUsage
+from clusterconsensus.machine.fields import (
+    Field,
+    declared_default,
+    default_value,
+    is_sentinel,
+    record_fields,
+    record_types_in,
+    types_in,
+)
+from clusterconsensus.runtime.versions.replay import legacy
+from clusterconsensus.runtime.versions.replay.fingerprint import (
+    fingerprint_of,
+    is_application_code,
+)
+from clusterconsensus.runtime.versions.replay.omissions import omissions
+from clusterconsensus.runtime.versions.replay.records import Program
+from clusterconsensus.util.checksum import crc32
+from clusterconsensus.util.printable import printable
+
+MAX_VALUE_CHARACTERS = 80
+
+
+class ClassDefaults:
+    """The defaults and initial values of one member's ``Machine``, whose usage it then tracks."""
+
+    def __init__(self, machine: Machine) -> None:
+        kind = self._kind = type(machine)
+        self._methods, attributes = methods_of(kind), attributes_of(kind)
+        annotations = list(attributes.annotations.values())
+        owners: dict[Owner, Iterable[Field]] = {}
+        for method in self._methods.values():
+            annotations += method.annotations.values()
+            owners[method.function] = method.optional_parameters.values()
+        declared = record_types_in(*annotations)
+        self._classes = [kind, *declared]
+        built = [each for each in self._omissions(self._methods) if is_application_code(each)]
+        records: list[Owner] = [*declared, *built]
+        owners |= {each: fields for each in records if (fields := record_fields(each))}
+        names = names_of(owners) | {kind: ATTRIBUTES}
+        owners[kind] = [
+            Field(name, name, attributes.annotations[name], b"", plain_default=value)
+            for name, value in attributes.initial.items()
+        ]
+        self._fields = {
+            (names[owner], field.key): (owner, field) for owner in owners for field in owners[owner]
+        }
+        table = {
+            names[owner]: {field.key: _checksum(owner, field, kind) for field in fields}
+            for owner, fields in owners.items()
+        }
+        described = types_in(*annotations)
+        undescribed = {names[each] for each in declared if each not in described}
+        self.usage = DefaultUsage(table, names, undescribed)
+        track_defaults(machine, self.usage)
+
+    def differences(self, previous: Program | None) -> tuple[set[Place], set[Place]]:
+        """Return the changed and the added defaults since a program, or else since the snapshot."""
+        if previous is not None and previous.defaults:
+            return differences(previous.defaults, self.usage.table)
+        changed, added = differences(self.usage.saved, self.usage.table)
+        if previous is not None and previous.machine is not None:
+            for name, method in self._methods.items():
+                for owner, key in legacy.changed_defaults(name, method, previous.machine):
+                    changed.add((self.usage.names[owner], key))
+        return changed, added
+
+    def check(self, changed: set[Place], called: Collection[str]) -> None:
+        """Raise ``ReplayError`` if the loaded data, or a method that was replayed, may have used
+        a changed default.
+        """
+        for place in sorted(changed & self.usage.filled):
+            what = "initial value of" if place[0] == ATTRIBUTES else "default of the field"
+            raise ReplayError(
+                f"the {what} {self._label(place)} has changed, and no snapshot has saved the old "
+                "one for the data that is older than it"
+            )
+        for name in sorted(called) if changed else ():
+            for place in sorted(self._omitted(changed, [name])):
+                raise ReplayError(
+                    f"the default of the field {self._label(place)} has changed, and logged calls "
+                    f"of {name!r} may have used the old one: pass the field in that method, with "
+                    "the old value until the new version is in force"
+                )
+
+    def describe_guesses(self, called: Collection[str]) -> str:
+        """List the fields that the loaded data does not have, with the values that they get."""
+        _, added = self.differences(None)
+        texts = []
+        for place in sorted(self.usage.filled | self._omitted(added, called)):
+            value = "its default"
+            with suppress(Exception):  # a factory may need the other fields
+                value = printable(repr(default_value(*self._fields[place])), MAX_VALUE_CHARACTERS)
+            texts.append(f"{self._label(place)} = {value}")
+        return ", ".join(texts)
+
+    def _omitted(self, places: set[Place], called: Collection[str]) -> set[Place]:
+        """Return those defaults that the code of some methods may use."""
+        passed = self._omissions(called) if places else {}
+        fields = {place: self._fields[place] for place in places if place[0] != ATTRIBUTES}
+        return {
+            place
+            for place, (owner, field) in fields.items()
+            if owner in passed and field.name not in passed[owner]
+        }
+
+    def _omissions(self, called: Collection[str]) -> dict[Owner, set[str]]:
+        return omissions([getattr(self._kind, name) for name in called], self._classes)
+
+    def _label(self, place: Place) -> str:
+        owner, field = self._fields[place]
+        return f"{owner.__name__}.{field.name}"
+
+
+def _checksum(owner: Owner, field: Field, kind: type) -> int:
+    """Identify a default by its value, or by the code of a factory, which may have side effects."""
+    value, factory = declared_default(owner, field)
+    if not field.has_default or (factory is None and is_sentinel(value)):
+        return 0
+    with suppress(Exception):  # the value has no encoding
+        if data := constant_of(field) or (b"" if factory else encode_value(value)):
+            return crc32(data)
+    return crc32(fingerprint_of([factory or value], kind))

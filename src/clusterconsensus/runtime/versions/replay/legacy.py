@@ -1,0 +1,49 @@
+"""The evidence about defaults in a directory of release 0.11.0 or earlier."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from clusterconsensus.machine.calls.guard import Description
+from clusterconsensus.machine.calls.methods import Method
+from clusterconsensus.machine.calls.recorded_defaults import default_of
+from clusterconsensus.machine.default_tables import Owner, Table, counterpart
+from clusterconsensus.machine.fields import fields_in, record_fields, record_types_in
+from clusterconsensus.machine.legacy.default_history import DefaultHistory, FieldHistory
+from clusterconsensus.runtime.versions.replay import records
+from clusterconsensus.storage.files import Files
+from clusterconsensus.storage.identity import DEFAULTS
+
+
+def read_history(
+    files: Files, directory: str, own: Table, applied_seq: Callable[[], int], *, is_latest: bool
+) -> DefaultHistory | None:
+    """Read the file ``defaults``, if it exists. Blocks."""
+    if DEFAULTS not in files.list_directory(directory):
+        return None
+    path = f"{directory}/{DEFAULTS}"
+    saved = records.read(files, path, dict[str, dict[str, FieldHistory]])
+    fields = {
+        (name, key): history
+        for name in own
+        for key, history in counterpart(saved or {}, own, name).items()
+    }
+    loss = f"{path} is corrupt (delete it to use today's defaults)" if saved is None else ""
+    return DefaultHistory(fields, applied_seq, is_latest, loss)
+
+
+def changed_defaults(name: str, method: Method, other: Description) -> Iterator[tuple[Owner, str]]:
+    """Yield the owner and key of each default that a method's signature had otherwise."""
+    written, recorded = other.methods.get(name, method.signature), other.defaults.get(name, {})
+    for key, parameter in method.optional_parameters.items():
+        is_changed = written.defaults.get(key) not in (None, method.signature.defaults.get(key))
+        if is_changed and not fields_in(parameter.annotation):  # records may have gained a field
+            yield method.function, key
+    for kind in record_types_in(*method.annotations.values()):
+        for field in record_fields(kind) or ():
+            named = [each for owner, each in recorded.get(field.key, ()) if owner == kind.__name__]
+            match named, written.fields.get(field.key), method.signature.fields.get(field.key):
+                case [old], _, _ if old.is_exact and old.data and old != default_of(field):
+                    yield kind, field.key
+                case _, [before], [now] if before and now and before != now:
+                    yield kind, field.key
