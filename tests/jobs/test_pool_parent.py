@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from clusterconsensus.jobs.worker import pool_parent
+from clusterconsensus.jobs.worker import pool_parent, tick_load
 from clusterconsensus.jobs.worker.pool_parent import BEAT_SECONDS, SETTLE_SECONDS, STABLE_SECONDS
 from clusterconsensus.jobs.worker.threads_parent import DUMP_SIGNAL
 from tests.jobs.imitated_system import System, imitate, line_of, messages_in, scenario, unread
@@ -244,10 +244,19 @@ def test_tick_counts_as_long_from_its_first_report_until_its_end(system):
 
 @pytest.mark.parametrize(
     ("schedules", "period", "seconds", "most"),
-    [(4, 5, 2, 4), (2, 1, 0.9, 2), (15, 2, 0.2, 10), (30, 60, 2.5, 30), (20, 1, 0.001, 1)],
+    [
+        (8, 6, 0.4, 1),
+        (16, 6, 0.4, 2),
+        (4, 5, 2, 4),
+        (2, 1, 0.9, 2),
+        (15, 2, 0.2, 4),
+        (30, 60, 2.5, 2),
+        (20, 1, 0.001, 1),
+        (150, 1, 0.001, 4),
+    ],
 )
 @scenario
-def test_ticks_that_fit_their_period_all_run_and_instant_ones_share_a_process(
+def test_ticks_that_fit_their_period_all_run_in_few_processes(
     system, schedules, period, seconds, most
 ):
     def run_all_ticks():
@@ -259,8 +268,8 @@ def test_ticks_that_fit_their_period_all_run_and_instant_ones_share_a_process(
             for child in children:
                 child.work()
             yield
-            system.now += seconds % BEAT_SECONDS
             yield seconds // BEAT_SECONDS * BEAT_SECONDS
+            system.now += seconds % BEAT_SECONDS
             for child in children:
                 child.report()
             yield
@@ -278,20 +287,20 @@ def test_ticks_that_fit_their_period_all_run_and_instant_ones_share_a_process(
 
 @pytest.mark.parametrize(
     ("start_seconds", "fields", "is_retired"),
-    [(0, {"can_retire": True}, True), (2, {"can_retire": True}, False), (0, {}, False)],
+    [(0, {"can_retire": True}, True), (5, {"can_retire": True}, False), (0, {}, False)],
     ids=["quick start", "slow start", "older child"],
 )
 @scenario
 def test_spare_process_ends_only_if_that_cannot_cost_a_tick(
     system, monkeypatch, start_seconds, fields, is_retired
 ):
-    monkeypatch.setattr(pool_parent, "SPARE_SECONDS", 5)
+    monkeypatch.setattr(tick_load, "SPARE_SECONDS", 5)
     program = PROGRAM | {"schedules": 2}
     yield start_seconds
     system.children[0].report(started=program, max_lateness=8)
     yield
     system.children[2].work()
-    yield pool_parent.LONG_TICK_SECONDS + 1
+    yield tick_load.LONG_TICK_SECONDS + 1
     first, second = system.children[2:]
     for child in (first, second):
         child.report(started=program, **fields)
@@ -308,7 +317,7 @@ def test_idle_children_are_not_retired_while_one_is_missing(system):
     yield
     for _ in range(2):
         system.children[-1].work()
-        yield pool_parent.LONG_TICK_SECONDS + 1
+        yield tick_load.LONG_TICK_SECONDS + 1
     first, second, third = system.children[2:]
     for child in (first, second):
         child.report(started=program, can_retire=True)
@@ -345,6 +354,21 @@ def test_short_ticks_get_a_further_process_even_after_a_long_idle_time(system):
     yield 10
     yield from run_short_ticks(system, system.children[2])
     assert len(system.children) == 4
+
+
+@pytest.mark.parametrize(("fields", "count"), [({"is_retiring": True}, 2), ({}, 1)])
+@scenario
+def test_slow_replacement_after_max_jobs_counts_as_load(system, fields, count):
+    program = PROGRAM | {"schedules": 5}
+    system.children[0].report(started=program, max_lateness=3)
+    yield
+    child = system.children[2]
+    child.report(started=program, max_lateness=3)
+    yield 1
+    child.report(**fields)
+    child.exit(0)
+    yield 10
+    assert len(system.children[3:]) == count
 
 
 @scenario

@@ -7,12 +7,11 @@ import pytest
 
 from clusterconsensus.jobs.worker import pool_parent
 from clusterconsensus.jobs.worker.pool_parent import (
-    LONG_TICK_SECONDS,
     MAX_BACKOFF_SECONDS,
     SCHEDULES,
-    SPARE_SECONDS,
     START_ROUNDS,
 )
+from clusterconsensus.jobs.worker.tick_load import LONG_TICK_SECONDS, SPARE_SECONDS
 
 
 class Pool(pool_parent._Pool):
@@ -93,17 +92,3 @@ def test_pool_that_was_complete_never_gives_up(pool):
     pool._on_exit(pool.advance()[0])
     pool.fail_starts(3 * START_ROUNDS)
     assert (pool._status, len(pool._children)) == (None, 4)
-
-
-@pytest.mark.parametrize(
-    ("lateness", "patience", "kept"), [(2, 0.25, 2), (30, 2, 2), (3600, 3, 1), (None, 3, 1)]
-)
-def test_short_max_lateness_gets_a_process_sooner_and_keeps_it(pool, lateness, patience, kept):
-    [first] = pool.advance(1)
-    first.receive = lambda: {"started": pool._program, "max_lateness": lateness}
-    pool._on_messages(first)
-    pool.tick(first)
-    assert [len(pool.advance(each)) for each in (patience - 0.125, 0.125)] == [1, 2]
-    pool.load()
-    pool.tick(first, is_running=False)
-    assert len(pool.advance(2 * SPARE_SECONDS)) == kept

@@ -510,6 +510,17 @@ for name in "ab":
 
 
 @slow
+def test_short_ticks_of_many_schedules_share_their_processes(site):
+    more = """
+for name in "abcdefgh":
+    jobs.schedule(name, every=3)(lambda: (note("ticks"), time.sleep(0.1)))
+"""
+    start(site, 1, more=more)
+    until(lambda: len(site.lines("ticks")) >= 24)
+    assert len(set(pids(site, "ticks"))) <= 3  # one, unless the machine is slow
+
+
+@slow
 def test_ticks_that_outlast_a_max_lateness_get_a_further_process(site):
     more = """
 for name in "ab":
