@@ -4,11 +4,12 @@ import contextlib
 import os
 import random
 import sys
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from celery import Celery
 from celery.exceptions import ImproperlyConfigured
+from celery.worker.consumer import Connection as WorkerConnection
 from kombu import pools
 
 from clusterconsensus import SettingsError, sync
@@ -127,6 +128,25 @@ def test_namespace_is_visible_in_keys_and_queues():
 
 def test_password_is_masked_for_display():
     assert without_password(URL + "me:p@ss@a:1?address=b:2") == URL + "me:**@a:1?address=b:2"
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "me:secret@a:1/0",
+        ":secret@a:1?namespace=shop",
+        "a:1?password=secret&namespace=shop",
+        f":secret@a:1;{URL}:secret@b:2",
+    ],
+)
+def test_password_appears_in_no_report_of_a_worker(rest):
+    with Celery(broker=URL + rest, set_as_current=False, fixups=[]) as app:
+        with app.connection_for_read() as connection:
+            stats = WorkerConnection(Mock()).info(Mock(connection=connection))
+            shown = [stats, connection.info(), repr(connection), connection.clone().hostname]
+            assert "a:1" in stats["broker"]["hostname"]
+            assert parse_url(connection.hostname).namespace == parse_url(URL + rest).namespace
+        assert "secret" not in repr([*shown, app.bugreport()])
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ MAX_NAMESPACE_LENGTH = 64
 
 _NAMESPACE = re.compile(rf"[A-Za-z0-9_.-]{{1,{MAX_NAMESPACE_LENGTH}}}")
 _PASSWORD = re.compile(r"(://[^:/?]*):[^/?]*@")
+_PASSWORD_PARAMETER = re.compile(r"([?&]\w*password=)[^&;]*", re.IGNORECASE)
 _SEVERAL_MEMBERS = f"write several members as {SCHEME}://a:7200?address=b:7200,c:7200"
 
 
@@ -56,7 +57,8 @@ def without_password(url: str, mask: str = "**") -> str:
 
     The store uses no password, but one may be left over from the URL of a project's former broker.
     """
-    return _PASSWORD.sub(lambda match: f"{match[1]}:{mask}@", url)
+    url = _PASSWORD.sub(lambda match: f"{match[1]}:{mask}@", url)
+    return _PASSWORD_PARAMETER.sub(lambda match: f"{match[1]}{mask}", url)
 
 
 def parse_url(url: str | None) -> StoreUrl:
