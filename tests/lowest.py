@@ -47,6 +47,7 @@ TESTS = [
     "tests/celery_adapter/test_broker_selection.py",
     "tests/celery_adapter/test_channel_methods.py",
     "tests/celery_adapter/test_deliveries.py",
+    "tests/celery_adapter/test_gathering.py",
     "tests/celery_adapter/test_transport.py",
     "tests/celery_adapter/test_workers.py::test_pool_runs_each_task_once_and_stops_cleanly",
     "tests/celery_adapter/test_workers.py::test_task_that_kills_its_process_does_not_stop_its_queue",

@@ -1,24 +1,26 @@
-"""Workers and senders of 0.10.0 and of this version share one queue."""
+"""Workers and senders of 0.10.0, of 0.11.0 and of this version share one queue."""
 
 import sys
 
 import pytest
 
 from tests.celery_adapter.broker_site import Site
-from tests.celery_adapter.released import installation_of_0_10_0
+from tests.celery_adapter.released import COMMITS, installation_of
 from tests.cluster_lifecycle.children import SOURCE
 from tests.harness.commands import run_process
 from tests.harness.processes import Process
 from tests.patience import PATIENCE
 
 APP = """
+import os
 import sys
 
 from celery import Celery, signals
 
-from clusterconsensus import __version__
+import clusterconsensus
 
-AGE = "old" if __version__ == "0.10.0" else "new"
+assert clusterconsensus.__file__.startswith(os.environ["PYTHONPATH"])
+AGE = os.environ["AGE"]
 app = Celery(broker="clusterconsensus://localhost:6379/0")
 app.conf.update(broker_transport="clusterconsensus.celery:Transport", task_acks_late=True)
 
@@ -43,10 +45,20 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("first", "second"), [("old", "new"), ("new", "old")])
-def test_versions_share_plain_delayed_and_revoked_tasks(tmp_path, tmp_path_factory, first, second):
+@pytest.mark.parametrize(
+    "ages",
+    [
+        ("0.10.0", "new", "0.11.0"),
+        ("new", "0.10.0", "0.11.0"),
+        pytest.param(("0.11.0", "new", "0.10.0"), marks=pytest.mark.search),
+        pytest.param(("new", "0.11.0", "0.10.0"), marks=pytest.mark.search),
+    ],
+    ids="-".join,
+)
+def test_versions_share_plain_delayed_and_revoked_tasks(tmp_path, tmp_path_factory, ages):
     def options(age):
-        return {"cwd": tmp_path, "env": site.environment | {"PYTHONPATH": str(sources[age])}}
+        variables = {"PYTHONPATH": str(sources[age]), "AGE": age}
+        return {"cwd": tmp_path, "env": site.environment | variables}
 
     def send(age, *words):
         run_process([sys.executable, "shop.py", *words], check=True, **options(age))
@@ -57,24 +69,26 @@ def test_versions_share_plain_delayed_and_revoked_tasks(tmp_path, tmp_path_facto
         site.enter_context(process)
         site.wait_for(f"ready@{age}")
 
-    sources = {"old": installation_of_0_10_0(tmp_path_factory), "new": SOURCE}
+    sources = {each: installation_of(each, tmp_path_factory) for each in COMMITS} | {"new": SOURCE}
+    first, second, third = ages
     (tmp_path / "shop.py").write_text(APP)
     with Site(tmp_path) as site:
         send(second, "send:a", "delay:b", "send:c", "delay:d", "delay:e", "revoke:c", "revoke:d")
-        send(first, "revoke:e")
+        send(third, "revoke:e")
         start_worker(first)
         expected = ["a", "b", "skipped-c", "skipped-d", "skipped-e"]
         site.wait_for(*(f"{each}@{first}" for each in expected))
 
         start_worker(second)
-        assert len(site.app.control.ping(limit=2, timeout=PATIENCE)) == 2
+        start_worker(third)
+        assert len(site.app.control.ping(limit=3, timeout=PATIENCE)) == 3
         for age in sources:
             words = [f"{how}:{age}-{how}-{n}" for how in ("send", "delay") for n in range(10)]
             send(age, *words)
             expected += [word.partition(":")[2] for word in words]
-        site.until(lambda: len(site.notes()) >= len(expected) + 2)
+        site.until(lambda: len(site.notes()) >= len(expected) + 3)
         site.wait_until_empty()
         runs = [note.split("@") for note in site.notes() if not note.startswith("ready")]
         assert sorted(task for task, _ in runs) == sorted(expected)
-        assert {age for _, age in runs} == {"old", "new"}
+        assert {age for _, age in runs} == set(ages)
         assert not site.store.range("celery/delayed/").kvs
