@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import Any, Self
 
 from clusterconsensus.store.model.keys import Text
@@ -76,6 +77,21 @@ def call_blocking(store: BaseStore[Any], call: Callable[[], ValueT]) -> ValueT:
     """Make a blocking call on a store, for a framework that does so even in its event loop."""
     # In the store's own loop the call must raise, or it would never end.
     if is_in_event_loop() and not store.loop_thread.is_current:
-        with ThreadPoolExecutor(1) as thread:
-            return thread.submit(call).result()
+        return _call_in_new_thread(call)
     return call()
+
+
+def _call_in_new_thread(call: Callable[[], ValueT]) -> ValueT:
+    """Return the result of a call. Unlike a thread pool, this also works in an exit handler."""
+    outcome: Future[ValueT] = Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(call())
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    thread = threading.Thread(target=run, name="clusterconsensus-call")
+    thread.start()
+    thread.join()
+    return outcome.result()

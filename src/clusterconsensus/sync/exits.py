@@ -1,4 +1,4 @@
-"""Runs a function at the clean exits of a process that skip ``atexit``.
+"""Runs a function at the clean exits of a process: after ``atexit``, and at those that skip it.
 
 The children of ``multiprocessing`` and Celery end with ``os._exit``. uvicorn ends a graceful stop
 by raising the signal again, with the default action.
@@ -6,6 +6,7 @@ by raising the signal again, with the default action.
 
 from __future__ import annotations
 
+import atexit
 import multiprocessing
 import multiprocessing.util
 import signal
@@ -15,6 +16,36 @@ from collections.abc import Callable
 from functools import wraps
 
 _THREAD_NAME = "clusterconsensus-exit"
+
+
+def run_after_exit_handlers(function: Callable[[], None]) -> None:
+    """Run a function after all ``atexit`` handlers, even those that were registered earlier.
+
+    An application can register its handler before it imports this library, which Celery does only
+    to send the first task. That can even happen in the handler.
+    """
+    atexit.register(_LastHandler(function))
+
+
+class _LastHandler:
+    """An ``atexit`` handler that calls a function when it is released.
+
+    Python runs the newest handler first, and has no way to add an older one. But it releases the
+    handlers only after it has run them all, and before it stops daemon threads.
+    """
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function = function
+        self._was_called = False
+
+    def __call__(self) -> None:
+        self._was_called = True
+
+    def __del__(self) -> None:
+        # A handler is also released without a call: if it was registered during the exit, or in a
+        # new child of ``multiprocessing``, which does not exit yet.
+        if self._was_called or not threading.main_thread().is_alive():
+            self._function()
 
 
 class ExitHook:

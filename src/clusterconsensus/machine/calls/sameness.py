@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Hashable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent import futures  # an exit handler cannot import its thread pool
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any
@@ -208,7 +208,8 @@ class _ClockUse:
         if sys.getprofile() is None:
             detector.run(lambda: compute())
         else:
-            with ThreadPoolExecutor(1) as pool:  # this thread's profiler must keep running
+            # This thread's profiler must keep running.
+            with futures.ThreadPoolExecutor(1) as pool:
                 pool.submit(lambda: detector.run(lambda: compute())).result()
         is_found = any(each.kind in (Forbidden.CLOCK, Forbidden.CHANCE) for each in detector.calls)
         self._was_found |= is_found
