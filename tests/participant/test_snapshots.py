@@ -248,10 +248,12 @@ def test_snapshot_returning_str_is_reported_at_first_change(
             assert event.code == "snapshot"
             assert ".encode()" in event.detail
             reported = [message for message in caplog.messages if ".encode()" in message]
-            assert len(reported) == 1
+            *at_start, after_change = reported
+            assert "no snapshot can be taken" in after_change
+            assert len(at_start) == (state is Text), "a failure at the first start is one warning"
             await held["a"].submit(["x", 1])
             await held.stop("a")
-            assert len([message for message in caplog.messages if ".encode()" in message]) == 2
+            assert sum(".encode()" in message for message in caplog.messages) == len(reported) + 1
 
     run(main())
 

@@ -123,6 +123,10 @@ class SnapshotTaken(msgspec.Struct, frozen=True, gc=False):
     discard: bool = False
 
 
+class SnapshotFailed(msgspec.Struct, frozen=True, gc=False):
+    """A snapshot that was needed at once could not be taken."""
+
+
 class SnapshotStored(msgspec.Struct, frozen=True, gc=False):
     """A received snapshot is complete, verified and durable (D7). Carries its header fields."""
 
@@ -219,12 +223,16 @@ class StartElection(msgspec.Struct, frozen=True, gc=False):
 
 
 class Bootstrap(msgspec.Struct, frozen=True, gc=False):
-    """A request to create a cluster with this member and ``others`` as voters (I1, I6)."""
+    """A request to create a cluster with this member and ``others`` as voters (I1, I6).
+
+    Its state is ``initial``, or a durable ``snapshot`` that replaces the first entry (S9).
+    """
 
     wall_seconds: float
     address: str
     initial: bytes | None
     others: tuple[Seat, ...] = ()
+    snapshot: SnapshotId | None = None
 
 
 Event = (
@@ -239,6 +247,7 @@ Event = (
     | RepairDue
     | CopyReplaced
     | SnapshotTaken
+    | SnapshotFailed
     | SnapshotStored
     | ChunkStored
     | ChunkLoaded

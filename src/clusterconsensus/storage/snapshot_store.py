@@ -24,7 +24,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 
-from clusterconsensus.consensus.types import SnapshotId
+from clusterconsensus.consensus.types import NOWHERE, Configuration, SnapshotId
 from clusterconsensus.errors import (
     DamagedError,
     DiskFullError,
@@ -52,10 +52,23 @@ PACE_BYTES = 32 * 1024
 
 _NAME = re.compile(r"snapshot-(\d{20})\.snap")
 _DAMAGED = re.compile(r"damaged-\d{20}\.snap")
-_TEMPORARY = re.compile(r"snapshot-\d{20}\.(?:snap|received)\.new|diverged\.snap\.new")
+_TEMPORARY = re.compile(r"snapshot-\d{20}\.(?:snap|received)\.new|(?:diverged|initial)\.snap\.new")
 
 DIVERGED = "diverged.snap"
 """The latest saved copy that differed from the master's. Members never read it."""
+
+INITIAL = "initial.snap"
+"""The state that the application passed when the directory was new, before any entry."""
+_INITIAL_HEAD = SnapshotHead(
+    cluster="",
+    cluster_id="",
+    member_id="",
+    position=NOWHERE,
+    configuration_seq=0,
+    configuration=Configuration(),
+    time=0.0,
+    checksum=0,
+)
 
 
 def snapshot_path(directory: str, seq: int) -> str:
@@ -176,6 +189,8 @@ class SnapshotStore:
         self._lock = threading.Lock()
         self._ids: tuple[SnapshotId, ...] = ()
         self._incoming: Incoming | None = None
+        self.initial_path = f"{directory}/{INITIAL}"
+        self.has_initial = False
         self.damaged: list[str] = []
         """Descriptions of the corrupt snapshots that ``open`` found."""
         self.is_adopted = False
@@ -203,6 +218,7 @@ class SnapshotStore:
         self.damaged, self.is_adopted = [], False
         try:
             names = files.list_directory(directory)
+            self.has_initial = INITIAL in names
             leftovers = [name for name in names if is_unfinished(name)]
             for name in leftovers:
                 files.remove(f"{directory}/{name}")
@@ -301,10 +317,21 @@ class SnapshotStore:
         Raises:
             SnapshotError, DiskFullError: as for ``write``.
         """
-        path = f"{self._directory}/{DIVERGED}"
+        self._replace(f"{self._directory}/{DIVERGED}", encode(head, sessions, state))
+
+    def write_initial(self, state: Iterable[Data]) -> None:
+        """Write the member's initial state, in place of the previous one.
+
+        Raises:
+            SnapshotError, DiskFullError: as for ``write``.
+        """
+        self._replace(self.initial_path, encode(_INITIAL_HEAD, (), state))
+        self.has_initial = True
+
+    def _replace(self, path: str, parts: Iterable[Data]) -> None:
         with self._cleanup_on_error(path, f"{path}.new"):
             with contextlib.closing(LargeFile(self._files, f"{path}.new")) as file:
-                for part in encode(head, sessions, state):
+                for part in parts:
                     file.append(part)
                 file.sync()
             self._files.rename(f"{path}.new", path)
@@ -486,6 +513,14 @@ class SnapshotStore:
             same(path, found, snapshot)
             return load_file(self._files, path)
 
+    def load_initial(self) -> StateReader:
+        """Return a reader of the member's initial state, which is verified first. See ``load``."""
+        try:
+            examine(self._files, self.initial_path)
+            return load_file(self._files, self.initial_path)[2]
+        except OSError as error:
+            raise SnapshotError(f"{self.initial_path}: cannot be read: {error}") from error
+
     def verify(self, snapshot: SnapshotId, max_bytes: int) -> Iterator[int]:
         """Verify a snapshot in steps of about ``max_bytes``, yielding each step's size.
 
@@ -546,6 +581,12 @@ class SnapshotStore:
                 raise SnapshotError(
                     f"{directory}: an old snapshot cannot be removed: {error}"
                 ) from error
+
+    def remove_initial(self) -> None:
+        """Remove the member's initial state. After a failure or a crash, it is removed later."""
+        with contextlib.suppress(OSError):
+            self._files.remove(self.initial_path)
+            self.has_initial = False
 
     def set_aside(self, snapshot: SnapshotId) -> None:
         """Rename a corrupt snapshot so that it is never used again.

@@ -11,6 +11,8 @@ import asyncio
 import math
 from collections.abc import Callable
 
+import msgspec
+
 from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.membership_changes import MembershipChange
 from clusterconsensus.consensus.messages import Action, JoinAsk, MembershipReply
@@ -82,8 +84,10 @@ class MembershipTracker:
         self._messenger = host.messenger
         self._joins = joins
         self._sponsor = JoinSponsor(host, requests)
-        self._joining = False
+        self.is_joining = False
+        """Whether the directory is becoming part of a cluster, so that no other may add it."""
         self._founded = False
+        self._new_cluster_id = ""
         self._was_alone: bool | None = None
         self._catch_up_reported_at: dict[Incarnation, float] = {}
         self.removed: RemovedError | None = None
@@ -143,17 +147,23 @@ class MembershipTracker:
             then: An event to post afterwards. Other messages are dropped meanwhile; their senders
                 retry.
         """
-        self._become(cluster_id, self._parts.join, f"joined cluster {cluster_id}", then)
+
+        def join() -> events.Event | None:
+            self._parts.join(cluster_id)
+            return then
+
+        self._become(cluster_id, join, f"joined cluster {cluster_id}")
 
     def found(self, others: tuple[Seat, ...]) -> None:
         """Bootstrap a cluster with this member and ``others`` as voters (I6).
 
         An interrupted bootstrap that wrote no entry resumes with the same cluster id.
         """
-        if self._founded:
+        if self._founded or self.is_joining:
             return
         parts = self._parts
-        cluster_id = self._envelopes.cluster_id or parts.environment.new_id()
+        cluster_id = self._envelopes.cluster_id or self._new_cluster_id
+        cluster_id = self._new_cluster_id = cluster_id or parts.environment.new_id()
         bootstrap = events.Bootstrap(
             parts.environment.wall_seconds(), parts.member.address, None, others
         )
@@ -161,24 +171,25 @@ class MembershipTracker:
         message = (
             f"bootstrapping cluster {cluster_id}{whom}, on the empty directory {parts.directory}"
         )
-        self._become(cluster_id, parts.found, message, bootstrap)
+
+        def found() -> events.Event:
+            parts.found(cluster_id)
+            return parts.initial.attach_to(bootstrap, parts.cluster, cluster_id)
+
+        self._become(cluster_id, found, message)
 
     def _become(
-        self,
-        cluster_id: str,
-        make_durable: Callable[[str], None],
-        message: str,
-        then: events.Event | None,
+        self, cluster_id: str, make_durable: Callable[[], events.Event | None], message: str
     ) -> None:
-        """Persist and adopt a cluster id, then post the event ``then``."""
-        if self._joining:
+        """Persist and adopt a cluster id, then post the event that ``make_durable`` returned."""
+        if self.is_joining:
             return
-        self._joining = True
+        self.is_joining = True
 
-        def done(_: None, error: Exception | None) -> None:
-            self._joining = False
+        def done(then: events.Event | None, error: Exception | None) -> None:
+            self.is_joining = False
             if isinstance(error, DiskFullError):
-                self._host.note_shortage(error)  # nothing was written; the step is retried
+                self._host.note_shortage(error)  # the step is retried
                 return
             if error is not None:
                 self._host.fail(error)
@@ -191,14 +202,14 @@ class MembershipTracker:
                 self._founded = isinstance(then, events.Bootstrap)
                 self._host.post(then)
 
-        self._parts.writer.call(lambda: make_durable(cluster_id), done)
+        self._parts.writer.call(make_durable, done)
 
     # -- configuration
 
     def on_configuration_changed(self, effect: effects.ConfigurationChanged) -> None:
         """Log and publish a configuration that has taken effect or been committed."""
         self._messenger.forget_routes()
-        configuration = self._local.log.configuration
+        configuration = msgspec.structs.replace(self._local.log.configuration, initial=None)
         members = ", ".join(f"{seat.id} ({seat.standing})" for seat in configuration.seats)
         is_passing = any(seat.promoting for seat in configuration.seats)
         if effect.committed and not is_passing:

@@ -1,0 +1,126 @@
+"""The creation of a cluster by ``init_master`` (I1)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import BinaryIO
+
+from clusterconsensus.consensus import events
+from clusterconsensus.errors import DirectoryNotEmptyError, ParticipantClosedError, StateFailedError
+from clusterconsensus.runtime.driver import Driver
+from clusterconsensus.runtime.host import MemberComponents
+from clusterconsensus.runtime.membership.bootstrap import look_seconds, replacement_of
+from clusterconsensus.runtime.worker import call
+from clusterconsensus.storage.identity import Directory
+
+
+class Founder:
+    """The creator of a cluster in one directory.
+
+    The work runs in a task of its own, because a worker cannot be cancelled. A cancellation or a
+    close aborts it at the next chunk of the state, unless the directory already has its cluster id.
+    """
+
+    def __init__(self, parts: MemberComponents, directory: Directory) -> None:
+        self._parts = parts
+        self._directory = directory
+        self._task: asyncio.Task[None] | None = None
+        self._is_aborted = False
+        self._has_founded = False
+
+    async def found(self, driver: Driver, source: BinaryIO | None) -> None:
+        """Create a new cluster from a file, or else from the state as it is.
+
+        Raises:
+            DirectoryNotEmptyError: the directory already belongs to a cluster.
+            InvalidChangeError: the state failed to install the file.
+        """
+        if self._is_aborted:
+            await self._settle()
+        self._check_unused(driver)
+        if not self._directory.identity.founder:
+            await self._look_for_a_cluster()
+            self._check_unused(driver)
+        self._is_aborted = False
+        driver.membership.is_joining = True
+        task = self._task = asyncio.create_task(self._create(driver, source))
+        task.add_done_callback(lambda _: self._on_ended(driver, task))
+        try:
+            await asyncio.shield(task)
+        except asyncio.CancelledError:
+            self._is_aborted = True
+            raise
+
+    async def aclose(self) -> None:
+        """Abort the work, and wait until it no longer uses the state or the directory."""
+        self._is_aborted = True
+        await self._settle()
+
+    async def _settle(self) -> None:
+        if self._task is not None:
+            await asyncio.wait([self._task])
+
+    def _on_ended(self, driver: Driver, task: asyncio.Task[None]) -> None:
+        self._task = None
+        driver.membership.is_joining = False
+        if not task.cancelled() and isinstance(error := task.exception(), StateFailedError):
+            driver.fail(error)
+
+    def _check_unused(self, driver: Driver) -> None:
+        if driver.error is not None:
+            raise ParticipantClosedError("the participant is closed")
+        identity, path = self._directory.identity, self._directory.path
+        has_log = self._parts.replica.local.log.last_seq
+        if has_log or (identity.cluster_id and not identity.founder):
+            raise DirectoryNotEmptyError(
+                f"directory {path} belongs to cluster {identity.cluster!r} "
+                f"({identity.cluster_id}) already; it rejoins it by itself, without init_master"
+            )
+        if self._task is not None or self._has_founded:
+            raise DirectoryNotEmptyError(f"a cluster is already being created in directory {path}")
+        if driver.membership.is_joining:
+            raise DirectoryNotEmptyError(f"directory {path} is being added to another cluster")
+
+    def _checkpoint(self) -> None:
+        if self._is_aborted:
+            raise ParticipantClosedError("the participant was closed before it created a cluster")
+
+    async def _create(self, driver: Driver, source: BinaryIO | None) -> None:
+        parts = self._parts
+        if source is None:
+            await parts.initial.capture(self._checkpoint)
+        else:
+            await parts.initial.replace(source, self._checkpoint)
+        self._checkpoint()
+        cluster_id = self._directory.identity.cluster_id or parts.environment.new_id()
+        await call(parts.writer, lambda: self._directory.found(cluster_id))
+        parts.envelopes.cluster_id = cluster_id
+        parts.replica.local.cluster_id = cluster_id
+        bare = events.Bootstrap(parts.environment.wall_seconds(), parts.member.address, None)
+        event = await call(
+            parts.writer, lambda: parts.initial.attach_to(bare, parts.cluster, cluster_id)
+        )
+        self._has_founded = True
+        driver.post(event)
+
+    async def _look_for_a_cluster(self) -> None:
+        """Check whether an existing cluster expects this member. If so, the member has lost its
+        directory and must not create a second cluster.
+
+        Such a cluster redials the member regularly; ``look_seconds`` decides how long to wait for
+        that.
+
+        Raises:
+            DirectoryNotEmptyError: such a cluster exists.
+        """
+        parts = self._parts
+        if seconds := look_seconds(parts):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await parts.envelopes.sought.wait()
+        if parts.envelopes.sought_by is not None:
+            member, cluster_id = parts.envelopes.sought_by
+            raise DirectoryNotEmptyError(
+                replacement_of(parts.member, member, cluster_id, parts.directory)
+            )

@@ -1,0 +1,296 @@
+"""The state from which a member begins while it has no snapshot (S9).
+
+A log must not be replayed onto whatever object the application has passed: a state on disk would
+get its changes twice, and a changed class would start from other values. So the founder's state
+becomes part of the cluster's history. A small one travels in the first entry, and a large one is
+the snapshot of sequence 1, which replaces that entry.
+
+The first entry of an earlier release's cluster may have no state. Every new directory therefore
+also saves its own, in ``initial.snap``. A large state waits there until a cluster is created.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import chain
+from typing import BinaryIO
+
+import msgspec
+
+from clusterconsensus.consensus.events import Bootstrap
+from clusterconsensus.consensus.founding import first_entry
+from clusterconsensus.consensus.log import decode_configuration
+from clusterconsensus.consensus.types import Incarnation, Position
+from clusterconsensus.errors import (
+    DamagedError,
+    DiskFullError,
+    InvalidChangeError,
+    ReplayError,
+    SnapshotError,
+    state_failure,
+)
+from clusterconsensus.runtime.replicated_data import ReplicatedData, checked_chunks
+from clusterconsensus.runtime.worker import Worker, call
+from clusterconsensus.settings import Settings
+from clusterconsensus.state import Readable
+from clusterconsensus.storage.journal_scan import ScanResult
+from clusterconsensus.storage.snapshot_format import CHUNK_BYTES, SnapshotHead
+from clusterconsensus.storage.snapshot_store import SnapshotStore
+from clusterconsensus.util.chunks import close_chunks
+from clusterconsensus.util.printable import LONGEST_ERROR, printable
+
+logger = logging.getLogger("clusterconsensus.runtime")
+
+MAX_ENTRY_BYTES = 256 * 1024
+"""The largest state in the first entry, which members keep in memory and install in the loop."""
+
+Checkpoint = Callable[[], None]
+"""Is called in the worker before each chunk, and raises to abort the work."""
+
+
+class InitialState:
+    """The initial state of one member.
+
+    Arguments:
+        name: The member's incarnation.
+        worker: Consumes the state's chunks, and installs it.
+    """
+
+    def __init__(
+        self,
+        name: Incarnation,
+        data: ReplicatedData,
+        store: SnapshotStore,
+        worker: Worker,
+        settings: Settings,
+    ) -> None:
+        self._name = name
+        self._data = data
+        self._store = store
+        self._worker = worker
+        self._max_inline_bytes = min(MAX_ENTRY_BYTES, settings.max_change_bytes)
+        self._max_bytes = settings.max_snapshot_bytes
+        self._has_warned = False
+        self._is_large = False
+        """Whether a cluster would begin with the file, instead of ``ReplicatedData.initial``."""
+
+    # -- at startup
+
+    async def open(self, log: ScanResult) -> None:
+        """Prepare the state for a replay from the first entry: save it, or install the saved one.
+
+        A directory of an earlier release has nothing saved, and leaves the state as it is.
+
+        Raises:
+            ReplayError: the saved state is corrupt, or the state machine refuses it.
+            StateFailedError: the state raised it.
+        """
+        data = self._data
+        if data.is_built_in:
+            return
+        configurations = [decode_configuration(entry.payload) for entry in log.configurations]
+        try:
+            if configurations and (initial := configurations[0].initial) is not None:
+                await call(self._worker, partial(data.install_initial, initial))
+            elif not (log.last_seq or log.recovering):
+                await self._save_new()
+            elif self._store.has_initial:
+                await call(self._worker, self._install_saved)
+            elif self._is_just_restored(log) and not data.is_encoded_in_steps:
+                await self._save_new()
+        except ReplayError as error:
+            data.abandon_install(0, error)
+            raise
+
+    def _is_just_restored(self, log: ScanResult) -> bool:
+        """Return whether ``restore`` or ``recover`` has written the log, and no master since."""
+        own = [
+            entry.seq
+            for entry in log.configurations
+            if decode_configuration(entry.payload).everyone == (self._name,)
+        ]
+        return own == [log.last_seq] and log.promised.owner == self._name
+
+    def _install_saved(self) -> None:
+        path = self._store.initial_path
+        remedy = f"To replay the log onto the state as it was constructed, delete {path}"
+        try:
+            self._data.replace_state(self._store.load_initial(), "the member's initial state")
+        except (DamagedError, SnapshotError, ReplayError) as error:
+            raise ReplayError(f"{error}. {remedy}") from error
+
+    async def _save_new(self) -> None:
+        try:
+            await self.capture(lambda: None, is_durable=True)
+        except DiskFullError as error:  # a member must be able to start on a full disk
+            self._warn(error)
+
+    # -- before a cluster is created
+
+    async def capture(self, checkpoint: Checkpoint, *, is_durable: bool = False) -> None:
+        """Keep the state as it is now. If its ``snapshot`` fails, only log a warning.
+
+        Arguments:
+            is_durable: Whether to write the file for a small state too.
+
+        Raises:
+            DiskFullError: the file does not fit.
+            StateFailedError: the state raised it.
+        """
+        data = self._data
+        if data.is_built_in:
+            return
+        self._forget()
+        try:
+            while not data.prepare_capture():  # noqa: ASYNC110  # each call does a slice of work
+                await asyncio.sleep(0)
+            state = data.capture().state
+
+            def keep() -> None:
+                chunks = [state] if isinstance(state, bytes) else checked_chunks(state)
+                try:
+                    self._keep(chunks, checkpoint, is_durable=is_durable)
+                finally:
+                    close_chunks(state)
+
+            await call(self._worker, keep)
+        except SnapshotError as error:
+            if (failure := state_failure(error)) is not None:
+                raise failure from failure.__cause__
+            self._warn(error)
+
+    async def replace(self, source: BinaryIO, checkpoint: Checkpoint) -> None:
+        """Install the rest of a file, and keep it. Otherwise every member would fail to install it.
+
+        Raises:
+            InvalidChangeError: the file cannot be read or is too large, or the state refuses it.
+            SnapshotError, DiskFullError: the member's copy cannot be written.
+            StateFailedError: the state raised it.
+        """
+        data = self._data
+
+        def install() -> None:
+            self._keep(_chunks_of(source), checkpoint, is_durable=False)
+            content = self._store.load_initial() if data.initial is None else data.initial
+            assert isinstance(content, bytes) or self._is_large
+            what = f"the snapshot of {data.initial_bytes} bytes"
+            try:
+                data.replace_state(content, what)
+            except ReplayError as error:
+                raise InvalidChangeError(
+                    f"the state failed to install {what}: {error.__cause__}"
+                ) from error.__cause__
+
+        self._forget()
+        try:
+            await call(self._worker, install)
+        except Exception:
+            self._forget()
+            raise
+
+    def _forget(self) -> None:
+        self._data.initial = None
+        self._data.initial_bytes = 0
+        self._is_large = False
+
+    def _keep(self, chunks: Iterable[bytes], checkpoint: Checkpoint, *, is_durable: bool) -> None:
+        """Keep a small state in memory, and a large one in the file. Blocks."""
+        size = 0
+
+        def counted() -> Iterator[bytes]:
+            nonlocal size
+            for chunk in chunks:
+                checkpoint()
+                size += len(chunk)
+                if size > self._max_bytes:
+                    raise InvalidChangeError(
+                        f"the initial state exceeds max_snapshot_bytes ({self._max_bytes})"
+                    )
+                yield chunk
+
+        rest = counted()
+        first = []
+        for chunk in rest:
+            first.append(chunk)
+            if size > self._max_inline_bytes:
+                self._store.write_initial(chain(first, rest))
+                self._is_large = True
+                break
+        else:
+            self._data.initial = b"".join(first)
+            if is_durable:
+                self._store.write_initial(first)
+        self._data.initial_bytes = size
+
+    def _warn(self, error: Exception) -> None:
+        if self._has_warned:
+            return
+        self._has_warned = True
+        logger.warning(
+            "%s: failed to save the initial state, so other members may not get the data that it "
+            "already holds, and a restart may not reset it: %s",
+            self._name.partition("@")[0],
+            printable(error, LONGEST_ERROR),
+        )
+
+    # -- creating a cluster
+
+    def attach_to(self, event: Bootstrap, cluster: str, cluster_id: str) -> Bootstrap:
+        """Return the event with the kept state. Blocks.
+
+        A large state becomes the snapshot of sequence 1. Once that is durable, the cluster exists.
+
+        Raises:
+            SnapshotError, DiskFullError: the snapshot cannot be written.
+        """
+        data, store = self._data, self._store
+        if not self._is_large:
+            initial = data.initial if isinstance(data.initial, bytes) else None
+            return msgspec.structs.replace(event, initial=initial)
+        entry = first_entry(self._name, event)
+        head = SnapshotHead(
+            cluster=cluster,
+            cluster_id=cluster_id,
+            member_id=self._name.partition("@")[0],
+            position=Position(entry.ballot, entry.seq),
+            configuration_seq=entry.seq,
+            configuration=decode_configuration(entry.payload),
+            time=entry.time,
+            checksum=0,
+            level=0,
+            version=0,
+        )
+        snapshot = store.write(head, (), _chunks_of_saved(store.load_initial()))
+        data.initial = snapshot
+        store.remove_initial()
+        return msgspec.structs.replace(event, snapshot=snapshot)
+
+
+def _chunks_of_saved(reader: Readable) -> Iterator[bytes]:
+    return iter(partial(reader.read, CHUNK_BYTES), b"")
+
+
+def _chunks_of(source: BinaryIO) -> Iterator[bytes]:
+    """Yield the rest of an application's file.
+
+    Raises:
+        InvalidChangeError: reading failed, or returned something other than bytes.
+    """
+    while True:
+        try:
+            chunk: object = source.read(CHUNK_BYTES)
+        except Exception as error:
+            raise InvalidChangeError(
+                f"failed to read the snapshot: {type(error).__name__}: {error}"
+            ) from error
+        if not isinstance(chunk, bytes):
+            raise InvalidChangeError(
+                f"reading the snapshot returned {type(chunk).__name__}, not bytes: the file must "
+                "be binary and blocking, as from open(path, 'rb')"
+            )
+        if not chunk:
+            return
+        yield chunk
