@@ -17,7 +17,7 @@ import pytest
 
 from clusterconsensus.testing import harness
 from tests.harness.ports import free_ports, port_scope
-from tests.patience import BUSY
+from tests.patience import BUSY, PATIENCE
 from tests.programs import require
 from tests.released_ports import BindWatch
 from tests.searches import sample
@@ -157,6 +157,30 @@ def reserved_ports(bind_watch: BindWatch) -> Iterator[None]:
         yield
     released, bind_watch.released = bind_watch.released, []
     assert not released, f"ports {released} were bound without a reservation: use Ports"
+
+
+class RelayedCapture:
+    """pytest's ``caplog``, which first waits for the records that loop threads have logged."""
+
+    def __init__(self, capture: pytest.LogCaptureFixture) -> None:
+        self._capture = capture
+
+    def __getattr__(self, name: str) -> object:
+        _wait_for_relayed_records()
+        return getattr(self._capture, name)
+
+
+def _wait_for_relayed_records() -> None:
+    log_relay = sys.modules.get("clusterconsensus.sync.log_relay")
+    if log_relay is not None and (newest := log_relay.RELAY.newest) is not None:
+        assert newest.done.wait(PATIENCE), "a log handler hangs"
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture) -> RelayedCapture:
+    """Make ``caplog`` independent of the load: a blocking call waits only briefly for handlers."""
+    _wait_for_relayed_records()  # those of earlier tests
+    return RelayedCapture(caplog)
 
 
 @pytest.fixture

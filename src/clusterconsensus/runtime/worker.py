@@ -11,6 +11,7 @@ from typing import Protocol, TypeVar
 
 from clusterconsensus.util.chunks import close_chunks
 from clusterconsensus.util.green_threads import check_threads
+from clusterconsensus.util.loggers import current_sink, divert_records
 
 ResultT = TypeVar("ResultT")
 
@@ -52,6 +53,8 @@ class ThreadWorker:
         self._name = name
         self._idle_seconds = idle_seconds
         self._loop = asyncio.get_running_loop()
+        self._log_sink = current_sink()
+        """A blocking call can wait for this worker, so it must avoid handlers as its loop does."""
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._lock = threading.Lock()
         """Makes queueing a job atomic with respect to the thread's decision to exit."""
@@ -98,6 +101,7 @@ class ThreadWorker:
         job()  # during ``atexit``, Python 3.12 cannot start threads
 
     def _run(self) -> None:
+        divert_records(self._log_sink)
         while True:
             try:
                 job = self._jobs.get(timeout=self._idle_seconds)

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Generic, TypeVar
 
 from clusterconsensus.errors import ParticipantClosedError
+from clusterconsensus.sync.log_relay import RELAY
 from clusterconsensus.sync.threads import Latch
 
 ResultT = TypeVar("ResultT")
@@ -119,6 +120,8 @@ class Call(Generic[ResultT]):
         An exception from a signal handler leaves the call running, and the wait can be repeated.
         """
         self.done.wait()
+        if RELAY.newest is not None:
+            RELAY.catch_up()
         if self.error is None:
             return self._result
         try:

@@ -22,6 +22,7 @@ from clusterconsensus.store.running.loops import JobLoop, Loops
 from clusterconsensus.sync.bridge import Bridge
 from clusterconsensus.sync.call_queue import Call
 from clusterconsensus.sync.job_thread import JobThread, own_job_thread
+from clusterconsensus.sync.log_relay import RELAY
 from clusterconsensus.util.frames import frame_of
 
 _with_loops: WeakSet[Bridge[Any]] = WeakSet()
@@ -130,7 +131,7 @@ def defer_close(bridge: Bridge[Any], close: Callable[[], None]) -> bool:
 
 
 def drain_all() -> None:
-    """Stop all loops of this process's blocking stores, and wait for their jobs."""
+    """Stop all loops of this process's blocking stores, and wait for their jobs and logs."""
     waits: list[tuple[Call[None], float]] = []
     for bridge in list(_with_loops):
         drain = _drain_of(bridge)
@@ -142,3 +143,4 @@ def drain_all() -> None:
                 waits.append((call, time.monotonic() + seconds))
     for call, deadline in waits:
         call.done.wait(max(0.0, deadline - time.monotonic()))
+    RELAY.flush()  # while the handlers can still use the stores
