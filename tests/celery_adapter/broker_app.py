@@ -1,6 +1,8 @@
 """The application of the broker's tests with real workers. Its tasks leave notes in a file."""
 
+import contextlib
 import json
+import logging
 import os
 import signal
 import time
@@ -8,6 +10,7 @@ from pathlib import Path
 
 from celery import Celery, signals
 from celery.exceptions import Reject
+from celery.worker.control import inspect_command
 
 from clusterconsensus.celery import broadcasts, deliveries
 from clusterconsensus.celery.beat import Scheduler
@@ -34,6 +37,40 @@ def on_ready(sender, **_):
 @signals.task_revoked.connect
 def on_revoked(request, **_):
     write(f"revoked-{request.id}")
+
+
+class AlertHandler(logging.Handler):
+    """Forwards each warning with a task, as handlers for mail or chat do."""
+
+    def emit(self, record):
+        with contextlib.suppress(Exception):
+            app.send_task("note", [record.name], queue="alerts")
+
+
+@signals.after_setup_logger.connect
+def add_alert_handler(logger, **_):
+    if app.conf.get("sends_alerts"):
+        logger.addHandler(AlertHandler(logging.WARNING))
+
+
+def wait_for_outage():
+    while not (HOME / "outage").exists():
+        time.sleep(0.05)
+
+
+@inspect_command()
+def reply_in_outage(state):
+    write(f"asked-{state.hostname}")
+    wait_for_outage()
+    return {"ok": "healthy"}
+
+
+@app.task(name="warn_in_outage")
+def warn_in_outage():
+    write("waits-to-warn")
+    wait_for_outage()
+    logging.getLogger("shop").warning("the supplier is slow")
+    write("warned")
 
 
 class NotingScheduler(Scheduler):

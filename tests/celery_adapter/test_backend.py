@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import celery
 import pytest
 from celery import exceptions, states
+from celery.app.task import Context
 
 from clusterconsensus.celery import Backend, result_watch, time_limits
 from clusterconsensus.celery.result_watch import MAX_WATCHES, watch_values
@@ -113,11 +114,12 @@ def test_first_success_is_final(app):
 def test_success_outlasts_an_outage_and_the_soft_time_limit(app, monkeypatch, is_applied):
     errors = [example(OutcomeUnknownError), exceptions.SoftTimeLimitExceeded()]
     fail_next(monkeypatch, "put_if", *errors, *[NoMasterError()] * 50, is_applied=is_applied)
-    app.backend.mark_as_done("a", 1)
+    app.backend.mark_as_done("a", 1, Context(id="a", hostname="worker"))
     assert app.AsyncResult("a").result == 1
 
 
 def test_hard_time_limit_in_an_outage_waits_for_a_late_success(app, monkeypatch):
+    app.use_fast_trace_task = True  # as in ``celery worker``
     fail_next(monkeypatch, "get", NoMasterError())
     monkeypatch.setattr(time_limits, "OUTAGE_RETRY_SECONDS", 0)
     late = time_limits.LATE_RESULT_SECONDS
@@ -125,6 +127,33 @@ def test_hard_time_limit_in_an_outage_waits_for_a_late_success(app, monkeypatch)
     for id in "ab":
         app.backend.mark_as_failure(id, exceptions.TimeLimitExceeded(1))
     assert [app.AsyncResult(id).state for id in "ab"] == [states.SUCCESS, states.FAILURE]
+
+
+STATE_WRITES = {
+    "sent": lambda app, task: app.backend.store_result("a", None, "SENT"),
+    "with a request": lambda app, task: app.backend.store_result(
+        "a", None, "SENT", request=Context(id="a", task="name")
+    ),
+    "update": lambda app, task: task.update_state("a", "SENT"),
+    "revoked": lambda app, task: app.backend.mark_as_revoked("a"),
+    "failure": lambda app, task: app.backend.mark_as_failure("a", KeyError()),
+    "eager": lambda app, task: task.apply(task_id="a", throw=True),
+}
+
+
+@pytest.mark.parametrize("write", STATE_WRITES)
+def test_state_waits_for_an_outage_only_in_a_worker(app, monkeypatch, write):
+    @app.task(bind=True, shared=False)
+    def task(self):
+        self.update_state(state="SENT")
+
+    fail_next(monkeypatch, "put_if", *[NoMasterError("no master")] * 3)
+    with pytest.raises(exceptions.BackendStoreError, match="no master"):
+        STATE_WRITES[write](app, task)
+    assert app.backend.get_state("a") == states.PENDING
+    app.use_fast_trace_task = True  # as in ``celery worker``
+    STATE_WRITES[write](app, task)
+    assert app.backend.get_state("a") != states.PENDING
 
 
 def test_read_in_an_outage_fails_except_within_a_task(app, monkeypatch):
@@ -135,6 +164,7 @@ def test_read_in_an_outage_fails_except_within_a_task(app, monkeypatch):
     fail_next(monkeypatch, "get", *[NoMasterError("no master")] * 3)
     with pytest.raises(exceptions.BackendGetMetaError, match="no master"):
         read()
+    app.use_fast_trace_task = True  # as in ``celery worker``
     assert read.apply().get() == states.PENDING
 
 

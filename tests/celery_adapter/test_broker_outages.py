@@ -6,6 +6,7 @@ import signal
 from unittest.mock import Mock
 
 import pytest
+from celery.app.task import Context
 from kombu.exceptions import OperationalError
 
 from clusterconsensus import NoMasterError, OutcomeUnknownError, SessionExpiredError
@@ -107,7 +108,7 @@ def test_task_waits_for_the_store_on_a_connection_that_has_just_failed(app, outa
     with app.connection() as connection:
         with pytest.raises(OperationalError):
             connection.ensure_connection(max_retries=0)
-        monkeypatch.setattr(type(app), "current_worker_task", object())
+        monkeypatch.setattr(type(app), "current_worker_task", Mock(request=Context()))
         assert connection.ensure_connection(max_retries=0).connected
 
 

@@ -1,4 +1,7 @@
-"""Three members, two workers and two beats are killed and frozen under load, in both layouts."""
+"""Three members, two workers and two beats are killed and frozen under load, in both layouts.
+
+One worker has the pool ``prefork``, and the other ``gevent``. Both get control commands throughout.
+"""
 
 import contextlib
 import itertools
@@ -101,6 +104,16 @@ def send_load(site, expected, stop):
             expected.append(f"chord{number}-3")
 
 
+def send_commands(site, answers, stop):
+    """Send commands with and without a reply, and collect the replies."""
+    for number in range(3000):
+        if stop.wait(0.2):
+            return
+        with contextlib.suppress(OperationalError):
+            site.app.control.revoke(f"unknown{number}")
+            answers.extend(site.app.control.broadcast("active", reply=True, limit=2, timeout=1))
+
+
 @pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.timeout(900)
@@ -111,14 +124,16 @@ def test_no_task_is_lost_every_chord_ends_and_no_tick_is_sent_twice(tmp_path, la
     chance.shuffle(faults)
     with (
         layout(tmp_path, "abc", LEASE_SECONDS, **SETTINGS) as site,
-        ThreadPoolExecutor(1) as thread,
+        ThreadPoolExecutor(2) as thread,
     ):
         began, expected, stop = time.monotonic(), [], threading.Event()
         hosts = {kind: itertools.cycle(names) for kind, names in HOSTS.items()}
 
+        pools, answers = itertools.cycle(["prefork", "gevent"]), []
+
         def start(kind):
             site.use_host(next(hosts[kind]))
-            return site.worker(pool="prefork") if kind == "worker" else site.start("beat")
+            return site.worker(pool=next(pools)) if kind == "worker" else site.start("beat")
 
         running = {kind: [start(kind), start(kind)] for kind in HOSTS}
 
@@ -142,6 +157,7 @@ def test_no_task_is_lost_every_chord_ends_and_no_tick_is_sent_twice(tmp_path, la
                 os.kill(pid, signal.SIGCONT)
 
         load = thread.submit(send_load, site, expected, stop)
+        commands = thread.submit(send_commands, site, answers, stop)
         try:
             for kind, action in faults:
                 wait_for_progress(0)
@@ -158,7 +174,10 @@ def test_no_task_is_lost_every_chord_ends_and_no_tick_is_sent_twice(tmp_path, la
         finally:
             stop.set()
         load.result()
+        commands.result()
         site.wait_for(*expected)
+        assert answers
+        site.until(lambda: len(site.app.control.ping(limit=2, timeout=5)) == 2)
         sent = ticks()
         print(f"{len(expected)} tasks and chords, and {len(sent)} ticks")
         assert len(set(sent)) == len(sent) <= (time.monotonic() - began) / TICK_SECONDS

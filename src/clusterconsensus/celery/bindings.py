@@ -14,11 +14,14 @@ CONTROL_SUFFIX = ".pidbox"
 ANY_ROUTING_KEY = ".*"
 """The pattern of a binding to a fanout exchange."""
 
+_NO_ROUTING_KEY = "(?!)"
+"""The start of a marker's pattern, which keeps it from matching."""
+
 _WILDCARDS = {r".*?[^\.]": "*", r"[^\.]+": "*", ".*?": "#"}
 """The expressions into which the versions of Kombu translate the wildcards of a topic."""
 
 
-class Binding(msgspec.Struct, frozen=True):
+class Binding(msgspec.Struct, frozen=True, omit_defaults=True):
     """A queue that gets an exchange's messages whose routing keys match a regular expression."""
 
     exchange: str
@@ -26,6 +29,23 @@ class Binding(msgspec.Struct, frozen=True):
     pattern: str
     is_listener: bool
     """Whether the queue exists only in its consumer's memory; see ``broadcasts``."""
+    expires_seconds: float = 0
+    """How long the binding outlasts its queue's last use, or 0; see ``expiring_queues``."""
+
+    @property
+    def is_marker(self) -> bool:
+        """Whether this only records that its queue expires, and routes no message."""
+        return self.pattern.startswith(_NO_ROUTING_KEY)
+
+    @property
+    def marker(self) -> "Binding":
+        """The marker of this binding."""
+        return msgspec.structs.replace(self, pattern=_NO_ROUTING_KEY + self.pattern)
+
+    @property
+    def unmarked(self) -> "Binding":
+        """The binding of this marker, or else this binding itself."""
+        return msgspec.structs.replace(self, pattern=self.pattern.removeprefix(_NO_ROUTING_KEY))
 
     @property
     def receives_commands(self) -> bool:
@@ -50,9 +70,19 @@ class Binding(msgspec.Struct, frozen=True):
         prefix = _prefix_of_exchange(access, self.exchange)
         return f"{prefix}{quote(self.queue, safe='')}/{quote(self.pattern)}"
 
+    def has_route_of(self, other: "Binding") -> bool:
+        """Return whether two bindings lead the same messages to the same queue."""
+        route = (self.exchange, self.queue, self.pattern)
+        return route == (other.exchange, other.queue, other.pattern)
+
     def matches(self, routing_key: str) -> bool:
         """Return whether the queue gets the messages with this routing key."""
         return re.fullmatch(self.pattern, routing_key, re.DOTALL) is not None
+
+
+def without_markers(bindings: list[Binding]) -> list[Binding]:
+    """Return the bindings that route messages. One that has several keys appears once."""
+    return list(dict.fromkeys(each for each in bindings if not each.is_marker))
 
 
 async def read_bindings(store: BaseStore, access: StoreAccess, exchange: str) -> list[Binding]:

@@ -7,12 +7,14 @@ over a minute. So for some seconds after a failure, a request outside a worker's
 """
 
 import math
+import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 
-from celery import current_app
 from kombu.exceptions import OperationalError
 
 from clusterconsensus.celery.outages import (
@@ -21,6 +23,7 @@ from clusterconsensus.celery.outages import (
     UnavailableError,
     call_in_loop,
     call_store,
+    must_wait,
 )
 from clusterconsensus.celery.stores import StoreAccess
 from clusterconsensus.errors import OutcomeUnknownError
@@ -32,6 +35,23 @@ PROBE_SECONDS = 0.25
 
 PROBING_SECONDS = 6.0
 """How long a connection probes after a failure. The retries of Celery's default policy fit in."""
+
+
+_command_pid: ContextVar[int] = ContextVar("command_pid", default=0)
+"""The process that is executing a control command. A pool process can be forked within one."""
+
+
+@contextmanager
+def executing_command() -> Iterator[None]:
+    """Let new connections skip their check, because a control command has just arrived.
+
+    A worker can open a connection for its reply, which an outage must neither block nor fail.
+    """
+    token = _command_pid.set(os.getpid())
+    try:
+        yield
+    finally:
+        _command_pid.reset(token)
 
 
 @dataclass
@@ -97,8 +117,10 @@ class StoreLink:
     def check_available(self) -> None:
         """Raise ``UnavailableError`` unless a majority responds. The store may be full.
 
-        ``Failures.note_reconnect`` explains why one check can be skipped.
+        ``Failures.note_reconnect`` and ``executing_command`` explain why a check can be skipped.
         """
+        if _command_pid.get() == os.getpid():
+            return
         failures = self._failures
         if failures.skips_next_check:
             failures.skips_next_check = False
@@ -116,7 +138,7 @@ class StoreLink:
 
         A worker's task does not probe, because its requests wait for the end of the outage.
         """
-        if time.monotonic() >= self._failures.probe_until or current_app.current_worker_task:
+        if time.monotonic() >= self._failures.probe_until or must_wait():
             return
         probe = self.begin(self._read_any_key)
         try:
