@@ -52,6 +52,15 @@ def test_invalid_size_is_rejected(text):
         parse_size(text)
 
 
+@pytest.mark.parametrize(
+    ("text", "size", "warns"),
+    [("1.5GiB", 3 << 29, 0), ("0.125kB", 125, 0), ("2.000MB", 2 * 10**6, 1)],
+)
+def test_point_before_a_unit_is_decimal_and_warns_if_it_could_group(caplog, text, size, warns):
+    assert parse_size(text) == size
+    assert caplog.text.count("for thousands, write 2_000MB") == len(caplog.records) == warns
+
+
 @pytest.mark.parametrize("parse", [parse_duration, parse_size])
 def test_random_text_gives_a_finite_number_or_a_clear_error(parse):
     rng = random.Random(1)

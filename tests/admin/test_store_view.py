@@ -186,6 +186,7 @@ def test_invalid_requests_are_rejected(tmp_path):
                 "keys": "no listing",
                 "locks?limit=1001": "1 to 1000",
                 "locks?limit=x": "limit",
+                "locks?limit=1.000": "such as 10000 or 10_000",
                 "locks?limt=1": "limt",
                 "locks?cursor=abc.1": "cursor",
                 "leases?cursor=ab.1": "cursor",

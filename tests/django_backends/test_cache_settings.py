@@ -38,7 +38,7 @@ def kept(count):
 
 
 @pytest.mark.parametrize("key", ["MAX_ENTRIES", "MAX_BYTES"])
-@pytest.mark.parametrize("value", [None, math.inf, "500000", 5e5, 10**30])
+@pytest.mark.parametrize("value", [None, math.inf, "500000", "500_000", 5e5, 10**30])
 def test_large_limit_passes_the_check_and_keeps_the_entries(store, key, value):
     with checked(default={"OPTIONS": {key: value}}) as messages:
         assert (messages, kept(400)) == ([], 400)
@@ -55,8 +55,11 @@ def test_small_limit_passes_the_check_and_applies(store, entry):
 @pytest.mark.parametrize(
     ("key", "value"),
     [
-        *(("MAX_ENTRIES", value) for value in ("500,000", "", 0, -1, True, [5], math.nan)),
-        *(("MAX_BYTES", value) for value in ("256 MiB", 0, 10**400)),
+        *(
+            ("MAX_ENTRIES", value)
+            for value in ("500,000", "10.000", "", 0, -1, True, [5], math.nan)
+        ),
+        *(("MAX_BYTES", value) for value in ("256 MiB", "1.000", 0, 10**400)),
         *(("CULL_FREQUENCY", value) for value in ("a third", -3, 1 / 3)),
     ],
 )

@@ -11,6 +11,7 @@ from starlette.responses import Response
 
 from clusterconsensus.errors import SettingsError
 from clusterconsensus.participant import Participant
+from clusterconsensus.util.units import parse_whole_number
 
 HEADERS = {
     "Cache-Control": "no-store",
@@ -26,7 +27,7 @@ class _Query(msgspec.Struct, forbid_unknown_fields=True):
     prefix: str = ""
     queue: str = ""
     cursor: str = ""
-    limit: int = 100
+    limit: str = "100"
     consistency: Literal["linearizable", "local"] = "linearizable"
 
 
@@ -42,15 +43,19 @@ async def listing_response(participant: Participant[Any], request: Request) -> R
         raise SettingsError(f"cluster {participant.cluster!r} is not a store")
     given = parse_qsl(request.scope["query_string"].decode("latin-1"), encoding="latin-1")
     try:
-        query = msgspec.convert(dict(given), _Query, strict=False)
+        query = msgspec.convert(dict(given), _Query)
     except msgspec.ValidationError as error:
         raise SettingsError(f"invalid query parameter: {error!s:.200}") from None
+    try:
+        limit = parse_whole_number(query.limit)
+    except ValueError as error:
+        raise SettingsError(f"invalid query parameter: limit {error}") from None
     await participant.read(lambda _: None, consistency=query.consistency)
     page = await listings.page(
         request.path_params["section"],
         prefix=query.prefix.encode("latin-1"),
         queue=query.queue.encode("latin-1"),
         cursor=query.cursor,
-        limit=query.limit,
+        limit=limit,
     )
     return Response(msgspec.json.encode(page), headers=HEADERS, media_type="application/json")

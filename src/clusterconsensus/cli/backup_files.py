@@ -1,7 +1,8 @@
 """File access for the backup commands: progress on a terminal, and ``-`` for standard streams.
 
 A backup is read several times, and must be verified before it is passed on. A stream therefore goes
-through a temporary file.
+through a temporary file. Input is verified as it arrives, so that a stream that is no backup cannot
+fill the disk.
 """
 
 from __future__ import annotations
@@ -14,10 +15,13 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import BinaryIO
 
 from clusterconsensus.cli.progress import Progress, progress
 from clusterconsensus.errors import ConsensusError, SettingsError, SnapshotError
 from clusterconsensus.storage.files import RealFiles, shortage
+from clusterconsensus.storage.snapshot_format import examine
+from clusterconsensus.util.limited_input import is_stream, open_input
 from clusterconsensus.util.printable import printable
 
 STREAM = "-"
@@ -76,16 +80,45 @@ def output_file(name: str) -> Iterator[str]:
 
 @contextmanager
 def input_file(name: str) -> Iterator[str]:
-    """Provide a path to read from. For ``-``, it has the content of standard input."""
-    if name != STREAM:
+    """Provide a path to read from. For ``-`` or a pipe, it has a copy of that stream."""
+    if name == STREAM:
+        if sys.stdin is None or sys.stdin.isatty():
+            raise SettingsError("'-' needs a file or a pipe as standard input: redirect it")
+        with _temporary("standard input") as path:
+            _receive(sys.stdin.buffer, path, "standard input")
+            yield path
+    elif is_stream(name):
+        with _temporary(name) as path:
+            with open_input(name) as source:
+                _receive(source, path, name)
+            yield path
+    else:
         yield name
-        return
-    if sys.stdin is None or sys.stdin.isatty():
-        raise SettingsError("'-' needs a file or a pipe as standard input: redirect it")
-    with _temporary("standard input") as path:
-        with open(path, "wb") as target:
-            shutil.copyfileobj(sys.stdin.buffer, target, MIB)
-        yield path
+
+
+def _receive(source: BinaryIO, path: str, stream: str) -> None:
+    """Copy a backup to a file, and stop at its first invalid record."""
+    with open(path, "wb") as target:
+        examine(_ArrivingFile(source, target, stream), path)
+
+
+class _ArrivingFile(RealFiles):
+    """A file that is copied from a stream only as far as it is read."""
+
+    def __init__(self, source: BinaryIO, target: BinaryIO, stream: str) -> None:
+        self._source = source
+        self._target = target
+        self._stream = stream
+
+    def read(self, path: str, offset: int = 0, size: int | None = None) -> bytes:
+        assert size is not None
+        try:
+            while self._target.tell() < offset + size and (data := self._source.read(MIB)):
+                self._target.write(data)
+            self._target.flush()
+        except OSError as error:  # the reader would report a corrupt backup
+            raise _copy_error(self._stream, error) from error
+        return super().read(path, offset, size)
 
 
 @contextmanager
@@ -100,5 +133,9 @@ def _temporary(stream: str) -> Iterator[str]:
     except BrokenPipeError:
         raise
     except OSError as error:
-        text = f"failed to copy the backup between {stream} and a file in TMPDIR: {error}"
-        raise (shortage(error, text) or SnapshotError(text)) from error
+        raise _copy_error(stream, error) from error
+
+
+def _copy_error(stream: str, error: OSError) -> ConsensusError:
+    text = f"failed to copy the backup between {stream} and a file in TMPDIR: {error}"
+    return shortage(error, text) or SnapshotError(text)

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from clusterconsensus.store.config import values
 from clusterconsensus.util.paths import expand_home
-from clusterconsensus.util.units import parse_duration, parse_size
+from clusterconsensus.util.units import parse_duration, parse_size, parse_whole_number
 
 ValueT = TypeVar("ValueT")
 
@@ -31,6 +31,7 @@ name = argument(values.name)
 address = argument(values.address)
 duration = argument(parse_duration)
 size = argument(parse_size)
+integer = argument(parse_whole_number)
 
 
 def whole_number(lowest: int, highest: int) -> Callable[[str], int]:

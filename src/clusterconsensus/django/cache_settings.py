@@ -9,9 +9,12 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from django.core import checks
+
+from clusterconsensus.util.units import separator_hint
 
 DEFAULT_OPTIONS = {"STORE": None, "MAX_ENTRIES": 100_000, "MAX_BYTES": 2**27, "CULL_FREQUENCY": 3}
 
@@ -87,16 +90,17 @@ class CacheSettings:
     def _read_number(self, key: str, value: object) -> float | None:
         """Return a setting as a number, or None for no limit. An invalid one gets its default."""
         is_limit = key in _LIMITS
-        try:
-            return _parse_number(value, minimum=1 if is_limit else -math.inf)
-        except (TypeError, ValueError, OverflowError):
-            expected = "at least 1" if is_limit else "seconds"
-            self._warn(
-                "W003",
-                f"{key} must be None or a number of {expected}, got {value!r:.80}; "
-                f"the default of {_DEFAULTS[key]} applies",
-            )
-            return _DEFAULTS[key]
+        hint = separator_hint(value) if is_limit and isinstance(value, str) else ""
+        if not hint:
+            with suppress(TypeError, ValueError, OverflowError):
+                return _parse_number(value, minimum=1 if is_limit else -math.inf)
+        expected = "at least 1" if is_limit else "seconds"
+        self._warn(
+            "W003",
+            f"{key} must be None or a number of {expected}, got {value!r:.80}{hint}; "
+            f"the default of {_DEFAULTS[key]} applies",
+        )
+        return _DEFAULTS[key]
 
     def _warn(self, code: str, text: str) -> None:
         self.problems.append(checks.Warning(text, id=f"clusterconsensus.{code}"))

@@ -62,6 +62,7 @@ from clusterconsensus.storage.identity import (
     BOOKMARK,
     DEFAULTS,
     LOCK,
+    MAX_RECORD_BYTES,
     Identity,
     holder_of,
     in_use,
@@ -437,6 +438,8 @@ def _build(
 def _copy_defaults(files: Files, source: str, directory: str) -> None:
     """Copy the defaults that a ``Machine`` has given to old data, if the source has them."""
     try:
+        if files.size(f"{source}/{DEFAULTS}") > MAX_RECORD_BYTES:
+            return  # a member would ignore it as corrupt
         data = files.read(f"{source}/{DEFAULTS}")
     except OSError:  # a backup has none, and a failing disk must not prevent the recovery
         return

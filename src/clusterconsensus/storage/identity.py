@@ -61,6 +61,11 @@ COME_BACK = (
 )
 """The remedy added to errors when a member's promises are lost (W6)."""
 
+MAX_IDENTITY_BYTES = 1024 * 1024
+"""A larger identity file counts as corrupt."""
+MAX_RECORD_BYTES = 256 * 1024 * 1024
+"""The same for the other files that are read whole, such as ``DEFAULTS``."""
+
 
 class OtherMemberError(WrongDirectoryError):
     """The directory is intact, but the program has named another member or cluster."""
@@ -397,7 +402,7 @@ def _read(files: Files, path: str) -> Identity | None:
                 f"unknown. {COME_BACK}"
             )
         return None
-    identity = _decode(file, files.read(file))
+    identity = _decode(file, files.read(file, 0, MAX_IDENTITY_BYTES))
     if identity.cluster_id and not has_journal:
         raise DamagedError(
             f"{path} holds no journal though it belongs to cluster {identity.cluster!r} "

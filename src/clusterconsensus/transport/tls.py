@@ -34,7 +34,6 @@ from copy import copy
 from dataclasses import dataclass, field
 from functools import cached_property
 from operator import attrgetter
-from pathlib import Path
 from typing import Any
 
 from clusterconsensus.calls import Permission
@@ -52,6 +51,7 @@ from clusterconsensus.transport.certificate_files import (
     fault_in,
     logger,
     periods,
+    read_pem,
     renewing_class,
 )
 from clusterconsensus.util.paths import settled
@@ -345,7 +345,7 @@ class Tls:
         dialing = {checks: self._make(ssl.PROTOCOL_TLS_CLIENT) for checks in (False, True)}
         dialing[False].check_hostname = False
         try:
-            certificate, key, authority = (Path(path).read_bytes() for path in self._paths)
+            certificate, key, authority = map(read_pem, self._paths)
         except OSError as error:
             raise TransportError(f"the files for TLS cannot be read: {error}") from error
         usable, corrupt = _trust(dialing[False], authority)
@@ -379,10 +379,12 @@ class Tls:
         certificate, key, authority = self._paths
         read: tuple[tuple[str, str], ...] = ((certificate, CERTIFICATE), (key, KEY))
         try:
+            for path, _ in read:
+                read_pem(path)  # OpenSSL would read a file of any size, and wait for a pipe
             # The empty password stops OpenSSL from prompting on the terminal.
             context.load_cert_chain(certificate, key, password="")
             read = ((authority, CERTIFICATE),)
-            data = Path(authority).read_bytes()
+            data = read_pem(authority)
             try:
                 context.load_verify_locations(authority)
             except ssl.SSLError:

@@ -19,12 +19,15 @@ import msgspec
 from clusterconsensus.cli.failure_report import CRASH, SAFETY, print_paragraph, write_page
 from clusterconsensus.simulation.checkers.invariants import BrokenError
 from clusterconsensus.simulation.report.recording import FindingKind, Recorder
+from clusterconsensus.util.limited_input import read_file
 from clusterconsensus.verification import mutants, stories
 from clusterconsensus.verification.cores import story as scripts
 from clusterconsensus.verification.cores.recorder import Notes
 from clusterconsensus.verification.cores.story import Story, StoryError
 
 SHIPPED = Path(stories.__file__).parent
+
+MAX_STORY_BYTES = 4 * 1024 * 1024
 
 
 class UnreadableError(ValueError):
@@ -59,7 +62,7 @@ def find(name: str) -> str:
         name: A file path, or the name of a built-in story.
 
     Raises:
-        UnreadableError: the story does not exist or is unreadable.
+        UnreadableError: the story does not exist, is unreadable or is too large.
     """
     path = Path(name)
     if not path.is_file():
@@ -67,8 +70,10 @@ def find(name: str) -> str:
             raise UnreadableError(f"no file {name!r}, and no story of that name")
         path = SHIPPED / f"{name}.txt"
     try:
-        return path.read_text("utf-8")
-    except (OSError, UnicodeDecodeError) as error:
+        return read_file(path, MAX_STORY_BYTES).decode("utf-8-sig")
+    except OSError as error:
+        raise UnreadableError(f"{path} cannot be read: {error.strerror}") from error
+    except UnicodeDecodeError as error:
         raise UnreadableError(f"{path} cannot be read: {error}") from error
 
 

@@ -14,6 +14,7 @@ from clusterconsensus.cli.parsers.common import (
 from clusterconsensus.command_line import values
 from clusterconsensus.store.config import values as config
 from clusterconsensus.transport.address import parse_address
+from clusterconsensus.util.units import separator_hint
 
 MAX_DAYS = 36_500
 CA_DAYS = 3650
@@ -155,9 +156,10 @@ def _hosts(text: str) -> list[tuple[str, str]]:
 
 
 def _days(text: str) -> int:
-    digits = text.removesuffix("d")
+    digits = text.removesuffix("d").replace("_", "")
     if not (digits.isascii() and digits.isdecimal() and int(digits) <= MAX_DAYS):
-        raise argparse.ArgumentTypeError(f"must be 0 to {MAX_DAYS} days, not {text!r}")
+        hint = separator_hint(text)
+        raise argparse.ArgumentTypeError(f"must be 0 to {MAX_DAYS} days, not {text!r}{hint}")
     return int(digits)
 
 

@@ -89,7 +89,9 @@ def _add_member(commands: Commands) -> None:
     )
     _add_id(add, with_address=True)
     add.add_argument("--learner", action="store_true", help="add it as a non-voting member")
-    add.add_argument("--priority", type=int, default=1, metavar="N", help=f"{PRIORITY} (default 1)")
+    add.add_argument(
+        "--priority", type=values.integer, default=1, metavar="N", help=f"{PRIORITY} (default 1)"
+    )
     remove = _add(actions, "remove", "remove a member permanently")
     replace = _add(
         actions,
@@ -113,7 +115,9 @@ def _add_member(commands: Commands) -> None:
         )
     priority = _add(actions, "priority", "set the election priority of a member")
     _add_id(priority)
-    priority.add_argument("priority", type=int, metavar="N", help=f"{PRIORITY} (normally 1)")
+    priority.add_argument(
+        "priority", type=values.integer, metavar="N", help=f"{PRIORITY} (normally 1)"
+    )
 
 
 def _add_id(parser: argparse.ArgumentParser, *, with_address: bool = False) -> None:
