@@ -63,7 +63,7 @@ ALLOWED = {
     "simulation/state_checks/loading": ("modules", "loads a state in another process by its name"),
     "simulation/state_checks/result_checks": ("hooks", "names a nondeterministic line"),
     "simulation/state_checks/suite": ("hooks", "names a nondeterministic line"),
-    "simulation/world/guard": ("hooks", "refuses real sockets and threads in a simulation"),
+    "simulation/world/guard": ("hooks", "refuses real sockets in a simulation; sees opened files"),
     "storage/disk_thread": ("ctypes", "syncs without the GIL"),
     "store/released_paths": ("modules", "keeps released import paths"),
     "store/running/executor": ("frames", "tells a signal handler's exit from a job's"),

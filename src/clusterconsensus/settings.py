@@ -110,7 +110,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     eight times the CPU time of that snapshot. This bounds the replay after a crash.
     """
     snapshot_on_close: bool = True
-    """Whether closing takes a snapshot, so that the next start need not apply the log again."""
+    """Whether closing takes a snapshot, so that the next start need not apply the log again.
+    A ``DiskState`` needs none, and ignores this.
+    """
     snapshot_in_fork: bool = False
     """Whether a forked child computes the snapshots and digests of a large ``Machine``, so that
     calls need not wait. Needs Linux and memory for a second copy, and runs the program's fork

@@ -9,7 +9,7 @@ from clusterconsensus.runtime.disk_state.bookmark import Bookmark
 from clusterconsensus.runtime.versions.replay import records
 from clusterconsensus.storage.files import RealFiles
 from tests.disk_state.states import Ledger
-from tests.participant.helpers import cluster
+from tests.participant.helpers import STEADY, cluster
 
 AMOUNTS = [100, 20, 3]
 
@@ -51,7 +51,9 @@ async def form(members, names, make_state=Ledger):
 @asynccontextmanager
 async def running(tmp_path, names="a", make_state=Ledger, **options):
     """A cluster with ``AMOUNTS``. Its first member has a snapshot that lacks the last of them."""
-    async with cluster(tmp_path, **options) as members:
+    # On a busy machine, a slow apply must not cause a snapshot.
+    settings = replace(options.pop("settings", STEADY), snapshot_replay_seconds=1000.0)
+    async with cluster(tmp_path, settings=settings, **options) as members:
         await form(members, names, make_state)
         for amount in AMOUNTS[:-1]:
             await members["a"].submit(amount)

@@ -216,7 +216,7 @@ def test_rebuild_removes_a_symbolic_link_and_not_its_target(tmp_path, caplog, li
 
 
 def test_log_growth_counts_across_restarts(tmp_path):
-    settings = replace(STEADY, snapshot_log_bytes=1024, snapshot_replay_seconds=1000.0)
+    settings = replace(STEADY, snapshot_log_bytes=1024)
 
     async def main():
         async with stopped(tmp_path, settings=settings) as members:
@@ -238,7 +238,7 @@ def test_log_growth_counts_across_restarts(tmp_path):
 def test_replay_time_counts_across_restarts(tmp_path):
     async def main():
         async with stopped(tmp_path) as members:
-            edit_bookmark(tmp_path / "a", replay_seconds=10.0)
+            edit_bookmark(tmp_path / "a", replay_seconds=2000.0)
             member = await members.start("a", state=Ledger())
             await until(lambda: driver_of(member).snapshots.snapshotter.taken)
 

@@ -261,6 +261,7 @@ class SnapshotStore:
         except (OSError, StorageError):
             return False
         self._ids, self.is_adopted = snapshots, True
+        self.has_initial = INITIAL in names
         return True
 
     # -- writing

@@ -21,7 +21,7 @@ from typing import Protocol
 import msgspec
 
 from clusterconsensus.storage import system
-from clusterconsensus.storage.files import Files
+from clusterconsensus.storage.files import Files, RealFiles
 from clusterconsensus.util.paths import IDENTITY
 
 logger = logging.getLogger("clusterconsensus.storage")
@@ -75,7 +75,9 @@ class RealStateFiles:
         # With a simulated disk, the same path could name unrelated real files.
         real = Path(directory).resolve()
         with contextlib.suppress(FileNotFoundError):
-            if (real / IDENTITY).read_bytes() == files.read(f"{directory}/{IDENTITY}"):
+            identity = (real / IDENTITY).read_bytes()
+            # A subclass may encrypt its files, and another class may delegate to ``RealFiles``.
+            if isinstance(files, RealFiles) or identity == files.read(f"{directory}/{IDENTITY}"):
                 return real / STATE
         raise OSError(errno.ENOTSUP, "the member's directory is not on the real file system")
 
