@@ -18,9 +18,12 @@ from tests.harness.commands import process_output
 from tests.harness.members import stop_member
 from tests.harness.processes import Process
 from tests.patience import PATIENCE
+from tests.sync.helpers import Background
 
 GUIDE = read(ROOT / "docs/celery.md")
-CONFIG, FLASK, FASTAPI, DJANGO = (textwrap.dedent(code) for _, code in FENCE.findall(GUIDE))
+CONFIG, FLASK, FASTAPI, DJANGO, PRODUCTION_CONFIG, SINGLETON = (
+    textwrap.dedent(code) for _, code in FENCE.findall(GUIDE)
+)
 
 DJANGO_SHOP = """
 import os
@@ -64,6 +67,69 @@ def test_shop_runs_a_task_and_a_tick(tmp_path, framework):
     finally:
         stop_member(tmp_path / "data")
     assert not list(tmp_path.glob("celerybeat*")), "Celery's own scheduler has run"
+
+
+UNCONFIGURED_SHOP = """
+from celery import Celery, signals
+
+celery = Celery("shop")
+
+def note(text):
+    with open("notes", "a") as file:
+        print(text, file=file)
+
+@celery.task(bind=True)
+def report(self):
+    note(f"late={self.acks_late},requeued={self.reject_on_worker_lost}")
+
+@signals.beat_init.connect
+def note_scheduler(sender, **_):
+    note(type(sender.scheduler).__module__)
+
+celery.conf.beat_schedule = {"report": {"task": "shop.report", "schedule": 1}}
+"""
+
+
+@pytest.mark.slow
+def test_units_select_the_settings_for_an_application_that_has_only_the_urls(tmp_path):
+    (tmp_path / "shop.py").write_text(UNCONFIGURED_SHOP)
+    with Site(tmp_path) as site:
+        urls = dict.fromkeys(["CELERY_BROKER_URL", "CELERY_RESULT_BACKEND"], "clusterconsensus://")
+        options = {"cwd": tmp_path, "env": site.environment | urls, "is_group": True}
+        for unit in ("celery-worker.service", "celery-beat.service"):
+            line = re.search(r"^ExecStart=\S+ (.*)", shipped.file(unit).replace("\\\n", ""), re.M)
+            command = [sys.executable, "-m", "celery", *line[1].split()]
+            site.enter_context(Process(command, tmp_path / "log", **options))
+        site.until(lambda: len(site.notes()) >= 2)
+        assert site.notes()[:2] == ["clusterconsensus.celery.beat", "late=True,requeued=True"]
+
+
+def test_production_steps_agree_with_the_laptop_the_units_and_the_deployment_page():
+    assert set(PRODUCTION_CONFIG.splitlines()) < set(CONFIG.splitlines())
+    blocks = shipped.blocks("celery.md", "In production")
+    member_variables = shipped.blocks("deployment.md", "systemd")[0]
+    assert member_variables in blocks
+    unit = shipped.file("clusterconsensus.service")
+    program = re.search(r"ExecStart=(\S+)", unit)[1]
+    directory = re.search(r"CLUSTERCONSENSUS_DIRECTORY=(\S+)", unit)[1]
+    for command in ("status", "store queues"):
+        assert f"sudo {program} {command} --address {directory}\n" in GUIDE
+    for name in re.findall(r"examples/deploy/(\S+\.service)", GUIDE):
+        assert shipped.file(name)
+    for name in re.findall(r"^CLUSTERCONSENSUS_\w+=/.*/(.*\.(?:pem|key))$", "".join(blocks), re.M):
+        assert re.search(rf"sudo install .* {name} ", GUIDE), name
+
+
+def test_lock_skips_a_duplicate_of_a_running_task(store):
+    def run_import(shop_id):
+        others = [] if shop_id else [Background(task, each).outcome() for each in (0, 1)]
+        return ["imported", *others]
+
+    names = {"celery": application(), "run_import": run_import, "__name__": "shop"}
+    exec(SINGLETON, names)
+    task = names["import_orders"]
+    with store.redirect(names["store"]):
+        assert [task(0), task(1)] == [["imported", "skipped", ["imported"]], ["imported"]]
 
 
 def test_small_result_has_the_stated_size(store):

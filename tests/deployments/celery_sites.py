@@ -166,7 +166,8 @@ class CeleryHosts(Serve):
 
     def install(self, host):
         host.write("/srv/shop/shop.py", shipped.file("celery/shop.py"))
-        host.write("/etc/shop/env", shipped.blocks("celery.md", "In production")[-1])
+        blocks = shipped.blocks("celery.md", "In production")
+        host.write("/etc/shop/env", next(each for each in blocks if each.startswith("CELERY_")))
         self.enable(host, *self.units, "shop-web", "celery-worker", "celery-beat")
 
 
