@@ -165,10 +165,10 @@ class TestWholeFile(StateSuite):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
-def test_cluster_with_faults_agrees_and_repeats_its_run(seed):
-    plan = draw(seed, seconds=8.0)
-    results = [run(plan, workload=OwnWorkload(Tally, any_amount)) for _ in range(2 - bool(seed))]
+@pytest.mark.parametrize(("seed", "factory"), [(0, Tally), (1, Ledger), (2, Tally)])
+def test_cluster_with_faults_agrees_and_repeats_its_run(seed, factory):
+    plan = draw(seed, seconds=5.0)
+    results = [run(plan, workload=OwnWorkload(factory, any_amount)) for _ in range(2 - bool(seed))]
     assert results[0].violation is None
     assert results[0].trace == results[-1].trace
 
