@@ -86,6 +86,45 @@ def test_an_old_cluster_is_upgraded_one_member_at_a_time(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("padding", [0, 300_000], ids=["first entry", "snapshot"])
+def test_preloaded_data_reaches_an_old_member_and_survives_a_rollback(tmp_path, released, padding):
+    async def story(group: Mixed) -> None:
+        group.arguments = {"preloaded": [40, padding]}
+        await group.start("a")
+        await group.running["a"].ask("found")
+        group.arguments = {}
+        group.sources["b"] = released
+        await group.start("b")
+        await group.add("b", "a")
+        assert (await group.count("b"), await group.seen("b")) == (41, 41)
+        await group.kill("a")
+        group.sources["a"] = released
+        await group.start("a")
+        assert await group.seen("a") == 41
+
+    run(tmp_path, "ab", released, story)
+
+
+@pytest.mark.slow
+def test_member_of_an_old_cluster_restarts_from_its_own_initial_state(tmp_path, released):
+    async def story(group: Mixed) -> None:
+        group.sources["a"] = released
+        for name in "ab":
+            await group.start(name)
+        await group.running["a"].ask("found")
+        assert await group.count("a") == 1
+        await group.add("b", "a")
+        assert await group.seen("b") == 1
+        await group.kill("b")
+        group.arguments = {"preloaded": [1]}  # as a state on disk would be
+        await group.start("b")
+        assert await group.seen("b") == 1
+        assert not (await group.running["b"].ask("status"))["diverged"]
+
+    run(tmp_path, "ab", released, story)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("old", ["a", "bc"])
 def test_mixed_version_cluster_adds_members_and_fails_over(
     tmp_path: Path, released: Path, level: int, old: str

@@ -20,15 +20,16 @@ from clusterconsensus import ConsensusError, Context, Member, Participant, Setti
 class Counter:
     """Counts changes."""
 
-    def __init__(self) -> None:
-        self.count = 0
+    def __init__(self, count: int = 0, padding: int = 0) -> None:
+        self.count = count
+        self.padding = padding
 
     def apply(self, change: Any, context: Context) -> int:
         self.count += 1
         return self.count
 
     def snapshot(self) -> bytes:
-        return str(self.count).encode()
+        return str(self.count).encode() + b" " * self.padding
 
     def install(self, snapshot: Any) -> None:
         self.count = int(snapshot.read())
@@ -74,7 +75,7 @@ async def main(order: dict[str, Any]) -> None:
     participant = Participant(
         cluster="shop",
         member=Member(order["id"], order["address"]),
-        state=Counter(),
+        state=Counter(*order.get("preloaded", ())),
         directory=order["directory"],
         transport=TcpTransport(order["address"]),
         settings=Settings(

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from clusterconsensus import ApplyError, InvalidChangeError, SettingsError
-from clusterconsensus.errors import ReplayError, SnapshotError
+from clusterconsensus.errors import SnapshotError
 from clusterconsensus.runtime.monitors import determinism_monitor
 from tests.documents import DOCS, read
 from tests.machine.newcomer import deployment, source
@@ -51,13 +51,12 @@ async def read_after_call(app):
     await app.shop.read(app.program.Shop.run)
 
 
-async def compare_initial_values(app):
-    """Let a single member compare them with those before a crash, and three with each other."""
-    if app.size == 1:
-        await call(app)
-        await app.restart()
-    else:
-        await until(lambda: len({member.state.opened for member in app.members}) == 1)
+async def count_initial_values(app):
+    """Return how many values the members have, before and after a restart without a snapshot."""
+    await call(app)
+    values = {await member.read(lambda shop: shop.opened) for member in app.members}
+    await app.restart()
+    return len(values | {await member.read(lambda shop: shop.opened) for member in app.members})
 
 
 async def change_result(app):
@@ -270,12 +269,9 @@ MISTAKES = [
     # Attributes
     row(
         "time as an initial value",
-        BySize(
-            Raises(ReplayError, "Shop.opened", "must be a constant", "No data was lost"),
-            Logs("state (opened) differs", "Initial values must be constants"),
-        ),
-        act=compare_initial_values,
-        attributes="opened: float = time.time()",
+        Works([], 1),
+        act=count_initial_values,
+        attributes="items: list = []\nopened: float = time.time()",
     ),
     row(
         "loading data in __init__",
@@ -420,7 +416,12 @@ MISTAKES = [
         act=calls("2"),
         header="def run(self, count: int)",
     ),
-    row("timeout as an argument", refused("'timeout'", "fit run(self)"), act=calls(timeout=3)),
+    row(
+        "timeout as an argument",
+        Works([]),
+        act=calls(timeout=PATIENCE),
+        attributes="items: list = []",
+    ),
     row(
         "result instead of the method",
         refused("pass the method without calling it"),

@@ -352,6 +352,13 @@ async def test_custom_state_submits_and_restarts(page, capsys):
     async with Participant(state=page["LargeStock"](), **options) as second:
         assert await second.read(lambda stock: stock.items["apple"]) == 4
 
+    await asyncio.to_thread(Path("stock.json").write_text, '{"plum": 7}')
+    member = clusterconsensus.Member("a", options["members"]["a"])
+    options = {"cluster": "shop", "member": member, "directory": "imported"}
+    async with Participant(state=page["Stock"](), **options) as third:
+        await page.arun("init_master", participant=third)
+        assert await third.submit(["plum", 1]) == 8
+
 
 @examples_of("docs/disk.md")
 def test_state_on_disk_resumes_and_rebuilds(page, capsys, caplog):

@@ -36,7 +36,7 @@ def catch_up(disk_seconds=0.0002, **settings):
     """
     limits = Settings(
         segment_bytes=64 * KIB,
-        snapshot_entries=5,
+        snapshot_entries=6,  # an earlier snapshot would go to the last member as it joins
         keep_log_entries=1,
         chunk_bytes=KIB,
         **settings,

@@ -420,6 +420,8 @@ def _build(
             member_id=new.member.id,
         )
         SnapshotStore(files, directory).write(head, sessions, state)
+    else:
+        _copy_initial(files, history.source, directory)
     _copy_defaults(files, history.source, directory)
     _check(files, directory, history, last)
     identity = Identity(
@@ -433,6 +435,15 @@ def _build(
     )
     write_identity(files, directory, identity)
     return Position(last.ballot, last.seq)
+
+
+def _copy_initial(files: Files, source: str, directory: str) -> None:
+    """Copy the state on which the source has replayed its log, if it has saved one (S9)."""
+    try:
+        reader = SnapshotStore(files, source).load_initial()
+    except (SnapshotError, DamagedError):  # a backup has none; the first start saves its own
+        return
+    SnapshotStore(files, directory).write_initial(iter(lambda: reader.read(UNIT_BYTES), b""))
 
 
 def _copy_defaults(files: Files, source: str, directory: str) -> None:

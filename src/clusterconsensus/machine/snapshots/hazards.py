@@ -33,8 +33,8 @@ def hazards(attributes: Attributes, values: Mapping[str, Any]) -> Iterator[str]:
             if value != initial and encode_field(value) != encode_field(initial):
                 yield (
                     f"{attributes.owner}.{name} does not start with the value that the class "
-                    "declares. That data is not replicated, so it must be the same on every member "
-                    "and at every start: pass it to a method with call instead"
+                    "declares. That data counts only if this member now creates the cluster, and "
+                    "is replaced otherwise: pass it to a method with call instead"
                 )
 
 

@@ -226,6 +226,8 @@ class Bootstrap:
             return None
         known = f"member {other.member} belongs to cluster {response.cluster_id} already"
         if not response.configuration_seq:
+            if self._has_lost_first_entry(response.cluster_id):
+                return None
             return logging.INFO, f"{known}, but has no log entries yet; {LOST_BEGINNING}"
         if response.seat_disk == self._parts.envelopes.disk_id:
             return logging.INFO, f"{known}, which will add this member"
@@ -244,6 +246,15 @@ class Bootstrap:
             f"on the host of {other.member.id}, or call add_participant(Member({own.id!r}, "
             f"{own.address!r})) there, or join({other.member.address!r}) here",
         )
+
+    def _has_lost_first_entry(self, cluster_id: str) -> bool:
+        """Return whether this member began that cluster, and crashed before its first sync.
+
+        It had then sent only probes, so it may write the first entry again.
+        """
+        local = self._parts.replica.local
+        is_unused = not (local.promised.instance or local.recovering)
+        return is_unused and self._parts.founding() and cluster_id == local.cluster_id
 
     def _lost_by_others(self, response: FormTell) -> str:
         """Return additional advice if other members have lost their disks too."""
