@@ -227,6 +227,7 @@ async def restart_with_power_failure(cluster, names, failing):
     machine.start()
     assert await cluster.until(lambda: machine.participant, 30), machine.reason
     assert await machine.ask(lambda participant: participant.submit(3)) == [3, 9]
+    await machine.ask(lambda participant: participant.read(id))
     assert machine.witness.state.snapshot() == b"3\n100\n20\n3\n"
     cluster.ghost.on_memory("a", memory_of(machine.participant))  # compares with a replay
     return operations, not machine.witness.state.has_installed
