@@ -5,11 +5,14 @@ import re
 import sys
 from types import ModuleType
 
-from clusterconsensus import Participant
+from clusterconsensus import Member, Participant
 from clusterconsensus.simulation.report.trace import Trace
+from clusterconsensus.simulation.world.content import Image
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.simulation.world.network import Network
+from clusterconsensus.storage.backup import save
+from clusterconsensus.storage.disaster_recovery import restore
 from clusterconsensus.verification.deploys.process import Process
 
 IMPORTS = """
@@ -89,6 +92,7 @@ class Shops:
     def __init__(self, names, first, seed=1):
         self.world = world = World(seed)
         network = Network(world, world.chance("network"), Trace(None, lambda: world.now))
+        self.network = network
         self.disks = {name: Disk() for name in names}
         self.processes = {
             name: Process(world, network, names, name, self.disks[name], first) for name in names
@@ -121,6 +125,35 @@ class Shops:
         if crashes:
             self.processes[name].crash_soon()
         await self.on(name, Participant.start)
+
+    async def close(self, name):
+        await self.on(name, Participant.aclose)
+        self.processes[name].crash(power_share=0)
+
+    def add_host(self, name, version, disk=None):
+        """Create an unstarted member that is in no list."""
+        self.disks[name] = disk or Disk()
+        self.processes[name] = Process(
+            self.world, self.network, "", name, self.disks[name], version
+        )
+
+    async def backup(self, name, *, is_fresh=False):
+        """Return a backup of a member's directory, or the snapshot that its listener would send."""
+        disk = self.disks[name]
+        if is_fresh:
+            await self.on(name, Participant.ping_master)
+            return disk.read((await self.on(name, Participant.snapshot)).path)
+        copy = Disk(disk.snapshot_image())
+        save(copy, "/data", "/backup")
+        return copy.read("/backup")
+
+    def restore(self, name, backup, version):
+        """Create an unstarted member from a backup, as the only voter of a new cluster."""
+        disk = Disk(Image(files={"/backup": backup}))
+        unique = f"{len(self.disks):x}".rjust(16, "e") * 2
+        ids = {"cluster": "deploys", "cluster_id": unique, "disk_id": unique}
+        restore(disk, "/backup", "/data", member=Member(name, name), segment_bytes=65536, **ids)
+        self.add_host(name, version, disk)
 
     async def place(self, name, /, count=1, **fields):
         orders = [{"name": "x", **fields}] * count

@@ -20,11 +20,9 @@ from clusterconsensus.storage.identity import DEFAULTS
 from clusterconsensus.verification.deploys import process
 from tests.machine.declared import treat_as_large
 from tests.machine.helpers import NOW
+from tests.machine.released_shops import CURRENCY, EDITS, ORDER, RETYPED, SELL, added
 from tests.machine.shops import Shops, order, record, shop
 from tests.searches import how_many
-
-CURRENCY = "<pass¦currency: str = 'EUR'¦currency: str = 'USD'¦currency: str = 'GBP'>"
-ORDER = order("dataclass", CURRENCY)
 
 
 @pytest.fixture(autouse=True)
@@ -59,31 +57,6 @@ def test_old_orders_keep_their_currency_through_later_defaults():
     Shops("a", shop(ORDER, 1)).run(scenario)
 
 
-def added(declaration, second, third):
-    return f"<pass¦{declaration.format(second)}¦{declaration.format(third)}>"
-
-
-RETRY = record("model", "Retry", "tries: int = 1", "pause: int = 2")
-DERIVES = "def __post_init__(self): self.label = str(getattr(self, 'size', 1))"
-SHOUTS = "shout = field_validator('code', check_fields=False)(lambda code: code.upper())"
-EDITS = {
-    "converted": order("struct", added("fee: float = {}", 0, 1)),
-    "bounded": order("dataclass", added("last: deque = made(lambda: deque(maxlen={}))", 1, 2)),
-    "factory": RETRY + order("model", added("retry: Retry = made(lambda: Retry(tries={}))", 3, 5)),
-    "omitted": record("omitting", "Retry", "tries: int = <1¦1¦2>")
-    + record("dataclass", "Plan", "retries: dict[str, list[Retry]]")
-    + order("struct", added("plan: Plan = made(lambda: Plan(dict(a=[Retry()])))", "", "")),
-    "hook": order("dataclass", "label: str = ''", added("size: int = {}", 1, 2), DERIVES),
-    "validator": order("model", added("code: str = '{}'", "a", "b"), SHOUTS),
-    "required": order("dataclass", added("size: int{}", " = 1", "")),
-    "renamed": record("struct", "<Old¦Old¦New>", "name: str", CURRENCY) + "Order = <Old¦Old¦New>",
-    "shared name": record("struct", "Payer", "currency: str = 'CHF'")
-    + order("struct", "payer: Payer", CURRENCY),
-    "nested": record("struct", "Payer", CURRENCY)
-    + order("struct", "payer: Payer", "currency: str = 'CHF'"),
-}
-
-
 @pytest.mark.parametrize("edit", EDITS)
 def test_added_field_keeps_its_exact_value(edit):
     async def scenario(shops):
@@ -103,7 +76,7 @@ def test_value_that_cannot_be_kept_refuses_only_the_new_class():
         await shops.restart("a", shop(source, 2))
         await shops.check("a")
 
-    source = order("dataclass", added("size: {}", "str = 'large'", "int = 2"))
+    source = RETYPED
     Shops("a", shop(source, 1)).run(scenario)
 
 
@@ -208,16 +181,12 @@ def test_class_that_only_changes_a_default_starts_on_a_full_disk():
     Shops("a", shop(ORDER, 1)).run(scenario)
 
 
-PARAMETER = """
-    def sell(self<¦, unit: str = 'kg'¦, unit: str = 'lb'>) -> None:
-        self.orders[0].name = <'kg'¦unit¦unit>
-"""
 UNSAVED = {
     "field": (ORDER, "", r"field Order\.currency"),
     "renamed record": (EDITS["renamed"], "", r"field New\.currency"),
     "factory": (EDITS["factory"], "", r"field Order\.retry"),
     "type variable": (UNLOGGED["generic base"], "", r"field Payer\.currency"),
-    "parameter": (order("struct"), PARAMETER, r"field sell\.unit"),
+    "parameter": (order("struct"), SELL, r"field sell\.unit"),
     "attribute": (order("struct"), f"    {CURRENCY}", r"initial value of Shop\.currency"),
 }
 

@@ -8,6 +8,8 @@ that are dict keys or set members, to recursive fields, to TypedDicts and to pyd
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
@@ -23,6 +25,8 @@ from clusterconsensus.util.checksum import small_crc32
 MAX_DEPTH = 8
 """The number of nested records that get their own columns. It limits the keys if annotations do not
 reveal a recursion."""
+
+_CLASS_NAME = re.compile(r"(?<=/)[^/#][^/]*(?=\.[^/.]+(/|$))")
 
 
 @dataclass(frozen=True)
@@ -87,6 +91,23 @@ class Column:
             digests[key] = (digests.get(key, 0) + self._total) % 2**64
         for label, child in self._children.items():
             child.collect(key + label, digests)
+
+
+def with_names_of(own: dict[str, int], other: dict[str, int]) -> dict[str, int]:
+    """Return another version's digests, with the names that this version has for renamed records.
+
+    Two keys belong together if each side has only one with that attribute and those fields.
+    """
+
+    def by_path(digests: dict[str, int]) -> dict[str, str]:
+        paths = {key: _CLASS_NAME.sub("", key) for key in digests}
+        counts = Counter(paths.values())
+        return {path: key for key, path in paths.items() if counts[path] == 1}
+
+    own_keys = by_path(own)
+    return other | {
+        own_keys[path]: other[key] for path, key in by_path(other).items() if path in own_keys
+    }
 
 
 @lru_cache(maxsize=256)

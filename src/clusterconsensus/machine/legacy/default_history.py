@@ -20,6 +20,8 @@ from clusterconsensus.machine.fields import Field, default_value
 from clusterconsensus.machine.saved_values import Adapt, SavedValue, save
 from clusterconsensus.machine.snapshots.slots import Record
 
+_UNKNOWN = SavedValue(b"")
+
 
 class FieldHistory(msgspec.Struct, array_like=True):
     """The defaults of one field or parameter on one member."""
@@ -50,8 +52,15 @@ class DefaultHistory:
 
     def has(self, place: Place) -> bool:
         """Return whether the file decides on the value of a field."""
-        history = self.fields.get(place)
-        return bool(self.loss or (history and history.value and history.value.data))
+        return bool(self.loss or self._value(place).data)
+
+    def _value(self, place: Place) -> SavedValue:
+        history, seq = self.fields.get(place), self.applied_seq()
+        if history is None:
+            return _UNKNOWN
+        return next(
+            (each for last, each in history.earlier if seq < last), history.value or _UNKNOWN
+        )
 
     def earlier_default(self, place: Place, owner: Owner, field: Field) -> SavedValue | None:
         """Return the value for data that is older than a field, unless that is today's default.
@@ -61,9 +70,7 @@ class DefaultHistory:
         """
         if self.loss:
             raise TypeError(f"the value of {owner.__name__}.{field.key} is unknown: {self.loss}")
-        history, seq = self.fields[place], self.applied_seq()
-        value = next((each for last, each in history.earlier if seq < last), history.value)
-        assert value is not None
+        value = self._value(place)
         with suppress(Exception):  # factories and validators may raise anything
             if value == save(default_value(owner, field), field.annotation):
                 return None

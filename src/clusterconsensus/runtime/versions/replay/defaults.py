@@ -73,14 +73,22 @@ class ClassDefaults:
 
     def differences(self, previous: Program | None) -> tuple[set[Place], set[Place]]:
         """Return the changed and the added defaults since a program, or else since the snapshot."""
-        if previous is not None and previous.defaults:
-            return differences(previous.defaults, self.usage.table)
-        changed, added = differences(self.usage.saved, self.usage.table)
-        if previous is not None and previous.machine is not None:
+        saved = previous.defaults if previous is not None else {}
+        changed, added = differences(saved or self.usage.saved, self.usage.table)
+        if not saved and previous is not None and previous.machine is not None:
             for name, method in self._methods.items():
                 for owner, key in legacy.changed_defaults(name, method, previous.machine):
                     changed.add((self.usage.names[owner], key))
-        return changed, added
+        return self._with_enclosing(changed), self._with_enclosing(added)
+
+    def _with_enclosing(self, places: set[Place]) -> set[Place]:
+        """Add the fields whose default is a record with one of some defaults."""
+        owners = {self._fields[place][0] for place in places}
+        return places | {
+            place
+            for place, (owner, field) in self._fields.items()
+            if _is_own_factory(owner, field) and not owners.isdisjoint(types_in(field.annotation))
+        }
 
     def check(self, changed: set[Place], called: Collection[str]) -> None:
         """Raise ``ReplayError`` if the loaded data, or a method that was replayed, may have used
@@ -129,11 +137,19 @@ class ClassDefaults:
         return f"{owner.__name__}.{field.name}"
 
 
+def _is_own_factory(owner: Owner, field: Field) -> bool:
+    """Return whether a field is like ``payer: Payer = field(default_factory=Payer)``."""
+    _, factory = declared_default(owner, field)
+    return factory is field.annotation and record_fields(factory) is not None
+
+
 def _checksum(owner: Owner, field: Field, kind: type) -> int:
     """Identify a default by its value, or by the code of a factory, which may have side effects."""
     value, factory = declared_default(owner, field)
     if not field.has_default or (factory is None and is_sentinel(value)):
         return 0
+    if _is_own_factory(owner, field):
+        return 1  # the fields of that record have their own checksums
     with suppress(Exception):  # the value has no encoding
         if data := constant_of(field) or (b"" if factory else encode_value(value)):
             return crc32(data)

@@ -25,6 +25,7 @@ class DefaultsSaver:
         self._snapshotter = snapshotter
         self._local = host.parts.replica.local
         self._applier = host.parts.applier
+        self._inherited_seq = self._local.log.last_seq
         self._due_at = math.inf
         self._rests_until = -math.inf
         self._version = -1
@@ -69,8 +70,10 @@ class DefaultsSaver:
         is_doubted = local.build.is_undeclared and local.condition is not Condition.INTACT
         if local.quarantined or (is_doubted and not local.leads) or self._snapshotter.is_busy:
             return False
-        if applier.applied <= max(self._saved_seq, self._usage.unsaved_seq - 1):
+        if applier.applied <= max(self._saved_seq, self._usage.unsaved_seq):
             return False  # a snapshot must be newer than the previous one (S5)
+        if applier.applied < min(self._inherited_seq, local.log.last_seq):
+            return False  # the rest of the log is of the previous class, too
         # Older members send calls until this member's version is in force.
         is_in_force = max(1, applier.version) >= local.build.version
         return applier.version > self._version or (is_in_force and now >= self._rests_until)

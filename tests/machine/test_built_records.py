@@ -1,0 +1,249 @@
+"""Records that a method builds keep their values when a deploy changes a default (V11)."""
+
+import asyncio
+from operator import methodcaller
+
+import pytest
+
+from clusterconsensus import Participant, ReplayError
+from clusterconsensus.runtime.versions.replay import recorder
+from clusterconsensus.runtime.versions.replay.omissions import omissions
+from tests.machine.declared import treat_as_large
+from tests.machine.shops import Shops, order, record, shop
+
+CURRENCY = "currency: str = <'EUR'¦'USD'¦'USD'>"
+ORDER = order("dataclass", CURRENCY)
+REFUSAL = r"field Order\.currency has changed, and logged calls of 'build'.*take a snapshot"
+HELPERS = """
+import functools
+def make(name):
+    return Order(name=name)
+def make_fully(name):
+    return Order(name=name, currency="EUR")
+MAKERS = {"order": Order}
+PARTIAL = functools.partial(make, "x")
+class Factory:
+    @staticmethod
+    def create():
+        return make("x")
+"""
+
+
+@pytest.fixture
+def large_state(monkeypatch):
+    """Keep the replay check and the comparison of small states from helping."""
+    monkeypatch.setattr(recorder, "DIGEST_OBJECTS", 0)
+    treat_as_large(monkeypatch, objects=1)
+
+
+def building(expression="Order(name)", source=ORDER):
+    """Return three versions of a shop whose method ``build`` stores an expression."""
+    more = f"""
+    def build(self, name: str, count: int = 1) -> None:
+        for _ in range(count):
+            self.orders.append({expression})
+
+    def _make(self, name):
+        return Order(name=name)
+"""
+    return {number: shop(source + HELPERS, number, more=more) for number in (1, 2, 3)}
+
+
+async def build(shops, name, count=1):
+    await shops.on(name, methodcaller("submit", ["build", ["x", count], {}]))
+    await shops.check(name)
+
+
+OMITTING = [
+    "Order(name=name)",
+    "Order(**{'name': name})",
+    "self._make(name)",
+    "make(name)",
+    "PARTIAL()",
+    "Factory.create()",
+    "MAKERS['order'](name=name)",
+    "[Order(name=each) for each in name][0]",
+    "Order(name=make_fully(name).name)",
+    "Order(name=name, currency='EUR') if count else Order(name=name)",
+]
+PASSING = [
+    "Order(name=name, currency='EUR')",
+    "Order(name=str(name), currency=name if count else str(count))",
+    "make_fully(name)",
+    "Order(name=name) if self.context.version != 1 else Order(name=name, currency='EUR')",
+]
+
+
+@pytest.mark.parametrize("kind", ["dataclass", "struct", "model"])
+@pytest.mark.parametrize("expression", OMITTING + PASSING)
+def test_search_tells_a_passed_field_from_an_omitted_one(kind, expression):
+    machine = building(expression, order(kind, CURRENCY))[1]
+    (record_type,) = machine.__annotations__["orders"].__args__
+    passed = omissions([machine.build], [machine])[record_type]
+    assert ("currency" in passed) == (expression in PASSING)
+
+
+@pytest.mark.parametrize("kind", ["dataclass", "struct"])
+@pytest.mark.parametrize(("arguments", "expected"), [("name", 1), ("name, 'EUR'", 2)])
+def test_search_counts_positional_arguments(kind, arguments, expected):
+    machine = building(f"Order({arguments})", order(kind, CURRENCY))[1]
+    (record_type,) = machine.__annotations__["orders"].__args__
+    assert omissions([machine.build], [machine])[record_type] == {*["name", "currency"][:expected]}
+
+
+NESTED = record("model", "Payer", CURRENCY)
+HARMFUL = {
+    "stored": ("Order(name)", ORDER, "Order.currency"),
+    "temporary": (
+        "Order(Fee().currency)",
+        record("struct", "Fee", CURRENCY) + order("struct"),
+        "Fee.currency",
+    ),
+    "from plain data": (
+        "Order(name=name, payer={})",
+        NESTED + order("model", "payer: Payer"),
+        "Payer.currency",
+    ),
+    "through a factory": (
+        "Order(name)",
+        NESTED + order("dataclass", "payer: Payer = made(Payer)"),
+        "Order.payer",
+    ),
+    "computed": (
+        "Order(name)",
+        order("struct", "fee: int = made(lambda: setting(<1¦2¦2>))"),
+        "Order.fee",
+    ),
+}
+
+
+@pytest.mark.usefixtures("large_state")
+@pytest.mark.parametrize("edit", HARMFUL)
+def test_only_voter_refuses_a_changed_default_until_it_has_a_snapshot(edit):
+    async def scenario(shops):
+        await build(shops, "a")
+        for _ in range(2):
+            with pytest.raises(ReplayError, match=REFUSAL.replace(r"Order\.currency", named)):
+                await shops.restart("a", versions[2])
+        await shops.restart("a", versions[1])
+        await shops.check("a")
+        await shops.close("a")
+        await shops.restart("a", versions[2])
+        await shops.check("a")
+
+    expression, source, named = HARMFUL[edit]
+    versions = building(expression, source)
+    Shops("a", versions[1]).run(scenario)
+
+
+@pytest.mark.usefixtures("large_state")
+@pytest.mark.parametrize("expression", [PASSING[0], PASSING[-1]])
+def test_only_voter_accepts_a_method_that_passes_the_old_value(expression):
+    async def scenario(shops):
+        await build(shops, "a")
+        await shops.restart("a", versions[2])
+        await shops.check("a")
+
+    versions = building(expression)
+    Shops("a", versions[1]).run(scenario)
+
+
+def test_small_state_is_accepted_if_its_checkpoint_shows_no_difference():
+    async def scenario(shops):
+        await build(shops, "a")
+        await asyncio.sleep(2)
+        await shops.restart("a", versions[2])
+        await shops.check("a")
+
+    versions = building(OMITTING[-1])
+    Shops("a", versions[1]).run(scenario)
+
+
+def test_refusal_of_a_small_state_names_the_field():
+    async def scenario(shops):
+        await build(shops, "a")
+        await asyncio.sleep(2)
+        with pytest.raises(ReplayError, match=REFUSAL):
+            await shops.restart("a", versions[2])
+
+    versions = building()
+    Shops("a", versions[1]).run(scenario)
+
+
+@pytest.mark.slow
+def test_three_thousand_orders_keep_their_currency_in_a_deploy_with_kills():
+    async def scenario(shops):
+        await build(shops, "a", 2900)
+        for name in "abc":
+            await shops.on(name, Participant.snapshot)
+        await build(shops, "a", 100)
+        for name in "cba":
+            await shops.restart(name, versions[2])
+            await asyncio.sleep(3)
+        for name in "abc":
+            await shops.check(name)
+
+    versions = building()
+    Shops("abc", versions[1]).run(scenario)
+
+
+@pytest.mark.usefixtures("large_state")
+def test_members_that_are_all_killed_refuse_the_changed_default():
+    async def scenario(shops):
+        await build(shops, "a")
+        await asyncio.sleep(2)
+        for process in shops.processes.values():
+            process.crash(power_share=0)
+        starts = [shops.restart(name, versions[2]) for name in "abc"]
+        errors = await asyncio.gather(*starts, return_exceptions=True)
+        assert ["Order.currency has changed" in str(error) for error in errors] == [True] * 3
+        await asyncio.gather(*(shops.restart(name, versions[1]) for name in "abc"))
+        await shops.check("b")
+
+    versions = building()
+    Shops("abc", versions[1]).run(scenario)
+
+
+@pytest.mark.usefixtures("large_state")
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_mark_of_a_changed_default_outlasts_restarts_until_its_version_is_in_force(
+    is_renamed, digests
+):
+    async def scenario(shops):
+        for _ in range(3):
+            await shops.restart("c", versions[2])
+            await asyncio.sleep(3)
+        await build(shops, "a")
+        await asyncio.sleep(3)
+        await shops.check("c")
+        assert shops.processes["c"].member.status().divergences == 1
+        for name in "ba":
+            await shops.close(name)
+            await shops.restart(name, versions[2])
+        await asyncio.sleep(30)
+        digests.clear()
+        await shops.restart("c", versions[2])
+        await asyncio.sleep(30)
+        await shops.check("c")
+        assert not digests
+
+    renamed = record("dataclass", "<Old¦New¦New>", "name: str", CURRENCY) + "Order = <Old¦New¦New>"
+    versions = building(source=renamed if is_renamed else ORDER)
+    Shops("abc", versions[1]).run(scenario)
+
+
+@pytest.mark.usefixtures("large_state")
+@pytest.mark.parametrize("first", [1, 2])
+def test_backup_with_logged_calls_refuses_another_default(first):
+    async def scenario(shops):
+        await build(shops, "a")
+        await asyncio.sleep(3)
+        shops.restore("r", await shops.backup("a"), other)
+        with pytest.raises(ReplayError, match=REFUSAL):
+            await shops.restart("r", other)
+        await shops.restart("r", versions[first])
+        await shops.check("r")
+
+    versions = building()
+    other = building(source=ORDER.replace("USD", "CHF"))[2]
+    Shops("a", versions[first]).run(scenario)
