@@ -164,6 +164,24 @@ def test_master_hands_over_although_calls_undo_each_repair(monkeypatch, install_
     hosts.play(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.search
+@pytest.mark.parametrize("seed", range(how_many(1, 20)))
+def test_master_hands_over_once_an_absent_follower_has_returned(seed):
+    hosts = Hosts(seed)
+
+    async def scenario():
+        await hosts.stop("c")
+        hosts.state("a").fault = FULL
+        writers = asyncio.gather(*(hosts.write_for(15 * TIMEOUT, 0.07, name) for name in "ab"))
+        await asyncio.sleep(3.3 * TIMEOUT)
+        assert await hosts.start("c", Lines) is None
+        await writers
+        assert all(isinstance(result, int) for result in hosts.results[-20:])
+
+    hosts.play(scenario)
+
+
 def test_exception_of_every_member_changes_nothing():
     hosts = Hosts()
 
