@@ -12,7 +12,8 @@ from clusterconsensus.celery.deliveries import Deliveries, QueueFeed
 from clusterconsensus.celery.reader import Reader
 from clusterconsensus.store.model.atomic_operations import RenewLeases, Settle, Take
 from tests.celery_adapter.broker_parts import ACCESS, new_prefetch
-from tests.store.virtual import at_levels, only_at_levels
+from tests.celery_adapter.broker_site import Site
+from tests.store.virtual import at_levels, only_at_levels, started
 
 
 def numbered(count):
@@ -172,6 +173,31 @@ async def test_two_backlogs_get_equal_turns(cluster, limit):
 
 
 @at_levels(9)
+async def test_two_backlogs_divide_the_room_that_is_freed_at_once(cluster):
+    store, channel = cluster.process(), new_prefetch()
+    await channel.set_limit(store, 16)
+    for queue in "ab":
+        await store.queue(f"celery:{queue}").put_many(numbered(40))
+        await channel.add_feed(store, QueueFeed(queue))
+    await asyncio.sleep(1)
+    channel.gathered.extend(list(channel.deliveries.held)[:6])
+    earlier = set(channel.deliveries.held)
+    await channel.acknowledge_soon(store)
+    await asyncio.sleep(1)
+    assert sorted(tag[0] for tag in set(channel.deliveries.held) - earlier) == list("aaabbb")
+
+
+@at_levels(9)
+async def test_get_whose_lease_expires_before_the_response_claims_again(cluster):
+    store = cluster.process()
+    await store.queue("celery:a").put_many(numbered(2))
+    store.response_seconds = 2 * deliveries.LEASE_SECONDS
+    getting = await started(new_prefetch().deliveries.fetch(store, "a"))
+    store.response_seconds = 0.001
+    assert (await getting)["headers"] == {"number": 0}
+
+
+@at_levels(9)
 async def test_round_has_a_limit_and_few_claims_pass_the_end_of_a_backlog(cluster, monkeypatch):
     monkeypatch.setattr(prefetch, "MAX_ROUND", 4)
     store, channel = cluster.process(), new_prefetch()
@@ -195,3 +221,19 @@ async def test_members_that_cannot_settle_in_a_claim_still_deliver_all(cluster):
     worker = SoloWorker(store)
     await worker.run(5, 1, lambda: 0)
     assert worker.numbers() == list(range(5))
+
+
+@pytest.mark.slow
+def test_solo_worker_keeps_the_order_when_the_master_is_killed(tmp_path):
+    with Site(tmp_path, "abc", task_acks_late=True) as site:
+        sent = [str(number) for number in range(120)]
+        for number, text in enumerate(sent):
+            site.send("note", text)
+            if number % 20 == 10:
+                site.send("nap", 0.3)  # the worker's unseen messages return meanwhile
+        master = site.until(site.master)
+        site.worker("--prefetch-multiplier=16", pool="solo", concurrency=1)
+        site.wait_for("20")
+        site.served.kill(master)
+        site.wait_for(*sent)
+        assert site.notes() == sent
