@@ -6,6 +6,7 @@ final state and its result.
 
 import math
 import time
+from collections import defaultdict, deque
 from collections.abc import Iterable
 
 from celery import states
@@ -36,6 +37,12 @@ def encode_outcome(backend: Backend, index: int | None, state: str, result: obje
     return outcome
 
 
+def position_of(backend: Backend, outcome: bytes) -> int | None:
+    """Return the position in the header that ``encode_outcome`` has recorded."""
+    index: int | None = backend.decode(outcome)[0]
+    return index
+
+
 def send_or_fail_callback(backend: Backend, callback: Signature, header: Header) -> None:
     """Send the callback. If a part or the send has failed, call its error handlers and fail it."""
     try:
@@ -51,24 +58,28 @@ def send_or_fail_callback(backend: Backend, callback: Signature, header: Header)
 
 def _callback_argument(backend: Backend, header: Header) -> list[object]:
     """Return the results of the parts, or raise ``ChordError`` for the first one to fail."""
-    results: dict[str, object] = {}
-    positions: dict[str, float] = {}
-    for task_id, outcome in header.outcomes.items():
+    parts: list[tuple[float, str, object]] = []
+    for task_id, outcome in header.outcomes:
         index, state, result = backend.decode(outcome)
         if state in states.PROPAGATE_STATES:
             cause = backend.exception_to_python(result)
             # Keep the wording of Celery's backends: applications parse the task's id from it.
             raise ChordError(f"Dependency {task_id} raised {cause!r}") from cause
-        results[task_id] = result
         # A part without a position in the header, as from ``add_to_chord``, comes last.
-        positions[task_id] = math.inf if index is None else index
-    ordered_ids = sorted(results, key=positions.__getitem__)
-    return _arrange(results, header.shape or ordered_ids)
+        parts.append((math.inf if index is None else index, task_id, result))
+    parts.sort(key=lambda part: part[0])
+    results: dict[str, deque[object]] = defaultdict(deque)
+    for _, task_id, result in parts:
+        results[task_id].append(result)
+    return _arrange(results, header.shape or [task_id for _, task_id, _ in parts])
 
 
-def _arrange(results: dict[str, object], shape: Shape) -> list[object]:
-    """Replace each task id in the nested lists of ``shape`` with its result."""
-    return [results[each] if isinstance(each, str) else _arrange(results, each) for each in shape]
+def _arrange(results: dict[str, deque[object]], shape: Shape) -> list[object]:
+    """Replace each task id in the nested lists of ``shape`` with the next result of that id."""
+    return [
+        results[each].popleft() if isinstance(each, str) else _arrange(results, each)
+        for each in shape
+    ]
 
 
 def _send_callback(backend: Backend, callback: Signature, argument: list[object]) -> None:
