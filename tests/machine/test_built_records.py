@@ -5,7 +5,8 @@ from operator import methodcaller
 
 import pytest
 
-from clusterconsensus import Participant, ReplayError
+from clusterconsensus import Participant, ReadFailedError, ReplayError
+from clusterconsensus.runtime.versions.repair.comparison import StateComparison
 from clusterconsensus.runtime.versions.replay import recorder
 from clusterconsensus.runtime.versions.replay.omissions import omissions
 from tests.machine.declared import treat_as_large
@@ -247,3 +248,36 @@ def test_backup_with_logged_calls_refuses_another_default(first):
     versions = building()
     other = building(source=ORDER.replace("USD", "CHF"))[2]
     Shops("a", versions[first]).run(scenario)
+
+
+@pytest.mark.usefixtures("large_state")
+@pytest.mark.parametrize("name", ["c", "d"], ids=["catches up", "joins"])
+def test_reads_of_a_changed_class_wait_for_a_slow_comparison(name, monkeypatch):
+    async def scenario(shops):
+        await shops.on("a", Participant.snapshot)
+        await shops.close("c")
+        await build(shops, "a")
+        is_slow.set()
+        await shops.restart("c", versions[2 if name == "c" else 1])
+        if name == "d":
+            shops.add_host("d", versions[2])
+            await shops.on("d", Participant.start)
+            await shops.on("d", methodcaller("join", "a", learner=True))
+        with pytest.raises(ReadFailedError):
+            await shops.check(name)
+        is_slow.clear()
+        await shops.check(name)
+
+    is_slow, respond = asyncio.Event(), StateComparison.on_request
+    monkeypatch.setattr(
+        StateComparison, "on_request", lambda *args: is_slow.is_set() or respond(*args)
+    )
+    versions = building()
+    Shops("abc", versions[1]).run(scenario)
+
+
+def test_search_does_not_enter_other_packages():
+    def method(self):
+        return pytest.main([])
+
+    assert list(omissions([method], [building()[1]])) == [pytest.main]

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, get_origin
@@ -22,6 +22,7 @@ from clusterconsensus.machine.protection.interception import unwrapped
 from clusterconsensus.runtime.versions.replay.fingerprint import (
     MAX_OBJECTS,
     is_application_code,
+    is_third_party,
     names_in,
     parts_of,
 )
@@ -33,16 +34,17 @@ Arguments = tuple[int, tuple[str, ...]]
 """The number of a call's arguments, and the names of those that have one."""
 
 
-def omissions(roots: Iterable[Any], classes: Collection[type]) -> dict[Owner, set[str]]:
+def omissions(roots: Iterable[Any], classes: Sequence[type]) -> dict[Owner, set[str]]:
     """Return the records and functions that some code uses, with the names that it always passes.
 
     Arguments:
-        classes: The classes in which an attribute's name is looked up.
+        classes: The machine's class, and then others in which an attribute's name is looked up.
     """
     passed: dict[Owner, set[str]] = {}
     scopes = [vars(base) for kind in classes for base in kind.__mro__ if is_application_code(base)]
     pending = list(map(unwrapped, roots))
     seen: set[int] = set()
+    package = classes[0].__module__.partition(".")[0]
 
     def note(value: Any, names: set[str] | None) -> None:
         pending.append(value)
@@ -53,7 +55,7 @@ def omissions(roots: Iterable[Any], classes: Collection[type]) -> dict[Owner, se
             passed.update({kind: set() for kind in record_types_in(value) if kind is not value})
 
     for value in pending:  # the list grows
-        if id(value) in seen or len(seen) > MAX_OBJECTS:
+        if id(value) in seen or len(seen) > MAX_OBJECTS or is_third_party(value, package):
             continue
         seen.add(id(value))
         if type(value) is FunctionType:
