@@ -240,6 +240,6 @@ def test_replay_time_counts_across_restarts(tmp_path):
         async with stopped(tmp_path) as members:
             edit_bookmark(tmp_path / "a", replay_seconds=2000.0)
             member = await members.start("a", state=Ledger())
-            await until(lambda: driver_of(member).snapshots.snapshotter.taken)
+            assert member.state.calls == ["open", "snapshot"]
 
     run(main())
