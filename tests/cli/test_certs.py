@@ -8,12 +8,15 @@ import ssl
 from pathlib import Path
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, pkcs12
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from clusterconsensus.calls import Permission
 from clusterconsensus.cli import main
-from clusterconsensus.transport.tls import Tls
-from tests.transport.certificates import handshake
+from clusterconsensus.transport.tls import CLIENT_NAME, Tls
+from tests.transport.certificates import authority, handshake, names_of
 
 Output = pytest.CaptureFixture[str]
 
@@ -152,6 +155,42 @@ def test_json_output_names_the_files_and_the_expiry(tmp_path, capsys):
     assert certs("show", created["certificate"], "--json") == 0
     shown = json.loads(capsys.readouterr().out)
     assert (shown["subject"], shown["not_after"]) == ("CN=shop", created["not_after"])
+
+
+@pytest.mark.parametrize(
+    ("usage", "member", "client"),
+    [
+        (None, "authenticates member a", "client permission: read"),
+        (
+            ExtendedKeyUsageOID.SERVER_AUTH,
+            "unusable for member a, because the extended key usage lacks clientAuth",
+            "unusable client permission: read, because the extended key usage lacks clientAuth",
+        ),
+        (
+            ExtendedKeyUsageOID.CLIENT_AUTH,
+            "unusable for member a, because the extended key usage lacks serverAuth",
+            "client permission: read",
+        ),
+    ],
+)
+def test_show_reports_what_the_key_usage_excludes(usage, member, client, tmp_path, capsys):
+    issuer = authority()
+    own, names = issuer.certificate, [*names_of("a"), CLIENT_NAME.format(permission="read")]
+    builder = x509.CertificateBuilder(
+        own.subject,
+        own.subject,
+        own.public_key(),
+        1,
+        own.not_valid_before_utc.replace(tzinfo=None),
+        own.not_valid_after_utc.replace(tzinfo=None),
+    ).add_extension(x509.SubjectAlternativeName(map(x509.DNSName, names)), critical=False)
+    if usage is not None:
+        builder = builder.add_extension(x509.ExtendedKeyUsage([usage]), critical=False)
+    (path := tmp_path / "a.pem").write_bytes(
+        builder.sign(issuer.key, SHA256()).public_bytes(Encoding.PEM)
+    )
+    assert certs("show", path) == 0
+    assert capsys.readouterr().out.splitlines()[1:] == [f"  {member}", f"  {client}"]
 
 
 def test_show_prints_certificate_names_and_expiry(tmp_path: Path, capsys: Output) -> None:

@@ -95,5 +95,6 @@ def test_invalid_host_header_gets_short_json_error() -> None:
                 reported = json.loads(await response.text())
             assert reported["code"] == "denied"
             assert len(reported["detail"]) < 250
+            assert "Behind a TCP proxy, listen on another interface" in reported["detail"]
 
     run(main())

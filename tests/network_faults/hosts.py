@@ -63,6 +63,7 @@ class Hosts:
         self._deaf: dict[str, set[str]] = {name: set() for name in names}
         """For each host, the hosts whose packets it does not receive."""
         self._lost_percent = 0
+        self._has_firewalls = False
 
     def __enter__(self) -> Hosts:
         with self._stack:
@@ -142,6 +143,17 @@ class Hosts:
         self._lost_percent = percent
         self._lose()
 
+    def forget_idle_connections(self, seconds: int) -> None:
+        """Give each host a firewall that silently drops a connection's packets once it was idle."""
+        self._has_firewalls = True
+        self._lose()
+        script = (
+            "cd /proc/sys/net/netfilter && echo 0 > nf_conntrack_tcp_loose && "
+            f"echo {seconds} > nf_conntrack_tcp_timeout_established"
+        )
+        for name in self.names:  # these settings belong to a namespace
+            self._do(name, ["sh", "-c", script], "")
+
     def heal(self) -> None:
         """End all packet loss and partitions."""
         for deaf in self._deaf.values():
@@ -153,6 +165,8 @@ class Hosts:
             tests = [f"ip saddr {NETWORK}.{self._numbers[other]}" for other in sorted(deaf)]
             if self._lost_percent:
                 tests.append(f"numgen random mod 100 < {self._lost_percent}")
+            if self._has_firewalls:
+                tests.append("ct state invalid")
             orders = [
                 "flush ruleset",
                 "add table ip faults",

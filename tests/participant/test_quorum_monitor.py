@@ -97,12 +97,30 @@ def test_quorum_loss_reports_unreachable_members(tmp_path, log):
             assert "clusterconsensus recover" in obstacle
             await until(lambda: len([line for line in log() if reported in line]) >= 2)
             assert any(reported in finding.text for finding in findings(c.status()))
-            assert reported in str(await error_of(c.submit("x", timeout=0.1)))
-            assert reported in str(await error_of(c.wait_for_master(0.1)))
+            for call in (c.submit("x", timeout=0.1), c.wait_for_master(0.1)):
+                error = str(await error_of(call))
+                assert reported in error
+                assert "recover" not in error
             await held.start("b")
             await held.has_master()
             await until(lambda: "c: there is a master again" in log())
             assert c.status().obstacle == ""
+
+    run(main())
+
+
+def test_member_whose_peers_are_silent_does_not_suggest_recover(tmp_path):
+    async def main():
+        async with cluster(tmp_path, "abc", settings=FAST) as held:
+            await held.stop("a")
+            await held.stop("b")
+            with patch.object(
+                TcpTransport, "obstacle", return_value="failed to connect: timed out"
+            ):
+                await until(lambda: "2 are needed" in held["c"].status().obstacle)
+                obstacle = held["c"].status().obstacle
+            assert "If they are running, this member cannot reach them" in obstacle
+            assert "recover" not in obstacle
 
     run(main())
 

@@ -102,7 +102,9 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
         store=hooks_of(applier.state).usage(),
         snapshot_trouble=snapshots.snapshotter.trouble,
         rival=driver.quorum_monitor.rivals.trouble,
-        obstacle="" if driver.error is not None else driver.quorum_monitor.obstacle(),
+        obstacle=""
+        if driver.error is not None
+        else driver.quorum_monitor.obstacle(for_operator=True),
         directory=printable(parts.directory),
         missing_members=_missing_members(driver, identity) if local.leads else (),
         connection_errors=driver.quorum_monitor.connection_errors() if local.leads else {},

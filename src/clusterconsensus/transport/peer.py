@@ -47,6 +47,7 @@ from clusterconsensus.transport.endpoint import (
 from clusterconsensus.transport.frames import Fault, FrameError
 from clusterconsensus.transport.send_queue import SendQueue
 from clusterconsensus.transport.tls import reason_of
+from clusterconsensus.transport.tls_probe import uses_tls
 
 BACKOFF_SECONDS = 0.05
 MAX_BACKOFF_SECONDS = 2.0
@@ -54,6 +55,9 @@ STABLE_SECONDS = 1.0
 """How long a connection must last to reset the backoff."""
 STALE_SECONDS = 5.0
 """The age at which queued messages are dropped when a dial fails."""
+TLS_PROBE_DIALS = 30
+"""While connections are closed during the handshake, one dial in this many probes for TLS."""
+DOWN_BEHIND_PROXY = "; if a proxy has this address, its member is down or unreachable"
 RENEW_SECONDS = 2.0
 """How often a connection is replaced if all of its channels have an obstacle."""
 RENEW_SHARED_SECONDS = 20.0
@@ -200,6 +204,8 @@ class Peer:
         self._failures = 0
         self._unanswered = 0
         """The number of consecutive connections that were closed during the handshake."""
+        self._may_require_tls = True
+        """False if the latest probe during those connections has found no TLS."""
         self._ready_since = 0.0
         self._last_number = 0
         self._last_sender: Channel | None = None
@@ -352,6 +358,12 @@ class Peer:
         self._dial = self._loop.create_task(self._connect(self), name=f"dial {self.address}")
         self._dial.add_done_callback(self._dial_ended)
 
+    async def dial(self, connection: Callable[[], asyncio.BaseProtocol]) -> None:
+        """Connect as ``Endpoint.dial``, after checking why earlier connections were closed."""
+        if self._unanswered % TLS_PROBE_DIALS == 1 and self.endpoint.tls is None:
+            self._may_require_tls = await uses_tls(self._loop, self.address)
+        await self.endpoint.dial(self.address, connection)
+
     def _dial_ended(self, dial: asyncio.Task[None]) -> None:
         if self._dial is dial:
             self._dial = None
@@ -449,8 +461,9 @@ class Peer:
                 self._unanswered += 1
                 reason += " during the handshake"
                 # A single occurrence may just be a process that is exiting.
-                may_be_tls = self._unanswered > 1 and self.endpoint.tls is None
-                reason += "; does the peer require TLS?" if may_be_tls else ""
+                if self._unanswered > 1 and self.endpoint.tls is None:
+                    may_be_tls = self._may_require_tls
+                    reason += "; does the peer require TLS?" if may_be_tls else DOWN_BEHIND_PROXY
             detail = f"the connection was lost: {reason}"
             self.failed(connection, detail, is_down=is_down, is_usual=is_down and not may_be_tls)
         self.closed(connection)

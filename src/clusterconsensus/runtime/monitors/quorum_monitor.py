@@ -9,7 +9,9 @@ cause no warning.
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
+import os
 
 from clusterconsensus.consensus.quorum import majority_size
 from clusterconsensus.consensus.types import Incarnation, Member, Seat
@@ -38,6 +40,7 @@ SILENT_ELECTIONS = 4
 elections.
 """
 GOES_ON = "this member is waiting and will resume automatically"
+REFUSED = os.strerror(errno.ECONNREFUSED)
 AWAY_SECONDS = 10.0
 """Delay before the first warning about an unreachable member."""
 LEADERLESS_SECONDS = 5.0
@@ -122,10 +125,14 @@ class QuorumMonitor:
         reasons = {member.id: self._messenger.reason(member) for member in members}
         return {name: printable(reason) for name, reason in reasons.items() if reason}
 
-    def obstacle(self) -> str:
+    def obstacle(self, *, for_operator: bool = False) -> str:
         """Return why there is no master, and the remedy.
 
         The result is empty if there is a master or it was lost only moments ago.
+
+        Arguments:
+            for_operator: Whether the text is for a status. An error does not suggest ``recover``
+                for absent voters: its caller sees one member, which may merely be partitioned.
         """
         since = self._leadership.leaderless_since()
         local = self._local
@@ -211,10 +218,16 @@ class QuorumMonitor:
                 "they have moved, too, start all with a list of the new addresses (members=, "
                 "--members)."
             )
-        return (
-            f"{count} needed.{moved} Start those that are missing: {who}. Only if they are "
-            "permanently lost: clusterconsensus recover"
+        advice = (
+            f"{count} needed.{moved} Start those that are missing: {who}. If they are running, "
+            "this member cannot reach them: check the network"
         )
+        if not for_operator:
+            return advice
+        refusing = sum(REFUSED in self._messenger.reason(member) for member in found)
+        if len(voters) - refusing >= needed:  # the silent voters may have a master
+            return f'{advice}. If their hosts are gone, see "The majority is lost" in the runbook'
+        return f"{advice}. Only if they are permanently lost: clusterconsensus recover"
 
     def _missed_elsewhere(self) -> str:
         """Return advice if an existing cluster knows this member with a different disk."""

@@ -3,6 +3,10 @@
 **Batching.** Messages queued while a batch is being written form the next batch. Under load there
 are few large batches; when idle, a message is sent immediately.
 
+**Keepalive.** gRPC offers no TCP keepalive, and members up to 0.11.0 close a connection that sends
+frequent HTTP/2 pings. An empty batch keeps the connection known to firewalls instead. Only the
+peer's kernel must acknowledge it, so a frozen peer keeps its idle calls.
+
 **Failure detection (E13).** Each cluster with a channel to the peer receives ``disconnected`` when
 the peer ends or refuses the call, when nothing listens at its address (``probe``), or when its run
 number changes. After a failed call, the peer is redialed immediately to find out which applies.
@@ -18,6 +22,7 @@ from typing import TypeAlias
 import grpc
 from google.protobuf.message import DecodeError
 
+from clusterconsensus.transport.address import UNHEARD_SECONDS
 from clusterconsensus.transport.endpoint import logger
 from clusterconsensus.transport.frames import Fault
 from clusterconsensus.transport.grpc import members_pb2 as pb
@@ -25,6 +30,7 @@ from clusterconsensus.transport.grpc.batches import received, wrap_batch
 from clusterconsensus.transport.grpc.credentials import channel_credentials
 from clusterconsensus.transport.grpc.probe import Found
 from clusterconsensus.transport.peer import Channel, Connection, Peer
+from clusterconsensus.transport.sockets import KEEPALIVE_SECONDS
 
 GREETING_SECONDS = 2.0
 """The time within which a peer must respond to the hello."""
@@ -42,7 +48,11 @@ OPTIONS = (
     ("grpc.enable_retries", 0),
     ("grpc.service_config_disable_resolution", 1),
     ("grpc.max_send_message_length", -1),  # the send queue enforces the limit
+    # gRPC sets TCP_USER_TIMEOUT only together with pings. Every server accepts one a day.
+    ("grpc.keepalive_time_ms", 24 * 3600 * 1000),
+    ("grpc.keepalive_timeout_ms", int(UNHEARD_SECONDS * 1000)),
 )
+EMPTY_BATCH = wrap_batch(b"")
 ASK = pb.Content(ask=True).SerializeToString()
 ENDED = (grpc.RpcError, asyncio.InvalidStateError)
 """The errors that reads and writes raise after a call has ended. Its status has the reason."""
@@ -79,12 +89,23 @@ class OutgoingCall(Connection):
         self._wakeup = asyncio.Event()
         """Wakes the sending task."""
         self._next_ping = 0.0
+        self._is_keepalive_due = False
+        self._keepalive = self._loop.call_later(KEEPALIVE_SECONDS, self._on_keepalive)
         self._members: dict[str, str] = {}
         """The id of the member that has accepted each cluster's messages on this call."""
         self._deadline = asyncio.timeout(None)
         """The deadline for the outstanding hello or ping."""
         self._task = self._loop.create_task(self._run(found), name=f"send to {peer.address}")
-        self._task.add_done_callback(lambda _: peer.closed(self))
+        self._task.add_done_callback(self._on_ended)
+
+    def _on_ended(self, _: object) -> None:
+        self._keepalive.cancel()
+        self._peer.closed(self)
+
+    def _on_keepalive(self) -> None:
+        self._keepalive = self._loop.call_later(KEEPALIVE_SECONDS, self._on_keepalive)
+        self._is_keepalive_due = True
+        self._wakeup.set()
 
     @property
     def _is_ready(self) -> bool:
@@ -169,6 +190,10 @@ class OutgoingCall(Connection):
                             await call.write(wrap_batch(self._farewell()))
                             await call.done_writing()
                             break
+                        elif self._is_ready and self._is_keepalive_due:
+                            self._is_keepalive_due = False
+                            async with asyncio.timeout(UNHEARD_SECONDS):  # the window may be full
+                                await call.write(EMPTY_BATCH)
                         else:
                             self._wakeup.clear()
                             await self._wakeup.wait()

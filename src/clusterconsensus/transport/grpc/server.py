@@ -22,6 +22,7 @@ from clusterconsensus.transport.grpc.credentials import server_credentials
 from clusterconsensus.transport.grpc.incoming import IncomingCall, IncomingCalls
 from clusterconsensus.transport.grpc.member_calls import MemberCalls
 from clusterconsensus.transport.send_queue import WRITE_BYTES
+from clusterconsensus.transport.sockets import KEEPALIVE_SECONDS
 from clusterconsensus.transport.tls import CONNECTION_SECONDS
 
 HANDSHAKE_SECONDS = 5
@@ -30,6 +31,8 @@ IDLE_SECONDS = 300
 """A connection without a call is closed after this long; those of members always have one."""
 GRACE_SECONDS = 30.0
 """How long calls may continue on a connection that has reached its maximum age."""
+PING_TIMEOUT_SECONDS = 60
+"""The time for the response to a ping. It is long, because a frozen process cannot respond."""
 END_SECONDS = 0.5
 """How long shutdown waits for calls to end gracefully."""
 
@@ -79,6 +82,12 @@ class GrpcServer:
             ),
             ("grpc.server_handshake_timeout_ms", HANDSHAKE_SECONDS * 1000),
             ("grpc.max_connection_idle_ms", IDLE_SECONDS * 1000),
+            # The server sends the pings, because clients of any language and version accept them.
+            ("grpc.keepalive_time_ms", KEEPALIVE_SECONDS * 1000),
+            ("grpc.keepalive_timeout_ms", PING_TIMEOUT_SECONDS * 1000),
+            ("grpc.keepalive_permit_without_calls", 1),
+            ("grpc.http2.max_pings_without_data", 0),
+            ("grpc.http2.min_ping_interval_without_data_ms", KEEPALIVE_SECONDS * 1000),
         ]
         if tls is not None:
             # Limit the connection age, so that peers reconnect and are authenticated again.
