@@ -112,9 +112,10 @@ def own_modules_printed_by(program, env=None):
 )
 def test_client_loads_no_member_code(name, served):
     program = (
-        "import atexit, sys\n"
-        "atexit.register(lambda: print(*sys.modules))\n"  # runs after the store has closed
-        f"address = {served.clients['a']!r}\n{PROGRAMS[name]}"
+        f"address = {served.clients['a']!r}\n{PROGRAMS[name]}\n"
+        "import sys\n"
+        "from clusterconsensus.sync.exits import run_after_exit_handlers\n"
+        "run_after_exit_handlers(lambda: print(*sys.modules))\n"  # after the store has closed
     )
     loaded = own_modules_printed_by(program, served.environment)
     assert "client.http" in loaded
