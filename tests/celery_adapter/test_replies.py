@@ -121,8 +121,8 @@ def test_mailbox_that_is_reset_in_an_outage_receives_commands_after_it(
 ):
     monkeypatch.setattr("clusterconsensus.store.caller.waiting.OUTAGE_RETRY_SECONDS", 0.01)
     monkeypatch.setattr(link, "PROBING_SECONDS", PATIENCE)
-    monkeypatch.setattr(worker.node.mailbox, "queue_exclusive", False)
-    monkeypatch.setattr(worker.node.mailbox, "queue_durable", is_durable)
+    monkeypatch.setattr(worker.node.mailbox, "queue_exclusive", False, raising=False)
+    monkeypatch.setattr(worker.node.mailbox, "queue_durable", is_durable, raising=False)
     worker.node.channel.close()
     until(lambda: not keys(store, "celery/bindings/"))
     with pytest.MonkeyPatch.context() as patch:

@@ -47,6 +47,14 @@ def exit_of_child():
     child.join()
 
 
+def exit_of_celery_child():
+    from celery import signals
+
+    exit_with_backlog()
+    signals.worker_process_shutdown.send(None)
+    os._exit(0)
+
+
 def exit_with_stuck_handler():
     log_relay.FLUSH_SECONDS = 0.1
     entered = threading.Event()
