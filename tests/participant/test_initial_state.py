@@ -301,6 +301,19 @@ def test_failed_first_snapshot_is_one_warning_and_new_members_get_the_log(tmp_pa
     run(main())
 
 
+def test_oversized_state_can_start_but_cannot_create_a_cluster(tmp_path, caplog):
+    async def main():
+        async with cluster(
+            tmp_path, settings=replace(STEADY, max_snapshot_bytes=2 << 20)
+        ) as members:
+            first = await members.start("a", state=Counted(2 << 20))
+            assert warnings_of(caplog, "exceeds max_snapshot_bytes")
+            with pytest.raises(InvalidChangeError, match="exceeds max_snapshot_bytes"):
+                await first.init_master()
+
+    run(main())
+
+
 def test_failure_of_the_host_in_the_first_snapshot_fails_the_start(tmp_path):
     async def main():
         async with cluster(tmp_path) as members:

@@ -16,7 +16,6 @@ import pytest
 from clusterconsensus import (
     DirectoryInUseError,
     DirectoryNotEmptyError,
-    InvalidChangeError,
     Member,
     NoMasterError,
     Outcome,
@@ -337,19 +336,6 @@ def test_initial_state_reaches_all_members_and_survives_restart(tmp_path: Path) 
                 for name in "abc":
                     await held.start(name)
             assert await held["c"].submit(["x", 1]) == 43
-
-    run(main())
-
-
-def test_oversized_initial_state_is_rejected(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with cluster(tmp_path) as held:
-            participant = await held.start("a")
-            size = held.settings.max_change_bytes + 1
-            error = await error_of(participant.init_master(bytes(size)))
-            assert isinstance(error, InvalidChangeError)
-            assert str(size) in str(error)
-            await participant.init_master()
 
     run(main())
 

@@ -125,7 +125,7 @@ class InitialState:
     async def _save_new(self) -> None:
         try:
             await self.capture(lambda: None, is_durable=True)
-        except DiskFullError as error:  # a member must be able to start on a full disk
+        except (DiskFullError, InvalidChangeError) as error:  # too large must not prevent a start
             self._warn(error)
 
     # -- before a cluster is created
@@ -138,6 +138,7 @@ class InitialState:
 
         Raises:
             DiskFullError: the file does not fit.
+            InvalidChangeError: the state exceeds ``max_snapshot_bytes``.
             StateFailedError: the state raised it.
         """
         data = self._data
