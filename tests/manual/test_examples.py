@@ -326,12 +326,29 @@ def test_replicated_class_runs_in_each_way_of_the_guide(page, tls, capsys):
     with sync.Participant(cluster="shop", state=page["Till"](), **options) as shop:
         assert shop.submit(page["any_call"](Mock(randrange=min))) == 3
         assert shop.call(page["Till"].sell, -1) == 2
-    page.run("version=2")
-    with (
-        sync.Participant(cluster="shop", state=page["Till"](), **options) as shop,
-        pytest.raises(clusterconsensus.ApplyError, match="must be positive"),
-    ):
-        shop.call(page["Till"].sell, -1)
+
+
+@examples_of("docs/changing-a-class.md")
+def test_each_version_of_the_shop_keeps_the_values_of_the_previous_one(page):
+    options, currencies = one_member(page), []
+    for version in range(1, 8):
+        page.run("class Shop")
+        with sync.Participant(cluster="shop", state=page["Shop"](), **options) as shop:
+            shop.call(page["Shop"].place, "tea")
+            until(lambda version=version: shop.status().state_version == version)
+            if version >= 2:
+                with pytest.raises(clusterconsensus.ApplyError, match="must not be empty"):
+                    shop.call(page["Shop"].place, "")
+            if version == 5:
+                shop.call(page["Shop"].place, "tea")
+                currencies = shop.read(lambda state: [each.currency for each in state.orders])
+                assert (currencies[:4], currencies[-1]) == (["EUR"] * 4, "USD")
+            if version == 6:
+                shop.call(page["Shop"].move_limit)
+                kept = shop.read(lambda state: [each.currency for each in state.orders])
+                assert kept == [*currencies, "USD"]
+            if version == 7:
+                assert shop.read(lambda state: (len(state.orders), state.limit_cents)) == (8, 10000)
 
 
 @examples_of("docs/embedding.md")
