@@ -1,27 +1,28 @@
 """The periodic actions and rate limits outside the member wait again after they were due."""
 
 import asyncio
-import errno
 import io
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, MagicMock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
 from clusterconsensus.admin import history
 from clusterconsensus.cli import progress
+from clusterconsensus.client.connector import ConnectError
+from clusterconsensus.client.upgrade import NoUpgradeError
 from clusterconsensus.errors import TransportError
 from clusterconsensus.etcd import backend
 from clusterconsensus.runtime.status import SnapshotTaken
 from clusterconsensus.settings import Settings
-from clusterconsensus.store.caller.remote import line_connections
+from clusterconsensus.store.caller.remote import line_dialer
+from clusterconsensus.store.caller.remote.line_connections import LoopConnection
 from clusterconsensus.store.member.housekeeping import HistoryRetention, Housekeeping
 from clusterconsensus.store.model.operations import Put
 from clusterconsensus.store.shared import supervision
 from clusterconsensus.store.shared.process import roster
 from clusterconsensus.store.shared.process.messages import Generation, Hello
 from clusterconsensus.transport import certificate_files, endpoint
-from tests.faults import os_error
 from tests.store.states import Store
 from tests.virtual_time import now, run, seconds_with
 
@@ -123,25 +124,31 @@ def test_status_for_etcd_clients_is_fetched_once_per_period(monkeypatch):
     run(main())
 
 
-@pytest.mark.parametrize("kind", ["loop", "thread"])
-def test_missing_line_is_dialed_once_per_period(monkeypatch, kind):
+@pytest.mark.parametrize(
+    ("address", "error", "expected"),
+    [
+        ("unix:/member", ConnectError, [0, 2, 4, 6, 8, 10]),
+        ("a:1", ConnectError, [0, 2, 6, 11]),
+        ("a:1", NoUpgradeError, [0, 5, 10]),
+    ],
+)
+def test_missing_line_is_dialed_once_per_period(monkeypatch, address, error, expected):
     async def main():
-        if kind == "loop":
-            line = line_connections.LoopLine(AsyncMock(side_effect=dial))
-        else:
-            line = line_connections.ThreadLine("line")
-        await seconds_with(line.is_ready, lambda: 0, 12)
+        connector = Mock(upgrade=AsyncMock(side_effect=dial))
+        dialer = line_dialer.Dialer(Mock(connector=connector, addresses=[address]), now)
+        slot = line_dialer.Slot(dialer, LoopConnection)
+        await seconds_with(lambda: slot.connection_to(address), lambda: 0, 12)
 
-    def dial(_):
+    def dial(*_):
         dialed_at.append(now())
-        raise os_error(errno.ENOENT)
+        raise error
 
     dialed_at = []
-    monkeypatch.setattr(line_connections, "_connect", dial)
-    monkeypatch.setattr(line_connections, "RECONNECT_SECONDS", 5)
-    use_virtual_clock(monkeypatch, line_connections)
+    monkeypatch.setattr(line_dialer, "MIN_MISSES", 1)
+    monkeypatch.setattr(line_dialer, "RECONNECT_SECONDS", 2)
+    monkeypatch.setattr(line_dialer, "NO_LINE_SECONDS", 5)
     run(main())
-    assert dialed_at == [0, 5, 10]
+    assert dialed_at == expected
 
 
 def test_pauses_between_restarts_stay_long_while_failures_continue():

@@ -19,6 +19,7 @@ from tests.harness.web import fetch
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.programs import require, unavailable
+from tests.shared_store.lines import record_http, wait_for_line
 from tests.sync.helpers import until
 
 pytestmark = pytest.mark.slow
@@ -67,7 +68,7 @@ def is_ready(address):
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
 @pytest.mark.parametrize("name", FILES)
-def test_locks_and_watches_outlast_the_death_of_each_member(name, has_tls, tmp_path):
+def test_locks_and_watches_outlast_the_death_of_each_member(name, has_tls, tmp_path, monkeypatch):
     require(name, path=PATH)
     if name == "nginx" and not os.path.exists("/usr/lib/nginx/modules/ngx_stream_module.so"):
         unavailable("Debian's libnginx-mod-stream is not installed")
@@ -99,7 +100,12 @@ def test_locks_and_watches_outlast_the_death_of_each_member(name, has_tls, tmp_p
             stack.enter_context(StoreClient([address], timeout=PATIENCE, **security))
             for _ in range(3)
         ]
-        first = clients[0]
+        first, http = clients[0], record_http(monkeypatch)
+        if name == "nginx" and not has_tls:  # it removes the request for an upgrade
+            until(lambda: first.get("count") or first._async._dialer.is_paused(address))
+        else:
+            for client in clients:
+                wait_for_line(client, http)
         revision = first.put("large", b"x" * MAX_VALUE_BYTES)
         assert first.get("large") == b"x" * MAX_VALUE_BYTES
         watch = first.watch("count", revision=revision)

@@ -1,17 +1,19 @@
-"""Fuzz targets for both ends of a shared store's line."""
+"""Fuzz targets for both ends of a store's line."""
 
 import asyncio
 from contextlib import asynccontextmanager, closing, suppress
 from tempfile import TemporaryDirectory
 
-from clusterconsensus import ConsensusError
 from clusterconsensus.calls import outcomes
+from clusterconsensus.client.connector import ConnectError
+from clusterconsensus.client.upgrade import headers_of_upgrade
 from clusterconsensus.store import Store, line
-from clusterconsensus.store.caller.remote.line_client import result_in
-from clusterconsensus.store.caller.remote.line_connections import LoopLine
+from clusterconsensus.store.caller.remote.line_client import results_in
+from clusterconsensus.store.caller.remote.line_connections import LoopConnection
 from clusterconsensus.store.member.line_server import LineServer
 from clusterconsensus.store.model.atomic_operations import Add
 from clusterconsensus.store.model.operations import Delete, Put, PutResult, Range, Transaction
+from clusterconsensus.transport.responder import Caller
 from tests.fuzz.mutating import NO_SNAPSHOTS
 from tests.participant.helpers import Ports
 
@@ -19,7 +21,7 @@ OUTCOMES = (outcomes.RESULT + line.encode(PutResult(3)), outcomes.named_failure(
 RESPONSES = [
     line.HEAD.pack(len(body), 1) + body
     for body in (line.REFUSED, line.UNKNOWN, *(outcomes.batch([each]) for each in OUTCOMES))
-]
+] + [b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: line\r\n\r\n"]
 
 
 class Recorder(asyncio.Transport):
@@ -31,6 +33,13 @@ class Recorder(asyncio.Transport):
 
     def abort(self):
         self.is_closed = True
+
+    close = abort
+
+    def pause_reading(self):
+        pass
+
+    resume_reading = pause_reading
 
     def is_closing(self):
         return self.is_closed
@@ -52,7 +61,8 @@ async def member():
             session = await access.open_session("fuzz", "", None)
             changes = Put(b"k"), Add(b"n", "1"), Transaction((), (Delete(b"a", b"b"),), ())
             requests = [
-                *(line.Write(*head, session, n, n, each) for n, each in enumerate(changes, 1)),
+                *(line.Write(*head, session, n, n, [each]) for n, each in enumerate(changes, 1)),
+                line.Write(*head, session, 4, 1, list(changes[:2])),
                 line.Read(*head, [Range(b"k"), Range(b"a", b"z", limit=1)], False),
                 line.Read(*head, [Range(b"k")], True),
                 line.Wait(*head, Range(b"a", b"z", revision=1)),
@@ -62,26 +72,34 @@ async def member():
                 # With a correct length, a corrupt body reaches the decoder.
                 body = data[line.HEAD.size :]
                 for stream in (data, line.HEAD.pack(len(body), 1) + body):
-                    server = LineServer(store.participant, store.state, lambda: None)
-                    server.connection_made(transport := Recorder())
-                    server.data_received(stream[:7])
-                    server.data_received(stream[7:])
+                    server = LineServer(store.participant, store.state, Caller())
+                    server.attach(transport := Recorder(), lambda: None)
+                    server.receive(stream[:7])
+                    server.receive(stream[7:])
                     await store.get("k")  # the member still serves
-                    server.connection_lost(None)
+                    server.drain()
                     assert line.take_frames(transport.written, line.MAX_RESPONSE_BYTES) is not None
                     assert not transport.written
                     assert not len(store.state.watches)
+                # Without permissions, no frame gets a result.
+                server = LineServer(store.participant, store.state, Caller("", frozenset()))
+                server.attach(transport := Recorder(), lambda: None)
+                server.receive(data)
+                responses = line.take_frames(transport.written, line.MAX_RESPONSE_BYTES)
+                assert not server.in_flight
+                assert all(body == line.REFUSED for _, body in responses)
 
             yield feed, [line.frame(1, each) for each in requests]
 
 
 async def feed_response(data):
-    connection = LoopLine(None)
+    connection = LoopConnection("a")
     connection.connection_made(Recorder())
     asking = asyncio.create_task(connection.ask(line.Wait("c", 1.0, Range(b"k")), 60))
     await asyncio.sleep(0)
     connection.data_received(data)
     connection.connection_lost(None)
     for response in (await asking, data[line.HEAD.size :]):
-        with suppress(ConsensusError):
-            result_in(response)
+        results_in(response, 1)
+    with suppress(ConnectError):
+        headers_of_upgrade(data)

@@ -16,9 +16,14 @@ import signal
 import threading
 import warnings
 
-from clusterconsensus import Settings, sync
+from clusterconsensus import Settings, Tls, sync
 
-store = sync.Store("a", **json.loads(sys.argv[2]), settings=Settings(submit_timeout_seconds=120))
+options = json.loads(sys.argv[2])
+if "addresses" in options:
+    tls = options["tls"] and Tls(**options["tls"])
+    store = sync.StoreClient(options["addresses"], tls=tls, timeout=120)
+else:
+    store = sync.Store("a", **options, settings=Settings(submit_timeout_seconds=120))
 counter = store.counter("n")
 
 
@@ -32,6 +37,17 @@ def report(sums, interrupted=0):
 
 def add(count):
     return [counter.add() for _ in range(count)]
+
+
+def wait_for_line():
+    """Make calls until neither a change nor a read uses HTTP."""
+    failover = store._async._channel.failover
+    sent, send = ["none yet"], failover.send
+    failover.send = lambda *arguments: sent.append(arguments) or send(*arguments)
+    while sent:
+        sent.clear()
+        store.delete("unused")
+        store.get("unused")
 
 
 def locks():
@@ -52,6 +68,7 @@ def forks():
     for _ in range(3):
         children.append(os.fork())
         if not children[-1]:
+            wait_for_line()
             report(add(20))
             sys.exit()
     thread.join()
@@ -63,7 +80,7 @@ def greenlets():
     import gevent
 
     workers = [gevent.spawn(add, 5) for _ in range(20)]
-    report([each for worker in workers for each in worker.get()])
+    report([each for worker in workers for each in worker.get()] + add(5))
 
 
 def signals():
@@ -97,4 +114,6 @@ def signals():
 
 ignored = []
 sys.unraisablehook = lambda raised: ignored.append(raised.exc_type)  # in finalizers
+if sys.argv[1] != "locks":  # which earlier releases run too
+    wait_for_line()
 globals()[sys.argv[1]]()

@@ -9,7 +9,7 @@ import stat
 import pytest
 
 from clusterconsensus import Settings, StorageError, sync
-from clusterconsensus.store.caller.remote import line_connections
+from clusterconsensus.store.caller.remote import line_dialer
 from clusterconsensus.store.shared.endpoint import Endpoint
 from clusterconsensus.transport.unix_paths import call_with_path
 from tests.participant.helpers import Ports
@@ -29,7 +29,7 @@ def directory(tmp_path):
 
 @pytest.fixture
 def options(directory, shared, monkeypatch):
-    monkeypatch.setattr(line_connections, "RECONNECT_SECONDS", 0.0)
+    monkeypatch.setattr(line_dialer, "RECONNECT_SECONDS", 0.0)
     with contextlib.closing(Ports()) as ports:
         yield {
             "members": {"a": ports.take()},
@@ -87,7 +87,8 @@ def test_member_starts_among_leftovers_and_keeps_its_files_private(
         wait_for_line(first, record_http(monkeypatch))
         assert first.range().count == 0  # over HTTP
         assert (mode_of(directory), mode_of(folder)) == (0o755, 0o700)
-        assert mode_of(folder / "socket") == mode_of(folder / "line") == 0o600
+        assert mode_of(folder / "socket") == 0o600
+        assert not (folder / "line").exists()  # workers up to 0.11.0 then use HTTP
         created = {*directory.rglob("*")} - {directory / "lock", *folder.iterdir()}
         assert [path for path in created if mode_of(path) & 0o077] == []
         assert "9" * 20 not in (directory / "lock").read_text()

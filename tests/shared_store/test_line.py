@@ -26,13 +26,13 @@ from clusterconsensus import (
     sync,
 )
 from clusterconsensus.cli import main as cli
-from clusterconsensus.client import session
+from clusterconsensus.client import session, upgrade
 from clusterconsensus.consensus.reads import Reads
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.participant.change_encoder import ChangeEncoder, LevelTooLowError
 from clusterconsensus.store import LeaseNotFoundError, Store, line
 from clusterconsensus.store.caller.fallback import Fallback
-from clusterconsensus.store.caller.remote import line_client, line_connections
+from clusterconsensus.store.caller.remote import line_client, line_connections, line_dialer
 from clusterconsensus.store.member import line_server
 from clusterconsensus.store.member.line_server import LineServer
 from clusterconsensus.store.model.errors import BatchLimitError
@@ -51,7 +51,7 @@ from tests.sync.interruptions import interrupt_everywhere
 
 @pytest.fixture
 def options(tmp_path, monkeypatch):
-    monkeypatch.setattr(line_connections, "RECONNECT_SECONDS", 0.0)
+    monkeypatch.setattr(line_dialer, "RECONNECT_SECONDS", 0.0)
     with contextlib.closing(Ports()) as ports:
         yield {
             "members": {"a": ports.take()},
@@ -99,6 +99,12 @@ def cluster_id(host):
     return host.participant.client_access.info().cluster_id
 
 
+def has_lines(store):
+    """Return whether the first lane is connected. If it is not, it connects."""
+    client = store._async
+    return client._lanes[0].lines.own.connection_to(client._channel.failover.address)
+
+
 def replace_outcomes(monkeypatch, respond):
     """Apply the changes on the line, but call ``respond(server, id)`` instead of responding."""
     monkeypatch.setattr(LineServer, "_on_outcome", lambda self, id, outcome: respond(self, id))
@@ -127,7 +133,7 @@ def test_async_calls_use_the_line_alone_and_one_ordered_batch_together(host, opt
                 http.clear()
             assert (await counter.add(), await counter.value(), http) == (1, 1, [])
             assert await asyncio.gather(*(counter.add() for _ in range(50))) == [*range(2, 52)]
-            assert http == ["submit"]
+            assert "submit" not in http
             with pytest.raises(WrongLoopError):
                 await asyncio.to_thread(asyncio.run, counter.add())
         assert asyncio.all_tasks() == {asyncio.current_task()}
@@ -197,8 +203,10 @@ def test_change_without_a_result_is_repeated_and_counts_once(store, http, monkey
         "unknown": lambda server, id: server._send(id, line.UNKNOWN),
     }[fault]
     replace_outcomes(monkeypatch, respond)
-    assert [store.counter("n").add() for _ in range(5)] == [1, 2, 3, 4, 5]
-    assert http == ["submit"] * 5
+    for count in range(1, 6):
+        until(lambda: has_lines(store))
+        assert store.counter("n").add() == count
+    assert http.count("submit") == 5
 
 
 def test_unknown_outcome_can_be_retried_after_many_later_changes(store, host, http, monkeypatch):
@@ -238,12 +246,12 @@ def test_unknown_outcomes_share_a_session(store, host, http, monkeypatch):
 
 
 def test_change_that_exceeds_the_limit_of_its_entry_is_sent_again(store, http, monkeypatch):
-    def refuse(response):
-        raise BatchLimitError("the results of one log entry exceed the limit")
-
-    monkeypatch.setattr(line_client, "result_in", refuse)
-    assert store.put("k", "v")
-    assert http
+    refusals = [[BatchLimitError("the results of one log entry exceed the limit")]]
+    results_in = line_client.results_in
+    monkeypatch.setattr(
+        line_client, "results_in", lambda *given: refusals.pop() if refusals else results_in(*given)
+    )
+    assert store.counter("n").add() == 2  # the member has in fact applied the first attempt too
 
 
 def test_read_without_a_majority_reports_the_reason_of_the_member(store, host, monkeypatch):
@@ -316,7 +324,9 @@ def test_interrupted_addition_counts_at_most_once_and_frees_its_lane(store, http
         assert store.get("k") == str(total).encode()
         assert counter.value() - total in ((0, 1) if error else (1,))
         total = counter.value()
-    assert (completed, http) == (1, [])
+        assert not store._async._thread_calls
+        until(lambda: has_lines(store))
+    assert completed == 1
 
 
 @pytest.mark.parametrize("name", ["send", "recv"])
@@ -332,7 +342,7 @@ def test_error_in_a_wrapped_socket_method_falls_back_and_counts_once(
 
     counter = store.counter("n")
     with monkeypatch.context() as patch:
-        patch.setattr(line_connections._Socket, name, wrapper)
+        patch.setattr(upgrade._Socket, name, wrapper)
         assert counter.add() == 1
     assert http
     assert counter.value() == 1
@@ -413,7 +423,7 @@ def test_only_a_long_wait_opens_a_watch_stream(store, host, http, monkeypatch, i
 
 
 def test_socket_is_private(host, options):
-    assert stat.S_IMODE((options["directory"] / "workers" / "line").stat().st_mode) == 0o600
+    assert stat.S_IMODE((options["directory"] / "workers" / "socket").stat().st_mode) == 0o600
 
 
 def test_invalid_requests_are_refused_and_a_long_frame_ends_the_connection(host, options):
@@ -429,12 +439,12 @@ def test_invalid_requests_are_refused_and_a_long_frame_ends_the_connection(host,
             line.Read(own, 1.0, [Range(b"a", b"z")], False),
             line.Read(own, 1.0, [Range(b"k", revision=10**9)], False),
             line.Wait("another", 1.0, Range(b"k", revision=1)),
-            line.Write("another", 1.0, 5, 1, 1, Put(b"k")),
-            line.Write(own, 1.0, 5, 0, 1, Put(b"k")),
-            line.Write(own, 1.0, 5, 1, 1, Put(b"k", want_previous=True)),
+            line.Write("another", 1.0, 5, 1, 1, [Put(b"k")]),
+            line.Write(own, 1.0, 5, 0, 1, [Put(b"k")]),
+            line.Write(own, 1.0, 5, 1, 1, [Put(b"k", want_previous=True)]),
         ):
             assert raw.ask(request) == line.REFUSED, request
-        assert raw.ask(line.Write(own, 1.0, 5, 1, 1, Put(b"k"))) == line.NO_SESSION
+        assert raw.ask(line.Write(own, 1.0, 5, 1, 1, [Put(b"k")])) == line.NO_SESSION
         assert b"v" in raw.ask(line.Read(own, 1.0, [key], False))
         raw.sendall(line.HEAD.pack(line.MAX_REQUEST_BYTES + 1, 1))
         assert raw.response() is None
@@ -474,13 +484,15 @@ def test_client_that_does_not_read_is_disconnected(host, options):
         assert len(list(iter(raw.response, None))) < 20
 
 
-def test_worker_uses_http_while_the_line_is_full(options, monkeypatch, http):
+def test_worker_uses_http_while_the_listener_grants_no_line(options, monkeypatch, http):
     monkeypatch.setattr(listener, "MAX_CONNECTIONS", 8)
+    monkeypatch.setattr(line_dialer, "NO_LINE_SECONDS", 0.0)
     with sync.Store("a", **options) as store, contextlib.ExitStack() as stack:
-        lines = [stack.enter_context(RawLine(options["directory"])) for _ in range(9)]
-        assert lines[-1].response() is None
+        lines = [stack.enter_context(RawLine(options["directory"])) for _ in range(7)]
+        assert [each.status for each in lines] == [101] * 5 + [400] * 2
         assert [store.counter("n").add() for _ in range(5)] == [1, 2, 3, 4, 5]
         assert http.count("submit") == 5
+        assert lines[0].response() is None  # it has made room for the worker
         stack.close()
         wait_for_line(store, http)
 
@@ -506,8 +518,7 @@ def test_response_that_arrives_in_pieces_is_complete_and_one_that_stalls_is_unkn
         with Pieces(fileno=near.detach()) as near, far:
             pieces = [bytes([each]) for each in frame[: len(frame) - missing]]
             far.send(pieces.pop(0))
-            connection = line_connections.ThreadLine("")
-            connection._socket = near
+            connection = line_connections.ThreadConnection("unix:/member", near)
             request = line.Read("c", 1.0, [Range(b"k")], True)
             assert asyncio.run(connection.ask(request, seconds)) == expected
 

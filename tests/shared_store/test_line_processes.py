@@ -1,29 +1,27 @@
 """The line between real processes: each addition counts exactly once, whatever happens to them."""
 
 import contextlib
-import json
 import os
 import signal
 import sys
 import threading
-from pathlib import Path
 
 import pytest
 
 from clusterconsensus import ConsensusError, Outcome, OutcomeUnknownError, Settings, sync
+from clusterconsensus.store.caller.remote import line_dialer
 from tests.cluster_lifecycle.children import SOURCE
 from tests.cluster_lifecycle.releases import RELEASES, releases_from, unpacked
-from tests.harness.commands import process_output, run_process
+from tests.harness.commands import process_output
 from tests.harness.processes import PIPES, Process
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.shared_store.helpers import member_pid, stop_member
-from tests.shared_store.lines import record_http, wait_for_line
+from tests.shared_store.lines import record_http, run_program, wait_for_line
 from tests.sync.helpers import Background, until
 
 pytestmark = pytest.mark.slow
 
-PROGRAMS = Path(__file__).with_name("line_programs.py")
 PATIENT = Settings(submit_timeout_seconds=PATIENCE)
 
 
@@ -47,20 +45,6 @@ def store(options, http):
         yield store
 
 
-def run(name, options, source=None):
-    """Run a worker, and return its sums and the number of its interrupted additions."""
-    done = run_process(
-        [sys.executable, "-W", "ignore::DeprecationWarning", PROGRAMS, name, json.dumps(options)],
-        capture_output=True,
-        text=True,
-        timeout=PATIENCE,
-        env=os.environ | ({"PYTHONPATH": str(source)} if source else {}),
-    )
-    assert (done.returncode, done.stderr) == (0, "")
-    reports = [json.loads(each) for each in done.stdout.splitlines()]
-    return [each for sums, _ in reports for each in sums], sum(count for _, count in reports)
-
-
 @contextlib.contextmanager
 def running_member(options, source):
     """Yield a process that runs the member until its input is closed."""
@@ -78,7 +62,7 @@ def running_member(options, source):
 
 @pytest.mark.parametrize("name", ["forks", "greenlets", "signals"])
 def test_additions_of_a_program_count_once(store, options, name):
-    sums, interrupted = run(name, options)
+    sums, interrupted = run_program(name, options)
     assert len(set(sums)) == len(sums) >= 5
     assert len(sums) <= store.counter("n").value() <= len(sums) + interrupted
 
@@ -123,8 +107,8 @@ def test_calls_to_a_frozen_member_time_out_and_a_retry_counts_once(store, option
 @pytest.mark.search
 @pytest.mark.parametrize("release", releases_from(5))
 def test_released_worker_shares_a_member_with_a_line(store, options, tmp_path_factory, release):
-    old = Background(run, "locks", options, unpacked(release.commit, tmp_path_factory))
-    sums = run("locks", options)[0] + old.outcome()[0]
+    old = Background(run_program, "locks", options, unpacked(release.commit, tmp_path_factory))
+    sums = run_program("locks", options)[0] + old.outcome()[0]
     assert sorted(sums) == list(range(1, 41))
 
 
@@ -136,12 +120,13 @@ def test_long_directory_is_shared_with_0_7_0(options, tmp_path_factory, is_membe
     old = unpacked(RELEASES[7], tmp_path_factory)
     member, worker = (old, SOURCE) if is_member_old else (SOURCE, old)
     with running_member(options, member):
-        assert sorted(run("locks", options, worker)[0]) == list(range(1, 21))
+        assert sorted(run_program("locks", options, worker)[0]) == list(range(1, 21))
 
 
-def test_member_of_0_5_0_is_used_over_http(options, tmp_path_factory, http):
+def test_member_of_0_5_0_is_used_over_http(options, tmp_path_factory, http, monkeypatch):
+    monkeypatch.setattr(line_dialer, "NO_LINE_SECONDS", 0.1)
     with sync.Store("a", **options | {"shared": True}):
-        pass  # it leaves the socket file of its line behind
+        pass  # it creates the directory
     with (
         running_member(options, unpacked(RELEASES[5], tmp_path_factory)) as old,
         sync.Store("a", **options | {"shared": True}, settings=PATIENT) as store,

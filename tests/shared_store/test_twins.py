@@ -22,7 +22,7 @@ from clusterconsensus.store import (
     Store,
     StoreError,
 )
-from clusterconsensus.store.caller.remote import line_connections
+from clusterconsensus.store.caller.remote import line_dialer
 from clusterconsensus.store.caller.remote.line_client import LineClient
 from clusterconsensus.store.model import operations as op
 from tests.participant.helpers import Ports
@@ -70,7 +70,7 @@ async def opened(style, options):
 def take_route(route, monkeypatch):
     """Return a function that waits until a store uses the route, and returns its HTTP requests."""
     http = record_http(monkeypatch)
-    monkeypatch.setattr(line_connections, "RECONNECT_SECONDS", 0.0)
+    monkeypatch.setattr(line_dialer, "RECONNECT_SECONDS", 0.0)
     if route == "http":
         monkeypatch.setattr(LineClient, "_may_use_line", lambda self: False)
 

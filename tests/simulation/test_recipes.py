@@ -15,6 +15,7 @@ from clusterconsensus.simulation.runner.options import Options
 from clusterconsensus.simulation.runner.runner import run_seeds
 from clusterconsensus.simulation.runner.subprocesses import answer
 from clusterconsensus.simulation.runner.worker_pool import MAX_SEED_SECONDS
+from clusterconsensus.store import line
 from clusterconsensus.store.caller.remote.line_client import LineClient
 from clusterconsensus.store.member.line_server import LineServer
 from tests.patience import PATIENCE
@@ -39,6 +40,23 @@ def test_recipe_makes_progress_on_members_and_clients_under_faults(workload):
     assert result.violation is None
     for kind in ("embedded", "remote"):
         assert result.sometimes[f"{PROGRESS.get(workload, 'lock acquired')} ({kind})"]
+
+
+@pytest.mark.slow
+def test_clients_send_changes_on_lines_to_the_master(monkeypatch):
+    async def record(self, connection, request, turn):
+        is_own = connection.address == self._channel.failover.address
+        response = await ask(self, connection, request, turn)
+        if isinstance(request, line.Write) and response not in (line.REFUSED, line.UNKNOWN):
+            routes.add((is_own, connection.is_at_follower))
+        return response
+
+    ask, routes = LineClient._ask, set()
+    monkeypatch.setattr(LineClient, "_ask", record)
+    for seed in (1, 3):
+        options = {"members": 3, "seconds": 2.0, "faults": FAULTS, "workload": "store-counter"}
+        assert run(draw(seed, **options)).violation is None
+    assert {(True, True), (False, False)} <= routes
 
 
 @pytest.mark.slow

@@ -2,80 +2,80 @@
 
 import asyncio
 import socket
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
 from clusterconsensus.store import line
-from clusterconsensus.store.caller.remote import line_connections
-from clusterconsensus.store.caller.remote.line_connections import LoopLine, ThreadLine
+from clusterconsensus.store.caller.remote.line_connections import (
+    IDLE_SECONDS,
+    LoopConnection,
+    ThreadConnection,
+)
 from clusterconsensus.store.model.operations import Range
+from tests.patience import PATIENCE
 from tests.store.virtual import started
 from tests.store_client.rig import simulate
+from tests.sync.helpers import Background
 
 READ = line.Read("id", 1, [Range(b"key")], False)
 TOO_LARGE = line.Read("id", 1, [Range(bytes(line.MAX_REQUEST_BYTES))], False)
 ENDLESS = line.HEAD.pack(line.MAX_RESPONSE_BYTES + 1, 1)
 
 
-def connect(connection, unsent_bytes=0):
+def connect(unsent_bytes=0):
+    connection = LoopConnection("a")
     transport = Mock(is_closing=bool, get_write_buffer_size=lambda: unsent_bytes)
-    transport.abort = lambda: connection.connection_lost(None)
+
+    def abort():
+        transport.is_closing = lambda: True
+        connection.connection_lost(None)
+
+    transport.abort = abort
     connection.connection_made(transport)
-    return transport
+    return connection, transport
 
 
 @pytest.mark.parametrize("fault", ["close", "endless response", "frozen member"])
-def test_fault_ends_a_request_at_once_and_the_next_connection_works(fault):
+def test_fault_ends_a_request_at_once(fault):
     async def main(rig):
-        connection = LoopLine(AsyncMock())
-        connect(connection, line.MAX_RESPONSE_BYTES + (fault == "frozen member"))
+        connection, _ = connect(line.MAX_RESPONSE_BYTES + (fault == "frozen member"))
         asking = await started(connection.ask(READ, 60))
         if fault == "close":
-            await connection.aclose()
+            connection.abort()
         if fault == "endless response":
             connection.data_received(ENDLESS)
         assert (await asking, await connection.ask(READ, 60)) == (line.UNKNOWN, line.REFUSED)
-        transport = connect(connection)
-        asking = await started(connection.ask(READ, 60))
-        for byte in transport.write.call_args.args[0]:  # an echo
-            connection.data_received(bytes([byte]))
-        assert await asking == line.encode(READ)
-        assert (await connection.ask(TOO_LARGE, 60), connection.is_ready()) == (line.REFUSED, True)
-        transport.is_closing = lambda: True
-        assert (await connection.ask(READ, 60), connection.is_ready()) == (line.REFUSED, False)
+        assert not connection.is_usable()
         assert rig.world.now < 1
 
     simulate(main)
 
 
-def test_loop_connects_once_at_a_time_with_pauses_until_it_is_closed():
+def test_connection_outlasts_a_response_in_pieces_and_a_large_request_but_not_idleness():
     async def main(rig):
-        async def refuse(protocol):
-            attempts.append(round(rig.world.now))
-            await asyncio.sleep(1)
-            raise ConnectionRefusedError
-
-        connection, attempts = LoopLine(refuse), []
-        for _ in range(44):
-            assert not connection.is_ready()
-            await asyncio.sleep(0.1)
-        await connection.aclose()
-        assert (attempts, round(rig.world.now)) == ([0, 2, 4], 4)
+        connection, transport = connect()
+        asking = await started(connection.ask(READ, 60))
+        for byte in transport.write.call_args.args[0]:  # an echo
+            connection.data_received(bytes([byte]))
+        assert await asking == line.encode(READ)
+        assert (await connection.ask(TOO_LARGE, 60), connection.is_usable()) == (line.REFUSED, True)
+        await asyncio.sleep(IDLE_SECONDS + 1)
+        assert not connection.is_usable()
 
     simulate(main)
 
 
-def test_thread_connects_with_pauses_and_raises_the_errors_of_signal_handlers(monkeypatch):
-    failures = [OSError("no number"), TimeoutError(110, "alarm"), FileNotFoundError(2, "no line")]
-    monkeypatch.setattr(line_connections, "_connect", Mock(side_effect=[*failures, Mock()]))
-    monkeypatch.setattr(line_connections, "time", Mock(monotonic=lambda: now))
-    connection, now = ThreadLine("path"), 0
-    for text in ("no number", "alarm"):
-        with pytest.raises(OSError, match=text):
-            connection.is_ready()
-    for now in (0, 0.9, 1, 9):
-        assert connection.is_ready() == (now >= 1)
+def test_silent_connection_closes_after_its_last_request():
+    async def main(rig):
+        connection, transport = connect()
+        patient = await started(connection.ask(READ, 60))
+        assert await connection.ask(READ, 1) == line.UNKNOWN
+        assert (connection.is_usable(), transport.is_closing()) == (False, False)
+        connection.data_received(line.frame(1, READ))
+        assert (await patient, transport.is_closing()) == (line.encode(READ), True)
+
+    simulate(main)
 
 
 @pytest.mark.parametrize(
@@ -87,13 +87,28 @@ def test_thread_connects_with_pauses_and_raises_the_errors_of_signal_handlers(mo
     ],
     ids=["closed before", "closed afterwards", "endless response"],
 )
-def test_thread_does_not_wait_on_a_broken_connection_or_use_it_again(fault, expected, monkeypatch):
+def test_thread_does_not_wait_on_a_broken_connection_or_use_it_again(fault, expected):
     own, member = socket.socketpair()
-    monkeypatch.setattr(line_connections, "_connect", lambda path: own)
-    monkeypatch.setattr(line_connections, "RECONNECT_SECONDS", 3600)
     with own, member:
-        connection = ThreadLine("path")
-        assert connection.is_ready()
+        connection = ThreadConnection("a", own)
+        assert connection.is_usable()
         fault(member)
+        assert not connection.is_usable()
         found = [asyncio.run(connection.ask(each, 3600)) for each in (TOO_LARGE, READ, READ)]
-        assert (found, connection.is_ready()) == ([line.REFUSED, expected, line.REFUSED], False)
+        assert (found, connection.is_usable()) == ([line.REFUSED, expected, line.REFUSED], False)
+
+
+@pytest.mark.parametrize("is_read", [True, False])
+def test_thread_sends_a_request_that_exceeds_the_buffer_of_its_socket(is_read):
+    def echo():
+        member.sendall(member.recv(len(line.frame(0, request)), socket.MSG_WAITALL))
+
+    request = line.Read("id", 1, [Range(bytes(60_000))], False)
+    own, member = socket.socketpair()
+    with own, member:
+        own.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        own.setblocking(False)
+        asking = ThreadConnection("a", own).ask(request, PATIENCE if is_read else 0.01)
+        echoing = Background(echo if is_read else int)
+        assert asyncio.run(asking) == (line.encode(request) if is_read else line.REFUSED)
+        assert not echoing.outcome()

@@ -18,7 +18,7 @@ from clusterconsensus import (
 from clusterconsensus.store import line
 from clusterconsensus.store.caller.remote import line_client, watch_feed, watches
 from clusterconsensus.store.caller.remote.batching import BatchedCall, Batcher
-from clusterconsensus.store.caller.remote.line_connections import LoopLine
+from clusterconsensus.store.caller.remote.line_connections import LoopConnection
 from clusterconsensus.store.model import limits
 from clusterconsensus.store.model.operations import Put, Range
 from tests.store.virtual import started
@@ -189,7 +189,7 @@ def test_error_of_a_batch_reaches_each_of_its_callers():
 
 def test_response_on_a_line_after_its_timeout_is_ignored():
     async def main(rig):
-        connection, sent = LoopLine(AsyncMock()), []
+        connection, sent = LoopConnection("a"), []
         connection.connection_made(
             Mock(write=sent.append, is_closing=bool, get_write_buffer_size=int)
         )

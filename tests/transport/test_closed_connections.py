@@ -21,7 +21,6 @@ from clusterconsensus.etcd import listener as etcd_listener
 from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Range, Store, StoreClient, line
-from clusterconsensus.store.shared.line_listener import serve_lines
 from clusterconsensus.transport import frames
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.asgi import connection, listener
@@ -30,11 +29,11 @@ from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.paths import path_of
 from clusterconsensus.transport.tcp import TcpTransport, incoming
 from clusterconsensus.transport.tls import CLIENT_NAME
-from clusterconsensus.transport.unix_paths import call_with_path
 from tests.garbage import left_in_cycles
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE, until
 from tests.resources import open_sockets
+from tests.shared_store.lines import UPGRADE
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import attached, member
 
@@ -59,6 +58,8 @@ class Dialogue:
     unfinished: bytes = b"P"
     ready: bytes = b""
     """A part of the response to either request. By default, any byte is."""
+    upgrade: bytes = b""
+    """A request that precedes all others, and whose response has no body."""
 
 
 def get(path):
@@ -118,7 +119,9 @@ def dialogue_of(kind, store):
             call(CLIENT_CALL, b"", is_last=False)[: -len(http2.frame(0, 0, 1, bytes(5)))],
             ready=b"application/grpc",
         ),
-        "line": Dialogue(read, line.frame(2, line.Wait(cluster_id, 5, Range(b"k"))) + read),
+        "line": Dialogue(
+            read, line.frame(2, line.Wait(cluster_id, 5, Range(b"k"))) + read, upgrade=UPGRADE
+        ),
     }[kind]
 
 
@@ -135,13 +138,11 @@ async def serving(kind, tls, folder):
         )
         await stack.enter_async_context(store)
         await store.put("other", "value")
-        if kind == "admin":
+        if kind in ("admin", "line"):
             address = (await stack.enter_async_context(Admin(store, address=ANY, tls=tls))).address
         elif kind.startswith("etcd"):
             address = (await stack.enter_async_context(EtcdFront(store, ANY, tls=tls))).address
-        elif kind == "line":
-            await stack.enter_async_context(serve_lines(store, f"unix:{folder}/line"))
-        yield store, f"{folder}/line" if kind == "line" else parse_address(address)
+        yield store, parse_address(address)
 
 
 def visit(address, context, dialogue, ending):
@@ -153,15 +154,14 @@ def visit(address, context, dialogue, ending):
 
 
 def _visit(address, context, dialogue, ending):
-    sock = socket.socket(socket.AF_UNIX if isinstance(address, str) else socket.AF_INET)
-    sock.settimeout(PATIENCE)
-    if sock.family == socket.AF_UNIX:
-        call_with_path(sock.connect, address)
-    else:
-        sock.connect(address)
+    sock = socket.create_connection(address, PATIENCE)
     if context is not None and not ending.endswith("in the handshake"):
         sock = context.wrap_socket(sock)
     with sock:
+        if dialogue.upgrade and not ending.endswith("in the handshake"):
+            sock.sendall(dialogue.upgrade)
+            response = sock.recv(65536)
+            assert response.startswith(b"HTTP/1.1 101 ") or ending == "timed out"
         if ending in ("normal", "reset when idle", "closed when busy", "reset when busy"):
             sock.sendall(dialogue.long if ending.endswith("busy") else dialogue.short)
             received = b""
@@ -229,23 +229,20 @@ def shorten_timeouts(patch, ending):
         patch.setattr(module, name, 0.2)
 
 
-KINDS = ["tcp", "http", "admin", "etcd json", "etcd grpc", "grpc"]
+KINDS = ["tcp", "http", "admin", "etcd json", "etcd grpc", "grpc", "line"]
 
 
 @pytest.mark.slow_with(kind=["admin", "etcd json"], is_encrypted=[True])
 @pytest.mark.usefixtures("each_loop")
-@pytest.mark.parametrize(
-    ("kind", "is_encrypted"),
-    [*((kind, each) for kind in KINDS for each in (False, True)), ("line", False)],
-)
+@pytest.mark.parametrize("is_encrypted", [False, True])
+@pytest.mark.parametrize("kind", KINDS)
 def test_closed_connection_is_freed_without_a_collection(
     kind, is_encrypted, tmp_path_factory, monkeypatch
 ):
     folder = tmp_path_factory.mktemp("c")
     tls = context = None
     endings = ["normal", "closed when busy", "reset when idle", "reset when busy", "refused"]
-    if kind != "line":  # it has no timeout
-        endings.append("timed out")
+    endings.append("timed out")
     if is_encrypted:
         tls = write(folder / "tls", [*names_of("a", "b"), *RIGHTS])
         context = ssl.create_default_context(cafile=folder / "tls/authority.pem")

@@ -6,6 +6,9 @@ Connections that have sent nothing are evicted first, then those that have been 
 with the reason.
 
 Some slots are reserved for members, and for sending those refusals.
+
+A line only makes its client faster. So a nearly full listener grants none, and a full one closes an
+idle line, however recently it was used, before it refuses a request.
 """
 
 from __future__ import annotations
@@ -19,6 +22,8 @@ from clusterconsensus.transport.endpoint import RateLimitedLog
 
 KEPT_PART = 8
 """One in this many slots is not available to clients."""
+LINE_PART = 0.75
+"""Lines are granted while at most this fraction of the clients' slots is taken."""
 REST_SECONDS = 5.0
 """A client may be evicted once it has been idle, or sending one request, for this long."""
 LOOK_SECONDS = 0.1
@@ -70,6 +75,8 @@ class Admission(Generic[ConnectionT]):
         """Connections without a request, or with a refused one; oldest first."""
         self._clients: dict[ConnectionT, None] = {}
         """Connections that hold a client slot."""
+        self._lines: dict[ConnectionT, None] = {}
+        """Those that have been upgraded, oldest first."""
         self._look_at = 0.0
         self._blocked: dict[ConnectionT, int] = {}
         """Buffered bytes of connections whose clients are not reading, longest blocked first."""
@@ -114,7 +121,7 @@ class Admission(Generic[ConnectionT]):
     def leave(self, connection: ConnectionT) -> None:
         """Remove a closed connection."""
         self.on_drained(connection)
-        for where in (self.connections, self._newcomers, self._clients):
+        for where in (self.connections, self._newcomers, self._clients, self._lines):
             where.pop(connection, None)
         if not self.connections:
             self.emptied.set()
@@ -126,7 +133,7 @@ class Admission(Generic[ConnectionT]):
             return None
         if not connection.is_member:
             if len(self._clients) >= self.for_clients:
-                rested = self._rested(self._clients)
+                rested = self._idle_line() or self._rested(self._clients)
                 if rested is None:
                     refusal = OverloadedError(
                         f"{len(self._clients)} clients are connected here already: more are not "
@@ -139,6 +146,16 @@ class Admission(Generic[ConnectionT]):
             self._clients[connection] = None
         self._newcomers.pop(connection, None)
         return None
+
+    def admit_line(self, connection: ConnectionT) -> bool:
+        """Return whether an admitted connection may become a line, and then count it as one."""
+        if connection not in self._clients or len(self._clients) > LINE_PART * self.for_clients:
+            return False
+        self._lines[connection] = None
+        return True
+
+    def _idle_line(self) -> ConnectionT | None:
+        return next((held for held in self._lines if held.may_end and not held.has_news), None)
 
     def _rested(self, among: Iterable[ConnectionT]) -> ConnectionT | None:
         """Choose a connection to evict: the longest idle, then the slowest sender; members last."""
