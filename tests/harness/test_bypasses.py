@@ -20,6 +20,7 @@ EXCEPTIONS = {
     ("sync/child", "os.fork"): "a user's program that forks with a running member",
     ("sync/client_programs", "os.fork"): "a user's program that forks with an open client",
     ("sync/early_exits", "os.fork"): "a user's program whose forked children exit at once",
+    ("sync/logging_programs", "multiprocessing.get_context"): "a user's child that logs and exits",
 }
 """Which modules of ``tests`` start processes themselves, how, and why. Programs in strings are not
 checked."""
