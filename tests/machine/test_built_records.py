@@ -1,4 +1,4 @@
-"""Records that a method builds keep their values when a deploy changes a default (V11)."""
+"""Records that a method builds keep their values when a deploy changes a default (V12)."""
 
 import asyncio
 from operator import methodcaller

@@ -1,4 +1,4 @@
-"""The snapshot that saves added values, and how it reaches new members and backups (V11)."""
+"""The snapshot that saves added values, and how it reaches new members and backups (V12)."""
 
 import asyncio
 from itertools import pairwise

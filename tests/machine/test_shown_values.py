@@ -1,4 +1,4 @@
-"""A value that a read has shown changes only by a call, on every route that data can take (V11).
+"""A value that a read has shown changes only by a call, on every route that data can take (V12).
 
 Each seed draws three versions of a class, and deploys them among kills, clean stops, rollbacks,
 repairs, new hosts and backups. The oracle is what reads have shown.

@@ -1,4 +1,4 @@
-"""Keeps the defaults of a changed class from changing values that reads have shown (V11).
+"""Keeps the defaults of a changed class from changing values that reads have shown (V12).
 
 Snapshots and logged calls hold their values, with two exceptions: data that is older than a field,
 and records that a method builds. If the default behind such a value has changed since the last

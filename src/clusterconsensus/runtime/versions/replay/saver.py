@@ -1,4 +1,4 @@
-"""Takes the snapshot that saves what a changed class has made of older data (V11)."""
+"""Takes the snapshot that saves what a changed class has made of older data (V12)."""
 
 from __future__ import annotations
 
