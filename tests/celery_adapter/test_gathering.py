@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 from celery import signals
 from celery.worker import state
+from celery.worker.request import Request
 
 from clusterconsensus.celery import messages, prefetch
 from clusterconsensus.celery.deliveries import QueueFeed
@@ -29,8 +30,13 @@ def worker(app, store, read, monkeypatch):
         reader.consumer.cancel()
         if hub:
             reader.connection.register_with_event_loop(Mock())
+
+        @app.task(acks_late=acks_late, shared=False)
+        def task():
+            pass
+
         for message in received:
-            request = Mock(message=message, **{"task.acks_late": acks_late})
+            request = Request(message, app=app, task=task)
             signals.task_received.send(sender=Mock(hub=None), request=request)
         monkeypatch.setattr(state, "reserved_requests", range(waiting + 2))
         monkeypatch.setattr(state, "active_requests", range(2))
