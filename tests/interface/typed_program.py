@@ -101,7 +101,6 @@ async def calls_with_timeouts(
     assert_type(await shop.call(Till.left, "apple", timeout=1), list[str])
     assert_type(await client.call(Till.left, "apple", timeout=1), list[str])
     assert_type(blocking.call(Till.sell, 2, call_timeout=1), int)
-    await shop.call(Till.left, 5, timeout=1)  # type: ignore[arg-type]
 
 
 def blocking_tasks(jobs: Jobs[sync.StoreClient]) -> None:

@@ -175,8 +175,8 @@ class InitialState:
 
         def install() -> None:
             self._keep(_chunks_of(source), checkpoint, is_durable=False)
-            content = self._store.load_initial() if data.initial is None else data.initial
-            assert isinstance(content, bytes) or self._is_large
+            small = data.initial
+            content = small if isinstance(small, bytes) else self._store.load_initial()
             what = f"the snapshot of {data.initial_bytes} bytes"
             try:
                 data.replace_state(content, what)
