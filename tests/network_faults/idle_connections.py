@@ -11,14 +11,16 @@ from contextlib import AsyncExitStack
 from functools import partial
 from itertools import count
 from pathlib import Path
+from unittest.mock import patch
 
 import grpc
 
-from clusterconsensus import Member, make_transport
+from clusterconsensus import Member, make_transport, sync
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 from clusterconsensus.etcd import EtcdFront
 from clusterconsensus.store import Store
+from clusterconsensus.store.caller.remote.line_connections import ThreadConnection
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.grpc import clients_pb2 as pb
@@ -61,6 +63,28 @@ async def without_keepalive(stack, address, request):
     return use
 
 
+async def on_line(stack, address):
+    """A client falls back to HTTP if its line is dead, so note which line responds."""
+    client, responding, ask = sync.StoreClient(address, timeout=60), [], ThreadConnection.ask
+
+    async def noting(connection, request, seconds):
+        response = await ask(connection, request, seconds)
+        responding.append(connection if connection.is_usable() else None)
+        return response
+
+    async def use():
+        earlier = len(responding)
+        await asyncio.to_thread(client.get, "k")
+        return len(responding) > earlier and responding[-1] is responding[0] is not None
+
+    stack.enter_context(patch.object(ThreadConnection, "ask", noting))
+    await asyncio.to_thread(client.__enter__)
+    stack.push_async_callback(asyncio.to_thread, client.__exit__, None, None, None)
+    while not responding:
+        await use()
+    return use
+
+
 async def echo(reader, writer):
     while data := await reader.read(100):
         writer.write(data)
@@ -80,6 +104,7 @@ async def of_clients(stack, directory):
     head = b"HEAD /version HTTP/1.1\r\nHost: localhost\r\n\r\n"
     return {
         "client": client.status,
+        "line": await on_line(stack, admin.address),
         "gRPC client": partial(client_stub(channel).Ping, pb.PingRequest(cluster="store")),
         "admin port": await without_keepalive(stack, admin.address, head),
         "etcd port": await without_keepalive(stack, etcd.address, head),

@@ -218,6 +218,8 @@ def test_blocking_client_writes_beside_a_frozen_member(tmp_path, dns):
         sync.StoreClient(dns(*served.clients.values()), timeout=PATIENCE) as store,
     ):
         assert store.counter("n").add() == 1
+        for _ in range(20):  # a line is opened beside the first calls
+            store.put("k", "")
         served.processes["a"].send_signal(signal.SIGSTOP)
         try:
             assert [store.counter("n").add() for _ in range(3)] == [2, 3, 4]
