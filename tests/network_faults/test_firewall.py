@@ -22,7 +22,7 @@ from tests.harness.processes import PIPES, ROOT, Process
 from tests.harness.waiting import until
 from tests.network_faults.hosts import Hosts
 from tests.network_faults.required import require_hosts
-from tests.network_faults.test_hosts import Spread, others
+from tests.network_faults.spread import Spread, others
 from tests.patience import PATIENCE
 from tests.searches import IS_FULL
 

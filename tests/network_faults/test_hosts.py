@@ -16,15 +16,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster_lifecycle.children import Group, check
-from tests.cluster_lifecycle.member import SETTINGS
+from tests.cluster_lifecycle.children import check
 from tests.network_faults.hosts import NEEDED_FOR_DELAYS, Hosts
 from tests.network_faults.required import require_hosts
+from tests.network_faults.spread import Spread, others
 from tests.patience import PATIENCE
 
 CYCLES = int(os.environ.get("CLUSTERCONSENSUS_HOST_CYCLES", "1"))
-STEADY_SECONDS = 3 * SETTINGS.election_timeout_seconds
-"""How long a master must have stayed."""
 SLOW = "a"
 DELAY_SECONDS = 0.02
 LIMIT_SECONDS = 2.5 * PATIENCE * CYCLES
@@ -35,47 +33,6 @@ pytestmark = pytest.mark.timeout(LIMIT_SECONDS + 10)
 @pytest.fixture(autouse=True)
 def hosts_are_available() -> None:
     require_hosts()
-
-
-class Spread(Group):
-    """A group with a host for each member."""
-
-    def __init__(self, base: Path, hosts: Hosts) -> None:
-        self.hosts = hosts
-        names = "".join(hosts.names)
-        options = {name: {"plain_text": True} for name in names}  # nobody else is on this net
-        super().__init__(base, names, 1, lanes=1, options=options)
-
-    def take_address(self, name: str) -> str:
-        return self.hosts.address(name)
-
-    def launcher(self, name: str) -> list[str]:
-        return self.hosts.inside(name)
-
-    async def steady(self) -> str:
-        """Wait for a stable master and return its name. The members that it reaches must be a
-        majority, follow it, and have had changes acknowledged meanwhile."""
-        loop = asyncio.get_running_loop()
-        while True:
-            await asyncio.sleep(0.1)
-            master = await self.master()
-            names = self.hosts.linked(master)
-            if 2 * len(names) <= len(self.names):
-                continue
-            since = loop.time()
-            progress = asyncio.ensure_future(self.progress(*names))
-            try:
-                while await self.leads(master, names):
-                    if progress.done() and loop.time() > since + STEADY_SECONDS:
-                        return master
-                    await asyncio.sleep(0.1)
-            finally:
-                progress.cancel()
-
-    async def leads(self, master: str, names: str) -> bool:
-        """Whether all of these members follow this one."""
-        reported = [await self.running[name].ask("status") for name in names]
-        return {status["master"] for status in reported} == {master}
 
 
 def live(
@@ -104,10 +61,6 @@ def live(
         for name in slow:
             hosts.delay(name, DELAY_SECONDS, DELAY_SECONDS / 2)
         asyncio.run(main(hosts))
-
-
-def others(group: Spread, *names: str) -> str:
-    return "".join(name for name in group.names if name not in names)
 
 
 @pytest.mark.slow
