@@ -247,6 +247,8 @@ def test_tick_counts_as_long_from_its_first_report_until_its_end(system):
     [
         (8, 6, 0.4, 1),
         (16, 6, 0.4, 2),
+        (8, 6, 1.5, 5),
+        (10, 10, 2.5, 6),
         (4, 5, 2, 4),
         (2, 1, 0.9, 2),
         (15, 2, 0.2, 4),
@@ -276,10 +278,12 @@ def test_ticks_that_fit_their_period_all_run_in_few_processes(
             system.now += 0.01  # the next claim
         return system.now - began
 
-    system.children[0].report(started=PROGRAM | {"schedules": schedules}, max_lateness=period)
+    program = PROGRAM | {"schedules": schedules}
+    system.children[0].report(started=program, max_lateness=period, ticks_per_window=schedules)
     yield
     for _ in range(6):
         total = yield from run_all_ticks()
+        assert total - seconds < period, "the last tick starts in time, also in the first burst"
         yield max(0, period - total)
     assert total < period
     assert len(system.children[2:]) <= most

@@ -1,8 +1,16 @@
 """The number of processes for the schedules follows the measured durations of their ticks."""
 
+import math
+
 import pytest
 
-from clusterconsensus.jobs.worker.tick_load import CROWDED_SECONDS, SAMPLES, SPARE_SECONDS, TickLoad
+from clusterconsensus.jobs.worker.tick_load import (
+    CROWDED_SECONDS,
+    SAMPLES,
+    SPARE_SECONDS,
+    TickLoad,
+    window_of,
+)
 
 STEP = 0.125
 
@@ -10,16 +18,16 @@ STEP = 0.125
 class Load(TickLoad):
     now = 0.0
 
-    def __init__(self, window=None, start_seconds=0):
+    def __init__(self, window=None, start_seconds=0, ticks=1):
         super().__init__()
         if window is not None:
-            self.set_window(window, start_seconds)
+            self.set_window(window, start_seconds, ticks)
         self.idle(0)
 
     def work(self, seconds, busy=1, long_ticks=0):
         for _ in range(round(seconds / STEP)):
             self.now += STEP
-            self.add(busy * STEP)
+            self.add(busy * STEP, 0)
             needed = self.processes(self.now, busy=busy, long_ticks=long_ticks)
         return needed
 
@@ -65,3 +73,14 @@ def test_process_for_a_peak_stays_until_the_next_day_despite_a_later_long_tick()
     load.idle(10)
     load.work(1, long_ticks=1)
     assert [load.idle(24 * 3600), load.idle(CROWDED_SECONDS - 24 * 3600)] == [2, 1]
+
+
+def test_one_long_tick_does_not_make_its_window_look_crowded():
+    load = Load(60, ticks=8)
+    assert load.work(30, long_ticks=1) == 2
+    assert load.idle(SPARE_SECONDS) == 1
+
+
+def test_rare_schedules_count_by_their_share_of_the_window():
+    assert window_of([6, 6, 24, math.inf]) == (6, 2.25)
+    assert window_of([math.inf]) == window_of([]) == (math.inf, 0)
