@@ -105,6 +105,21 @@ def test_full_disk_stops_the_member_instead_of_failing_the_change(opened):
             ledger.apply(["deposit", "ada", 1, "x" * 1000], at())
 
 
+def test_full_disk_in_the_checkpoint_of_an_install_stops_the_member(opened):
+    class Full(sqlite3.Connection):
+        def execute(self, statement, *parameters):
+            if "wal_checkpoint" not in statement:
+                return super().execute(statement, *parameters)
+            error = sqlite3.OperationalError("database or disk is full")
+            error.sqlite_errorcode = sqlite3.SQLITE_FULL
+            raise error
+
+    ledger = opened()
+    with contextlib.closing(ledger.db), pytest.raises(StateFailedError, match="full"):  # noqa: PT012
+        ledger.db = Full(ledger.path, isolation_level=None)
+        ledger.install(io.BytesIO(b"1\n"))
+
+
 def test_slow_queries_are_limited_and_let_changes_continue(opened, monkeypatch):
     ledger, proceed, turnover = opened(), threading.Event(), example.turnover
     monkeypatch.setattr(example, "turnover", lambda db: proceed.wait(PATIENCE) and turnover(db))
