@@ -93,6 +93,23 @@ def test_corrupt_snapshot_is_found_and_replaced_after_resuming(tmp_path, caplog)
     run(main())
 
 
+def test_files_that_fail_to_open_are_rebuilt_without_a_corrupt_snapshot(tmp_path, caplog):
+    class Picky(Padded):
+        def open(self, directory):
+            if any(directory.iterdir()):
+                raise ValueError("old format")
+            super().open(directory)
+
+    async def main():
+        async with stopped(tmp_path, make_state=Picky) as members:
+            flip(snapshots_in(tmp_path / "a")[-1], PADDING_BYTES)
+            member = await members.start("a", state=Picky())
+            assert await member.submit(1) == sum(AMOUNTS) + 1
+            assert "because Picky.open raised ValueError: old format" in caplog.text
+
+    run(main())
+
+
 def test_nothing_is_compacted_until_the_snapshots_are_verified(
     tmp_path, slow_verification, compactions
 ):
