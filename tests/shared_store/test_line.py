@@ -143,6 +143,34 @@ def test_async_calls_use_the_line_alone_and_one_ordered_batch_together(host, opt
     asyncio.run(main())
 
 
+def test_calls_start_in_the_loop_only_while_many_threads_are_calling(store, host, monkeypatch):
+    def record(*given):
+        threads.append(threading.get_ident())
+        return ask_all(*given)
+
+    async def release():
+        for given in held:
+            on_outcome(*given)
+
+    client, threads, held, on_outcome = store._async, [], [], LineServer._on_outcome
+    ask_all = client.ask_all
+    monkeypatch.setattr(client, "ask_all", lambda *given, **_: record(*given))
+    monkeypatch.setattr(line_client, "CROWDED_SECONDS", PATIENCE)
+    until(lambda: has_lines(store))
+    with monkeypatch.context() as patch:
+        patch.setattr(LineServer, "_on_outcome", lambda *given: held.append(given))
+        patch.setattr(line_client, "LANES", 1)
+        first = Background(store.counter("n").add)
+        until(lambda: held)
+        store.get("k")  # the second caller
+    store.get("k")
+    host._call(release)
+    assert first.outcome() == 1
+    client.crowded_until -= PATIENCE
+    store.get("k")
+    assert [each == threading.get_ident() for each in threads] == [True, False, True]
+
+
 def test_blocking_call_in_an_event_loop_is_refused(store):
     async def main():
         with pytest.raises(BlockingCallError):
