@@ -27,13 +27,14 @@ class MeasurementError(Exception):
 
 
 class Cluster:
-    """A cluster that runs until ``stack`` is closed."""
+    """A cluster that runs until ``stack`` is closed. With ``is_remote``, clients use TCP."""
 
-    def __init__(self, stack):
+    def __init__(self, stack, *, is_remote=False):
         self._stack = stack
         self._base = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         ports = stack.enter_context(Ports())
         self._addresses = {name: ports.take() for name in NAMES}
+        self._listeners = {name: ports.take() for name in NAMES} if is_remote else {}
         for name in NAMES:  # after the workers, which would restart them
             stack.callback(stop_member, self._base / name)
         self._hosts = [self._spawn(name, None) for name in NAMES]
@@ -52,10 +53,10 @@ class Cluster:
         return self.ask(self._hosts[0], "master")
 
     def add_worker(self, member, role):
-        """Start a worker on the host of a member, and count its calls too."""
+        """Start a worker that calls a member, and count its calls too."""
         counters = str(self._base / f"worker-{len(self.probes)}.calls")
         worker = self._spawn(member, counters)
-        self.ask(worker, "prepare")
+        self.ask(worker, "find the master" if self._listeners else "prepare")
         self.roles.setdefault(role, []).append(probe.Probe(counters))
         return worker
 
@@ -81,6 +82,11 @@ class Cluster:
     def _spawn(self, member, counters):
         directory = str(self._base / member)
         options = {"member": member, "members": self._addresses, "directory": directory}
+        if self._listeners and counters:
+            order = sorted(NAMES, key=lambda name: name != member)
+            options = {"addresses": [self._listeners[name] for name in order]}
+        elif self._listeners:
+            options["admin"] = self._listeners[member]
         arguments = json.dumps([options, counters, self._counting_interpreter(member)])
         command = [sys.executable, "-m", "tests.budgets.worker", arguments]
         variables = os.environ | {"PYTHONHASHSEED": "0"}

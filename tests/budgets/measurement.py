@@ -3,7 +3,8 @@
 A worker on a follower's host makes one operation at a time. Each sample lasts until all processes
 sleep, so it includes later work such as commit notices. A job is one ``put`` into a queue, and its
 way through one of two waiting consumers. A task is the same for ``django.tasks``, and a
-``jobs-task`` for ``@jobs.task``.
+``jobs-task`` for ``@jobs.task``. A ``remote-`` operation is that of a ``sync.StoreClient`` that has
+the addresses of all members, a follower's first.
 
 The calls of a ``Machine`` follow each other without a pause; see ``stream``.
 """
@@ -21,16 +22,20 @@ from tests.harness.processes import ROOT
 
 STREAMS = ("call", "concurrent-call", "records", "omitted-fields")
 """The operations on a ``Machine``."""
-OPERATIONS = ("get", "put", "increment", "lock", "job", "task", "jobs-task", *STREAMS)
+SHARED = ("get", "put", "increment", "lock", "job", "task", "jobs-task")
+REMOTE = ("remote-get", "remote-put", "remote-increment", "remote-lock")
+OPERATIONS = (*SHARED, *REMOTE, *STREAMS)
 WARM_UPS = 3
 SAMPLES = 25
 
 
 def measure(operations):
     """Return the calls of each operation by function, from a new cluster."""
-    on_store = [each for each in operations if each not in STREAMS]
+    calls = {}
     with _steady_scheduling():
-        calls = _measure_store(on_store) if on_store else {}
+        for kind in (SHARED, REMOTE):
+            if chosen := [each for each in operations if each in kind]:
+                calls |= _measure_store(chosen, is_remote=kind is REMOTE)
         return calls | {each: _measure_stream(each) for each in operations if each in STREAMS}
 
 
@@ -45,9 +50,9 @@ def _measure_stream(operation):
     return Counter(json.loads(done.stdout))
 
 
-def _measure_store(operations):
+def _measure_store(operations, *, is_remote):
     with contextlib.ExitStack() as stack:
-        cluster = Cluster(stack)
+        cluster = Cluster(stack, is_remote=is_remote)
         master = cluster.master()
         follower = min(set(NAMES) - {master})
         worker, calls = cluster.add_worker(follower, "caller"), {}

@@ -1,4 +1,4 @@
-"""A blocking worker of a shared store. It answers each line of its input with a line of JSON."""
+"""A shared store's worker, or a remote client. It answers each line of input with one of JSON."""
 
 import importlib
 import json
@@ -9,6 +9,7 @@ import threading
 from clusterconsensus import Settings, sync
 from clusterconsensus.jobs import Jobs
 from tests.budgets import probe
+from tests.harness.waiting import until
 from tests.patience import PATIENCE
 
 SETTINGS = Settings(heartbeat_seconds=1.0, election_timeout_seconds=5.0)
@@ -31,17 +32,22 @@ def main(options, counters, interpreter):
     if counters:
         probe.install(counters)
     sys.executable = interpreter  # the store starts the member's process with it
-    store = sync.Store(**options, shared="process", settings=SETTINGS)
+    if "addresses" in options:
+        store = sync.StoreClient(**options)
+    else:
+        store = sync.Store(**options, shared="process", settings=SETTINGS)
     queue, task = store.queue("jobs", ttl=3600), None
     jobs = Jobs(store)
     registered = jobs.task(ttl=3600)(add)
     for line in sys.stdin:
         answer = None
-        match line.strip():
+        match line.strip().removeprefix("remote-"):
             case "get":
                 assert store.get("greeting") == VALUE
             case "put" | "prepare":
                 store.put("greeting", VALUE, timeout=60)
+            case "find the master":
+                until(lambda: store.put("greeting", VALUE) and store._async._search.address)
             case "increment":
                 store.counter("rate/user", ttl=600).add()
             case "lock":
