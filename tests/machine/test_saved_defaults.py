@@ -8,6 +8,7 @@ import pytest
 
 from clusterconsensus import Participant
 from clusterconsensus.runtime.snapshots.snapshotter import Snapshotter
+from clusterconsensus.runtime.versions.repair.comparison import StateComparison
 from clusterconsensus.runtime.versions.replay import recorder
 from clusterconsensus.runtime.versions.replay.saver import DefaultsSaver
 from tests.machine.declared import treat_as_large
@@ -152,3 +153,38 @@ def test_backup_that_is_older_than_fields_warns_once_with_their_values(is_fresh,
         assert "Shop.vat = 21, Order.currency = 'USD'." in warning
 
     Shops("a", shop(ORDER, 1)).run(scenario)
+
+
+def test_calls_of_older_members_in_an_undeclared_deploy_are_saved_at_a_limited_rate(captures):
+    async def scenario(shops):
+        await deploy(shops, "c", shop(ORDER, 2, is_declared=False))
+        for _ in range(12):
+            await shops.place("a")
+            await asyncio.sleep(1)
+        await asyncio.sleep(10)
+        timeout = shops.processes["c"].member.settings.election_timeout_seconds
+        assert min(after - before for before, after in pairwise(captures)) >= 5 * timeout
+        shops.restore("r", await shops.backup("c"), shop(ORDER, 3))
+        await shops.check("c")
+        await shops.on("r", Participant.start)
+        await shops.check("r")
+
+    Shops("abc", shop(ORDER, 1)).run(scenario)
+
+
+def test_copy_with_a_changed_default_is_saved_only_after_its_comparison(captures, monkeypatch):
+    async def scenario(shops):
+        is_slow.set()
+        await shops.restart("c", shop(ORDER, 3))
+        await shops.place("a")
+        await asyncio.sleep(10)
+        assert not captures
+        is_slow.clear()
+        await asyncio.sleep(10)
+        assert len(captures) == 1
+
+    is_slow, respond = asyncio.Event(), StateComparison.on_request
+    monkeypatch.setattr(
+        StateComparison, "on_request", lambda *args: is_slow.is_set() or respond(*args)
+    )
+    Shops("abc", shop(ORDER, 2)).run(scenario)
