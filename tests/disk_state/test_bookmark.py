@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from clusterconsensus import Ballot, StorageError
 from clusterconsensus.consensus.types import Position
 from clusterconsensus.runtime.disk_state.bookmark import Bookmark
+from clusterconsensus.runtime.initial_state import MAX_ENTRY_BYTES
 from clusterconsensus.runtime.versions.replay import records
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.journal import Journal
@@ -25,7 +26,7 @@ from tests.disk_state.helpers import (
     stopped,
 )
 from tests.disk_state.states import Ledger
-from tests.participant.helpers import STEADY, flip, run
+from tests.participant.helpers import STEADY, cluster, flip, run
 from tests.patience import until
 
 
@@ -50,6 +51,20 @@ def test_clean_restart_resumes_without_snapshot_install_or_replay(tmp_path, capl
 
     run(main())
     assert "rebuilding" not in caplog.text
+
+
+def test_cluster_from_existing_data_resumes_before_its_first_change(tmp_path):
+    async def main():
+        async with cluster(tmp_path) as members:
+            first = await members.start("a", state=Ledger())
+            await first.init_master(b" " * MAX_ENTRY_BYTES + b"7\n")
+            await first.read(Ledger.amounts)
+            await members.stop("a")
+            member = await members.start("a", state=Ledger())
+            assert has_resumed(member)
+            assert await member.submit(1) == 8
+
+    run(main())
 
 
 def test_resumed_member_applies_a_repeated_request_once(tmp_path):

@@ -28,6 +28,7 @@ from clusterconsensus import (
 from clusterconsensus.runtime.initial_state import MAX_ENTRY_BYTES
 from clusterconsensus.storage import backup, disaster_recovery
 from clusterconsensus.storage.files import RealFiles
+from clusterconsensus.storage.segments import HEADER_BYTES
 from clusterconsensus.testing import TemporaryStore
 from tests.harness.ports import Ports
 from tests.participant.helpers import STEADY, Book, FaultyFiles, cluster, flip, make, run
@@ -113,6 +114,18 @@ def test_member_installs_its_own_initial_state_if_the_log_has_none(tmp_path):
             state = Counted()
             await join_cluster_without_initial_state(members, state)
             assert await items_of(await members.start("b", state=state)) == {"x": 100}
+
+    run(main())
+
+
+def test_member_that_has_lost_its_log_keeps_its_own_initial_state(tmp_path):
+    async def main():
+        async with cluster(tmp_path, settings=LOG_ONLY) as members:
+            state = Counted()
+            await join_cluster_without_initial_state(members, state)
+            flip(next((tmp_path / "b").glob("journal-*.log")), HEADER_BYTES + 1)
+            await members.start("b", state=state)
+            assert state.items == {}, "the old data must not become the initial state"
 
     run(main())
 
