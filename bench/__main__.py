@@ -35,6 +35,7 @@ from bench.brokers import scenarios as brokers
 from bench.django import scenarios as django
 from bench.figures import Figures
 from bench.processes import BenchError
+from bench.remote import scenarios as remote
 from bench.report import build_report, console, print_table
 from bench.slow_disk import SlowDisk, slow_disk
 from bench.snapshot_pause import scenarios as snapshot_pause
@@ -55,6 +56,7 @@ MAX_SYNC_DELAY_MS = 20
 """With longer syncs, a turn has too few operations."""
 STAGES = (
     "store",
+    "remote",
     "web",
     "django",
     "tasks",
@@ -121,6 +123,8 @@ class Benchmark:
             path = self._directory / f"round-{number}"
             if "store" in self._stages:
                 self._store(path / "store")
+            if "remote" in self._stages:
+                self._attempt("remote", partial(self._remote, path))
             if "web" in self._stages:
                 self._attempt("web", partial(self._web, path))
             if "django" in self._stages:
@@ -164,6 +168,9 @@ class Benchmark:
         seconds = self._plan.load_seconds / 3
         variants = [each for each in VARIANTS if each != "etcd" or shutil.which("etcd")]
         self._attempt("store", partial(scenarios.measure, self.figures, path, variants, seconds))
+
+    def _remote(self, path: Path) -> None:
+        remote.measure(self.figures, path / "remote", self._plan.load_seconds / 12)
 
     def _web(self, path: Path) -> None:
         web.measure(

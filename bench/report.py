@@ -20,6 +20,7 @@ from bench.django import table as django
 from bench.figures import Figures, Summary, readable
 from bench.growth import GROWTH
 from bench.ours import ROLES, TRANSPORTS
+from bench.remote import table as remote
 from bench.store.table import add_ratios, comparison_table
 from bench.tasks import scenarios as tasks
 from bench.web import table as web
@@ -218,6 +219,7 @@ def build_report(
     for ratio in RATIOS:
         figures.ratio(*ratio)
     add_ratios(figures)
+    remote.add_ratios(figures)
     web.add_ratios(figures)
     django.add_ratios(figures)
     brokers.add_ratios(figures)
@@ -264,10 +266,13 @@ def print_table(report: Report) -> None:
     table.add_column("unit")
     group = ""
     store, workers, sites = {}, {}, {}
-    celery = {}
+    celery, clients = {}, {}
     for summary in (*report.figures, *report.ratios):
         if summary.name.startswith(("store.", "ratio.store.")):
             store[summary.name] = summary
+            continue
+        if summary.name.startswith(("remote.", "ratio.remote.")):
+            clients[summary.name] = summary
             continue
         if summary.name.startswith(("web.", "ratio.web.")):
             workers[summary.name] = summary
@@ -291,6 +296,8 @@ def print_table(report: Report) -> None:
         console.print(f"[dim]* {note}[/dim]", highlight=False)
     if store:
         console.print(comparison_table(store))
+    if clients:
+        console.print(remote.comparison_table(clients))
     delay = report.simulated_sync_delay_ms
     disk = f"simulated disk: {delay:g} ms added to each sync" if delay else "measured disk"
     if workers:

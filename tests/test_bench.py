@@ -120,3 +120,14 @@ def test_celery_table_has_ratios_to_rabbitmq_or_says_that_it_is_missing(tmp_path
     assert "21 ms" in captured.get()
     assert ("1.75" in captured.get()) == has_rabbitmq
     assert ("RabbitMQ was not measured" in captured.get()) != has_rabbitmq
+
+
+def test_remote_table_has_ratios_to_valkey_and_names_a_missing_system(tmp_path):
+    figures = Figures()
+    for system, value in {"ours": 21, "valkey": 12}.items():
+        figures.add(f"remote.tls.put.{system}", value, "ms")
+    built = report.build_report(figures, tmp_path, quick=True, seconds=1, sync_delay_ms=0)
+    with report.console.capture() as captured:
+        report.print_table(built)
+    text = " ".join(captured.get().split())
+    assert all(each in text for each in ("21 ms", "1.75", "etcd was not measured"))
