@@ -9,11 +9,13 @@ import pytest
 
 from clusterconsensus import sync
 from clusterconsensus.calls import Permission
-from clusterconsensus.client import Client, http, names
+from clusterconsensus.client import Client, admin, failover, http, names
 from clusterconsensus.client.admin import AdminClient
 from clusterconsensus.client.names import resolved_addresses, split_resolved
 from clusterconsensus.errors import NotAppliedError
 from clusterconsensus.store import StoreClient
+from clusterconsensus.store.caller.remote import requests
+from clusterconsensus.transport import address as dialing
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.cluster_lifecycle.served import Served
 from tests.patience import PATIENCE, until
@@ -72,23 +74,23 @@ def test_other_addresses_are_not_split(address):
     assert split_resolved(address) == (address, ())
 
 
-async def add(name):
-    async with StoreClient(name, timeout=PATIENCE) as client:
+async def add(name, timeout=PATIENCE):
+    async with StoreClient(name, timeout=timeout) as client:
         assert await client.counter("n").add() == 1
 
 
-async def watch(name):
-    async with StoreClient(name, timeout=PATIENCE) as client:
+async def watch(name, timeout=PATIENCE):
+    async with StoreClient(name, timeout=timeout) as client:
         assert (await anext(client.watch("k", revision=1)))[0] == 2
 
 
-async def administer(name):
-    async with Client(name, "store", timeout=PATIENCE) as client:
+async def administer(name, timeout=PATIENCE):
+    async with Client(name, "store", timeout=timeout) as client:
         await client.set_priority("a", 2)
 
 
-async def command(name):
-    async with AdminClient([name], None, None, PATIENCE) as admin, await admin.client() as client:
+async def command(name, timeout=PATIENCE):
+    async with AdminClient([name], None, None, timeout) as tool, await tool.client() as client:
         assert (await client.status())["cluster"] == "store"
 
 
@@ -100,6 +102,55 @@ def test_clients_leave_a_frozen_first_address(tmp_path, dns):
             async with asyncio.timeout(PATIENCE):
                 await asyncio.gather(*(use(name) for use in (add, watch, administer, command)))
             assert f"Host: {name}\r\n".encode() in frozen.received
+
+    run(main())
+
+
+@pytest.fixture
+def delays(monkeypatch):
+    """By address, the seconds that establishing a connection takes."""
+    seconds, dial = {}, dialing._dial
+
+    async def delayed(loop, family, address):
+        await asyncio.sleep(seconds.get(dialing.format_address(*address), 0))
+        return await dial(loop, family, address)
+
+    monkeypatch.setattr(dialing, "_dial", delayed)
+    return seconds
+
+
+def test_clients_need_no_timeout_to_leave_addresses_that_drop_packets(
+    tmp_path, dns, delays, monkeypatch
+):
+    never = 100 * PATIENCE
+    monkeypatch.setattr(dialing, "CONNECT_SECONDS", never)
+    monkeypatch.setattr(failover, "MIN_ELECTION_SECONDS", never)
+    monkeypatch.setattr(failover, "SKIP_SECONDS", never)
+    monkeypatch.setattr(admin, "NEXT_SECONDS", never)
+
+    async def main():
+        async with member(tmp_path) as (store, address), Front() as first, Front() as second:
+            await store.put("k", "")
+            delays.update({first.address: never, second.address: never})
+            name = dns(first.address, second.address, address)
+            uses = (add, watch, administer, command)
+            async with asyncio.timeout(PATIENCE):
+                await asyncio.gather(*(use(name, never) for use in uses))
+
+    run(main())
+
+
+def test_distant_member_is_reached_although_a_frozen_one_accepts_sooner(
+    tmp_path, dns, delays, monkeypatch
+):
+    monkeypatch.setattr(http, "SILENT_SECONDS", 0.02)
+    monkeypatch.setattr(requests, "PATIENCE", 0.1)
+
+    async def main():
+        async with member(tmp_path) as (_, address), Front() as frozen:
+            delays[address] = 0.06
+            async with StoreClient(dns(address, frozen.address), timeout=PATIENCE) as client:
+                assert await client.get("k") is None
 
     run(main())
 
