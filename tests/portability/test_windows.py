@@ -286,6 +286,16 @@ with Client(sys.argv[1], "shop", timeout=0.01) as client:
 
 
 @pytest.mark.slow
+def test_busy_client_logs_nothing(windows, store):
+    program = """
+from clusterconsensus.sync import Store
+with Store.from_env() as store:
+    print([store.counter("n").add() for _ in range(50)][-1])
+"""
+    assert windows.run("-c", program).split() == ["50"]
+
+
+@pytest.mark.slow
 def test_ctrl_c_interrupts_a_blocking_call_and_releases_its_lock(windows, store):
     program = """
 from clusterconsensus.sync import Store
