@@ -23,20 +23,85 @@ import yaml
 from clusterconsensus import __version__
 
 ROOT = Path(__file__).resolve().parent.parent
-INDEXES = ("api-store.md", "api.md")
+INDEXES = ("reference/api-store.md", "reference/api.md")
 DIRECTIVE = re.compile(r"^::: (?P<path>[\w.]+)\n(?P<options>(?:    .*\n)*)", re.MULTILINE)
-OBJECT_LINK = re.compile(r"\]\(api(?:-store)?\.md#(clusterconsensus\.[\w.]+)\)")
+OBJECT_LINK = re.compile(
+    r"\]\((?:\.\./)?(?:reference/)?api(?:-store)?\.md#(clusterconsensus\.[\w.]+)\)"
+)
 
 MOVED = {
-    "comparison": "alternatives.html",
-    "divergence": "protocol.html",
-    "exact-django-cache": "django-cache.html",
+    "alternatives": "start/alternatives.html",
+    "api": "reference/api.html",
+    "api-store": "reference/api-store.html",
+    "backups": "operating/backups.html",
+    "celery": "celery/index.html",
+    "changing-a-class": "classes/changing.html",
+    "checks": "internals/development.html",
+    "cli": "reference/cli.html",
+    "comparison": "start/alternatives.html",
+    "compatibility": "reference/compatibility.html",
+    "concepts": "start/concepts.html",
+    "deployment": "operating/deployment.html",
+    "design": "internals/design.html",
+    "disk": "classes/disk.html",
+    "divergence": "internals/protocol.html",
+    "django": "django/index.html",
+    "django-cache": "django/index.html",
+    "django-tasks": "django/tasks.html",
+    "embedding": "classes/custom-state.html",
+    "errors": "reference/errors.html",
+    "etcd": "reference/etcd.html",
+    "etcd-differences": "reference/etcd.html",
+    "exact-celery": "celery/reference.html",
+    "exact-django-cache": "django/index.html",
+    "exact-jobs": "jobs/workers.html",
+    "exact-machine": "classes/reference.html",
+    "exact-operations": "operating/maintenance.html",
+    "exact-store": "store/index.html",
+    "exact-tasks": "jobs/tasks.html",
+    "exact-workers": "web/sharing.html",
     "examples": "index.html",
-    "rehearsal": "testing.html",
-    "stability": "compatibility.html",
-    "testing-your-parts": "extending.html",
-    "transports": "extending.html",
-    "upgrading": "compatibility.html",
+    "extending": "reference/extending.html",
+    "grpc": "reference/grpc.html",
+    "http": "reference/http.html",
+    "inspecting": "operating/inspecting.html",
+    "jobs": "jobs/index.html",
+    "keys": "store/keys.html",
+    "kubernetes": "operating/kubernetes.html",
+    "lock-command": "store/shell.html",
+    "locks": "store/locks.html",
+    "machine": "classes/index.html",
+    "maps": "store/maps.html",
+    "metrics": "reference/metrics.html",
+    "monitoring": "operating/monitoring.html",
+    "operations": "operating/maintenance.html",
+    "performance": "reference/performance.html",
+    "promises": "start/guarantees.html",
+    "protocol": "internals/protocol.html",
+    "queues": "store/queues.html",
+    "rehearsal": "internals/testing.html",
+    "releasing": "internals/development.html",
+    "runbook": "operating/runbook.html",
+    "schedules": "store/schedules.html",
+    "security": "operating/security.html",
+    "settings": "reference/settings.html",
+    "simulation": "classes/simulation.html",
+    "stability": "reference/compatibility.html",
+    "store": "store/index.html",
+    "store-client": "store/client.html",
+    "store-limits": "reference/limits.html",
+    "testing": "internals/testing.html",
+    "testing-your-parts": "reference/extending.html",
+    "threads": "web/blocking.html",
+    "three-hosts": "start/three-hosts.html",
+    "transports": "reference/extending.html",
+    "troubleshooting": "operating/troubleshooting.html",
+    "unit-tests": "web/testing.html",
+    "upgrading": "operating/upgrading.html",
+    "versions": "classes/changing.html",
+    "web": "web/index.html",
+    "workers": "web/sharing.html",
+    "writing-tests": "internals/development.html",
 }
 """The redirect target of each page that no longer exists."""
 
@@ -72,7 +137,7 @@ class Documented(NamedTuple):
         """A list item with the first paragraph of the docstring."""
         docstring = find(self.path).docstring
         summary = docstring.value.partition("\n\n")[0] if docstring else ""
-        return f"- [`{self.title}`]({self.page}): {' '.join(summary.split())}\n"
+        return f"- [`{self.title}`](../{self.page}): {' '.join(summary.split())}\n"
 
 
 def objects_in(text: str) -> Iterator[Documented]:
@@ -104,15 +169,19 @@ def with_api_pages(item: Any) -> Any:
 def write_pages(pages: Path) -> None:
     """Copy the manual into a new directory, and add the generated pages."""
     shutil.copytree(ROOT / "docs", pages, ignore=shutil.ignore_patterns("*.py", "*.d2", "__py*"))
+    for old in MOVED:  # a pointer for readers of the checkout; the site redirects instead
+        (pages / f"{old}.md").unlink(missing_ok=True)
     changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
     (pages / "changelog.md").write_text(changelog.replace("](docs/", "]("), "utf-8")
     (pages / "api").mkdir()
-    for page in sorted(pages.glob("*.md")):
+    for page in sorted(pages.rglob("*.md")):
         text = page.read_text("utf-8")
         for each in objects_in(text):
             (pages / each.page).write_text(f"::: {each.path}\n{each.options}", "utf-8")
         text = DIRECTIVE.sub(lambda at: "".join(each.link for each in objects_in(at[0])), text)
-        page.write_text(OBJECT_LINK.sub(r"](api/\1.md)", text), "utf-8")
+        top = "../" * len(page.parent.relative_to(pages).parts)
+        text = text.replace("](../../CHANGELOG.md", "](../changelog.md")
+        page.write_text(OBJECT_LINK.sub(rf"]({top}api/\1.md)", text), "utf-8")
 
 
 def write_config(path: Path) -> None:
@@ -126,7 +195,7 @@ def write_config(path: Path) -> None:
 
 def clean_docstrings(site: Path) -> None:
     """Remove the double colons that introduce examples."""
-    for page in [*site.glob("api*.html"), *site.glob("api/*.html")]:
+    for page in [*site.glob("reference/api*.html"), *site.glob("api/*.html")]:
         html = page.read_text("utf-8")
         page.write_text(html.replace("<p>::</p>", "").replace("::</p>", ":</p>"), "utf-8")
 
@@ -158,7 +227,13 @@ def demote_api_in_search(site: Path) -> None:
 def write_redirects(site: Path) -> None:
     """Write a page for each moved page. Unlike the theme's redirects, these work from disk."""
     for old, new in MOVED.items():
-        page = f'<meta http-equiv="refresh" content="0; url={new}"><a href="{new}">{new}</a>\n'
+        if not (site / new).exists():
+            sys.exit(f"{old}.html redirects to {new}, which does not exist")
+        page = (
+            f'<script>location.replace("{new}" + location.hash)</script>'
+            f'<noscript><meta http-equiv="refresh" content="0; url={new}"></noscript>'
+            f'<a href="{new}">{new}</a>\n'
+        )
         (site / f"{old}.html").write_text(page, "utf-8")
 
 

@@ -11,7 +11,8 @@
     curl         127.0.0.1:8000/seats
 
 Kill any member, even the master: no ticket is lost, and no seat is sold twice. The routes have no
-authentication, and between real hosts the members need certificates: see docs/security.md.
+authentication, and between real hosts the members need certificates: see
+docs/operating/security.md.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
 """A custom transport that connects the members on one host over Unix sockets.
 
-``docs/extending.md`` lists the requirements, and ``TransportSuite`` checks them. An address is the
-name of a socket in a shared directory. Each member opens its own connection for sending and
-receives nothing on it, so end-of-file means that the peer has stopped.
+``docs/reference/extending.md`` lists the requirements, and ``TransportSuite`` checks them. An
+address is the name of a socket in a shared directory. Each member opens its own connection for
+sending and receives nothing on it, so end-of-file means that the peer has stopped.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ class Operator:
         self._status_checks = 0
 
     def launch(self, keys: int, records: int) -> None:
-        """Start the first release on one host, and store its data (web.md and security.md)."""
+        """Start the first release on one host (web/index.md and operating/security.md)."""
         self._certs("authority")
         self._certs("member", "a")
         self._certs("client", "app", "--submit", "--read")
@@ -62,7 +62,7 @@ class Operator:
         return INTERRUPTED
 
     def grow_to_three_hosts(self) -> Limits:
-        """operations.md, "From one running host to three"."""
+        """operating/maintenance.md, "From one running host to three"."""
         for host in (self._b, self._c):
             self._certs("member", host.name)
             host.receive_certificates(self._certificates)
@@ -76,7 +76,7 @@ class Operator:
         return PLANNED
 
     def upgrade_each_host(self) -> Limits:
-        """compatibility.md, "Upgrading". Each mix of versions has an old and a new master."""
+        """operating/upgrading.md, "Upgrading". Each mix of versions has an old and a new master."""
         for cluster, backup in self._backups.items():
             self._a.operate(cluster, "snapshot", "save", f"{backup}.first")
         for host in self._hosts:
@@ -94,18 +94,18 @@ class Operator:
         return NEW_PACKAGES
 
     def deploy_to_two_hosts(self) -> Limits:
-        """operations.md, "Restart and maintenance", with the fix. Host c holds it back."""
+        """operating/maintenance.md, "Restart and maintenance". Host c holds the fix back."""
         self._release("2")
         self._sell_under(self._a)
         return PLANNED
 
     def roll_back(self) -> Limits:
-        """machine.md, "Changing a class": this is possible until the last member is updated."""
+        """classes/changing.md, "Deploying": possible until the last member is updated."""
         self._release("1")
         return PLANNED
 
     def deploy_a_fix_by_sigkill(self) -> Limits:
-        """machine.md, "Changing a class". The hosts stay in the load balancer."""
+        """classes/changing.md, "Deploying". The hosts stay in the load balancer."""
         for host in self._hosts:
             if host is self._c:
                 self._sell_under(self._a)
@@ -133,14 +133,14 @@ class Operator:
         return PLANNED
 
     def replace_the_host(self) -> Limits:
-        """runbook.md, "A host is down"."""
+        """operating/runbook.md, "A host is down"."""
         shutil.rmtree(self._a.data)
         self._a.network.heal()
         self._join(self._a, "replace", by=self._b)
         return PLANNED
 
     def renew_certificates(self) -> Limits:
-        """security.md, "Rotating certificates"."""
+        """operating/security.md, "Rotating certificates"."""
         self._certs("cluster", "a", "b", "c", "--replace")
         for host in self._hosts:
             host.receive_certificates(self._certificates)
@@ -149,13 +149,13 @@ class Operator:
         return PLANNED
 
     def reboot_each_host(self) -> Limits:
-        """operations.md, "Restart and maintenance". The store's members load their state."""
+        """operating/maintenance.md, "Restart and maintenance". The members load their state."""
         for host in self._hosts:
             self._restart(host, is_reboot=True)
         return PLANNED
 
     def change_the_virtualenv(self) -> Limits:
-        """operations.md, "Restart and maintenance". The store's members must move by themselves."""
+        """operating/maintenance.md, "Restart and maintenance". The members move by themselves."""
         for host in self._hosts:
             old = self._installation.switch(host.name)
             if not host.users_of(old):
@@ -168,14 +168,14 @@ class Operator:
         return NEW_PACKAGES
 
     def back_up(self) -> Limits:
-        """backups.md, "Make a backup". It is the first backup that these members serve."""
+        """operating/backups.md, "Make a backup". It is the first that these members serve."""
         self._backed_up_at = time.time()
         for cluster, backup in self._backups.items():
             self._b.operate(cluster, "snapshot", "save", backup)
         return PLANNED
 
     def restore(self) -> Limits:
-        """runbook.md, "Restore a backup". It loses the writes since the backup, and no others."""
+        """operating/runbook.md, "Restore a backup". It loses only the writes since the backup."""
         for host in self._hosts:
             self._balancer.drain(host.address(WEB_PORT))
         for host in self._hosts:

@@ -23,7 +23,7 @@ import pytest
 import clusterconsensus
 from clusterconsensus import ConsensusError, Settings, errors, store, sync
 from clusterconsensus.cli.main import build_parser
-from tests.documents import DOCS, FENCE, PAGES, ROOT, TEXTS, read
+from tests.documents import DOCS, FENCE, PAGES, ROOT, TEXTS, page, read, states
 from tests.harness.async_processes import async_process
 from tests.harness.ports import free_ports
 from tests.patience import PATIENCE
@@ -32,6 +32,8 @@ SIZES = (("GiB", 1024**3), ("MiB", 1024**2), ("KiB", 1024))
 RULE = re.compile(r"\b([DERSLXIMWKTV]\d{1,2}[a-g]?|[IC]-\d{1,2})\b")
 COMMIT = re.compile(r"\b(?=[a-f]*\d)(?=\d*[a-f])(?:[\da-f]{7,12}|[\da-f]{40})\b")
 LINK = re.compile(r"\]\(([^)\s]+)\)")
+POINTERS = {"versions.md", "exact-machine.md", "settings.md", "protocol.md"}
+"""Released messages name these pages, so each still leads to its successor."""
 SOLD = re.compile(r"^([abc]) sold apple number (\d+)$")
 
 
@@ -62,7 +64,7 @@ def written(name: str, default: object) -> str:
 
 
 def test_every_setting_is_documented_with_its_default() -> None:
-    documented = entries(read(DOCS / "settings.md"))
+    documented = entries(page("reference/settings"))
     fields = {field.name: field for field in msgspec.structs.fields(Settings)}
     assert documented.keys() == fields.keys()
     for name, (default, meaning) in documented.items():
@@ -79,10 +81,10 @@ def error_classes(module: object = errors) -> dict[str, type[ConsensusError]]:
 
 
 def test_every_error_is_documented_with_its_attributes() -> None:
-    page = read(DOCS / "errors.md")
+    text = page("reference/errors")
     classes = error_classes() | error_classes(store.errors)
-    assert entries(page).keys() == classes.keys()
-    for section in page.split("\n#"):
+    assert entries(text).keys() == classes.keys()
+    for section in text.split("\n#"):
         heading = section.partition("\n")[0].strip("# ").lower()
         for name, (code, advice) in entries(section).items():
             found = classes[name]
@@ -112,10 +114,10 @@ def test_error_codes_are_unique() -> None:
     assert len({found.code for found in own.values()}) == len(own)
 
 
-def generated(page: str) -> set[str]:
+def generated(reference: str) -> set[str]:
     """Return the names that a reference page documents, expanding modules."""
     found: set[str] = set()
-    for path in re.findall(r"^::: ([\w.]+)$", read(DOCS / page), re.MULTILINE):
+    for path in re.findall(r"^::: ([\w.]+)$", reference, re.MULTILINE):
         if inspect.ismodule(module := sys.modules.get(path)):
             found |= {name for name, each in vars(module).items() if inspect.isclass(each)}
         found.add(path.rpartition(".")[2])
@@ -123,9 +125,15 @@ def generated(page: str) -> set[str]:
 
 
 def test_the_reference_has_every_public_name() -> None:
-    assert set(clusterconsensus.__all__) - generated("api.md") == {"__version__", "Store"}
-    assert set(store.__all__) - generated("api-store.md") == {"Verbs", "Window"}  # aliases
-    pages = read(DOCS / "api.md") + read(DOCS / "api-store.md")
+    assert set(clusterconsensus.__all__) - generated(page("reference/api")) == {
+        "__version__",
+        "Store",
+    }
+    assert set(store.__all__) - generated(page("reference/api-store")) == {
+        "Verbs",
+        "Window",
+    }  # aliases
+    pages = page("reference/api") + page("reference/api-store")
     assert [name for name in sync.__all__ if f"::: clusterconsensus.sync.{name}" not in pages] == []
 
 
@@ -135,7 +143,7 @@ def test_help_and_manual_say_that_an_admin_can_download_all_data(
     with pytest.raises(SystemExit):
         build_parser().parse_args(["certs", "client", "--help"])
     assert "downloading all data" in " ".join(capsys.readouterr().out.split())
-    assert "downloading all data" in read(DOCS / "security.md")
+    assert states("admin-downloads-all-data")
 
 
 # -- messages
@@ -152,8 +160,7 @@ def texts(node: ast.AST) -> Iterator[str]:
 
 
 def test_troubleshooting_messages_exist_in_source() -> None:
-    page = read(DOCS / "troubleshooting.md")
-    symptoms = [item.split("**")[1] for item in items(page)]
+    symptoms = [item.split("**")[1] for item in items(page("operating/troubleshooting"))]
     quoted = [text for symptom in symptoms for text in re.findall(r"`([^`]+)`", symptom)]
     messages = [text for text in quoted if "…" in text or text.count(" ") > 1]
     assert len(messages) > 20
@@ -173,8 +180,8 @@ def test_troubleshooting_messages_exist_in_source() -> None:
 
 def defined_rules() -> set[str]:
     """Return the page's rules, and the pitfalls that they prevent."""
-    page = read(DOCS / "protocol.md")
-    return {*re.findall(rf"\*\*{RULE.pattern}", page), *re.findall(r"\bC-\d+", page)}
+    text = page("internals/protocol")
+    return {*re.findall(rf"\*\*{RULE.pattern}", text), *re.findall(r"\bC-\d+", text)}
 
 
 def sources() -> Iterator[Path]:
@@ -213,7 +220,7 @@ def public_docstrings(node: ast.AST) -> Iterator[str]:
 
 @pytest.mark.slow
 def test_public_docstrings_cite_no_rules() -> None:
-    pages = read(DOCS / "api.md") + read(DOCS / "api-store.md")
+    pages = page("reference/api") + page("reference/api-store")
     names = re.findall(r"^::: ([\w.]+)$", pages, re.MULTILINE)
     # Importing the Django backends needs a configured project.
     listed = [pkgutil.resolve_name(name) for name in names if ".django." not in name]
@@ -246,7 +253,7 @@ def test_no_rule_is_missing_from_the_protocol_page() -> None:
 def test_design_page_names_existing_modules() -> None:
     package = ROOT / "src/clusterconsensus"
     layers = "|".join(path.name for path in package.iterdir() if path.is_dir())
-    named = re.findall(rf"\b(?:{layers})/[\w/]+", read(DOCS / "design.md"))
+    named = re.findall(rf"\b(?:{layers})/[\w/]+", LINK.sub("", page("internals/design")))
     assert len(named) > 10
     for module in named:
         assert (package / f"{module}.py").exists() or (package / module).is_dir(), module
@@ -265,7 +272,7 @@ def anchors(path: Path) -> set[str]:
     return headings | set(re.findall(r"^::: ([\w.]+)$", read(path), re.MULTILINE))
 
 
-@pytest.mark.parametrize("path", TEXTS, ids=lambda path: str(path.name))
+@pytest.mark.parametrize("path", TEXTS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_every_relative_link_resolves(path: Path) -> None:
     for link in LINK.findall(read(path)):
         if re.match(r"[a-z]+:", link):
@@ -279,35 +286,52 @@ def test_every_relative_link_resolves(path: Path) -> None:
 
 def test_feature_levels_are_explained_only_for_upgrades_and_in_the_protocol() -> None:
     mentions = {path.name for path in TEXTS if re.search(r"\blevel\s+\d", read(path))}
-    assert mentions == {"CHANGELOG.md", "compatibility.md", "protocol.md"}
+    assert {"compatibility.md", "protocol.md"} <= mentions
+    assert mentions <= {
+        "CHANGELOG.md",
+        "older-releases.md",
+        "upgrading.md",
+        "compatibility.md",
+        "protocol.md",
+    }
 
 
-@pytest.mark.parametrize("path", TEXTS, ids=lambda path: str(path.name))
+@pytest.mark.parametrize("path", TEXTS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_no_page_names_a_commit(path: Path) -> None:
     """Users cannot see which commit they run, so pages name versions."""
     assert COMMIT.findall(read(path)) == []
 
 
-def test_the_readme_links_to_every_page_that_needs_no_build() -> None:
-    linked = {link.partition("#")[0] for link in LINK.findall(read(ROOT / "README.md"))}
-    unlinked = {page.name for page in PAGES if f"docs/{page.name}" not in linked}
-    assert unlinked == {"api.md", "api-store.md"}
+def test_paths_of_the_manual_in_other_files_exist() -> None:
+    files = [*sources(), *TEXTS, *(ROOT / "examples").rglob("*.py")]
+    for path in files:
+        for file, anchor in re.findall(r"(?<![/\w])docs/([\w/-]+\.md)(?:#([\w-]+))?", read(path)):
+            assert (DOCS / file).exists(), f"{path}: {file}"
+            assert not anchor or anchor in anchors(DOCS / file), f"{path}: {anchor}"
+
+
+def test_pages_and_headings_that_released_messages_name_exist() -> None:
+    assert all((DOCS / name).exists() for name in POINTERS)
+    assert "changing-a-default" in anchors(DOCS / "versions.md")
+    assert "refusals" in anchors(DOCS / "exact-machine.md")
+    assert {"a-large-state", "a-call-never-returns"} <= set().union(*map(anchors, PAGES))
 
 
 def test_the_navigation_lists_every_page() -> None:
     navigation = read(ROOT / "mkdocs.yml").partition("\nnav:")[2]
     listed = re.findall(r": (\S+\.md)$", navigation, re.MULTILINE)
-    assert sorted(listed) == sorted(["changelog.md", *(page.name for page in PAGES)])
+    pages = {str(path.relative_to(DOCS)) for path in PAGES} - POINTERS
+    assert sorted(listed) == sorted(["changelog.md", *pages])
 
 
 @pytest.mark.parametrize("source", sorted(DOCS.glob("diagrams/*.d2")), ids=lambda path: path.name)
 def test_diagram_is_shown_and_was_drawn_from_its_current_source(source: Path) -> None:
     picture, digest = source.with_suffix(".svg"), hashlib.sha256(source.read_bytes()).hexdigest()
     assert f"<!-- source: {digest[:16]} -->" in read(picture), "run `make diagrams`"
-    assert any(f"(diagrams/{picture.name})" in read(page) for page in PAGES)
+    assert any(f"diagrams/{picture.name})" in read(path) for path in PAGES)
 
 
-@pytest.mark.parametrize("path", TEXTS, ids=lambda path: str(path.name))
+@pytest.mark.parametrize("path", TEXTS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_every_example_compiles_and_imports_existing_names(path: Path) -> None:
     for _, code in FENCE.findall(read(path)):
         tree = compile(

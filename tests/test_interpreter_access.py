@@ -1,6 +1,6 @@
 """The modules that may reach into the interpreter, so that each new use is a decision.
 
-An effect on an application's process also needs a row in ``docs/design.md``.
+An effect on an application's process also needs a row in ``docs/internals/design.md``.
 """
 
 import ast

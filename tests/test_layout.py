@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from tests.documents import DOCS, ROOT, read
+from tests.documents import ROOT, passage, read
 from tests.harness.commands import process_output
 
 
@@ -14,7 +14,7 @@ from tests.harness.commands import process_output
 def test_map_lists_exactly_the_folders_of_the_top_level_and_of_tests():
     files = process_output(["git", "ls-files"], cwd=ROOT, text=True)
     folders = set(re.findall(r"^(?:tests/)?[\w.-]+/", files, re.MULTILINE))
-    maps = read(ROOT / "CONTRIBUTING.md") + read(DOCS / "writing-tests.md")
+    maps = read(ROOT / "CONTRIBUTING.md") + passage("test-folders")
     listed = re.findall(r"^\| `(\S+/)` \|", maps, re.MULTILINE)
     assert set(listed) == folders
 

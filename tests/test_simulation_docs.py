@@ -11,21 +11,19 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus import simulation
+from tests.documents import ROOT, example, passage
 from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
-ROOT = Path(__file__).resolve().parent.parent
-TUTORIAL = (ROOT / "docs/simulation.md").read_text(encoding="utf-8")
-REFERENCE = (ROOT / "docs/exact-machine.md").read_text(encoding="utf-8")
-
-WRONG, IN_A_TEST, BY_HAND = re.findall(r"^```python\n(.*?)^```", TUTORIAL, re.M | re.S)
-SAID = re.findall(r"^```text\n(.*?)^```", TUTORIAL, re.M | re.S)
+WRONG = example("simulation/wrong")
+IN_A_TEST = example("simulation/test")
+BY_HAND = example("simulation/scenario")
 
 
 def corrected() -> str:
     """The wrong shop with the changes of the page."""
     code = WRONG
-    (changes,) = re.findall(r"^```diff\n(.*?)^```", TUTORIAL, re.M | re.S)
+    changes = example("simulation/correction")
     for change in re.findall(r"(?:^-.*\n)+(?:^\+.*\n)*", changes, re.M):
         old, new = ("".join(re.findall(rf"^\{sign}(.*\n)", change, re.M)) for sign in "-+")
         assert code.count(old) == 1, old
@@ -63,7 +61,7 @@ def test_buggy_tutorial_example_fails_with_documented_output(tmp_path: Path) -> 
     ended = simulate(tmp_path)
     assert ended.returncode == 1, ended.stderr
     omitted = r"(?:(?!  error ).*\n)+"
-    shown = omitted.join(map(re.escape, SAID[0].split("    …\n")))
+    shown = omitted.join(map(re.escape, example("simulation/output").split("    …\n")))
     assert re.fullmatch(shown, ended.stdout), ended.stdout
 
 
@@ -104,7 +102,7 @@ def test_cluster_simulation_also_catches_buggy_tutorial_example(tmp_path: Path) 
 
 @pytest.mark.parametrize("name", simulation.__all__)
 def test_every_public_name_is_in_the_reference(name: str) -> None:
-    assert f"`{name}`" in REFERENCE.partition("### Names in clusterconsensus.simulation")[2]
+    assert f"`{name}`" in passage("simulation-names")
 
 
 def test_every_public_name_has_a_docstring() -> None:

@@ -8,10 +8,10 @@
     python examples/state_machines/store.py --id c --members $MEMBERS --directory ~/demo/c
 
 The member reads one command per line from standard input, and prints one line in response.
-``store_commands.py`` lists the commands, and ``docs/operations.md`` explains when to use them.
-``--members``, ``--found`` and ``--join`` determine how an *empty* directory gets its cluster. Later
-starts rejoin that cluster, so the command line can stay the same. End of input, ``quit``, SIGTERM
-and SIGINT stop the member cleanly.
+``store_commands.py`` lists the commands, and ``docs/operating/maintenance.md`` explains when to use
+them. ``--members``, ``--found`` and ``--join`` determine how an *empty* directory gets its cluster.
+Later starts rejoin that cluster, so the command line can stay the same. End of input, ``quit``,
+SIGTERM and SIGINT stop the member cleanly.
 
 Exit status: 0 after a clean stop, 1 after an error, 2 for invalid options.
 """

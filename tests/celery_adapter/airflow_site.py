@@ -15,7 +15,7 @@ import pytest
 
 from clusterconsensus import sync
 from tests.cluster_lifecycle.served import Served
-from tests.deployments import shipped
+from tests.documents import example
 from tests.harness.commands import run_process
 from tests.harness.ports import free_ports
 from tests.harness.processes import Process, read_text
@@ -29,7 +29,7 @@ NOTES = ["split", "square-1", "square-2", "square-3", "square-4", "total-30"]
 
 def guide_variables(addresses):
     """Return the guide's variables, with these addresses for the members."""
-    (block,) = shipped.blocks("celery.md", "Airflow")
+    block = example("celery/airflow")
     for number, address in enumerate(addresses, 1):
         block = block.replace(f"10.0.0.{number}:7200", address)
     assert "10.0.0." not in block

@@ -1,7 +1,6 @@
 """Each public method of Celery's key-value backends works with its keywords, or is documented."""
 
 import inspect
-import re
 from collections.abc import Iterator
 from unittest.mock import Mock
 
@@ -12,7 +11,7 @@ from celery.backends.base import KeyValueStoreBackend
 
 from clusterconsensus.celery import Backend
 from tests.celery_adapter.backend_support import application
-from tests.harness.processes import ROOT
+from tests.documents import values
 
 METHODS = {
     name: list(inspect.signature(method).parameters.values())[1:]
@@ -70,9 +69,7 @@ def test_manual_lists_exactly_the_unsupported_methods(store):
                 assert not isinstance(returned, Iterator) or list(returned), method
             except NotImplementedError:
                 unsupported.add(method)
-    manual = (ROOT / "docs/exact-celery.md").read_text()
-    [sentence] = re.findall(r"key-value backends, only (.*) unsupported", manual)
-    assert unsupported == set(re.findall(r"`(\w+)`", sentence))
+    assert unsupported == set(values("celery/unsupported-backend-methods"))
 
 
 @pytest.mark.parametrize("method", sorted(METHODS.keys() & vars(Backend).keys()))

@@ -1,7 +1,6 @@
 """Each public method of Kombu's channel works with its keywords, or the manual lists it."""
 
 import inspect
-import re
 from unittest.mock import Mock
 
 import pytest
@@ -11,7 +10,7 @@ from kombu.transport import virtual
 
 from clusterconsensus.celery import purging
 from tests.celery_adapter.broker_readers import WEEK, keys
-from tests.harness.processes import ROOT
+from tests.documents import values
 from tests.harness.waiting import until
 from tests.patience import PATIENCE
 
@@ -20,12 +19,6 @@ PUBLIC = {
     for name, method in inspect.getmembers(virtual.Channel, inspect.isfunction)
     if not name.startswith("_")
 }
-
-
-def unsupported_in_manual():
-    text = (ROOT / "docs/exact-celery.md").read_text()
-    row = re.search(r"^\|(.*)\| raise `NotImplementedError`", text, re.MULTILINE)
-    return set(re.findall(r"`(\w+)`", row[1]))
 
 
 @pytest.fixture
@@ -70,7 +63,7 @@ def test_each_method_accepts_the_arguments_of_kombu_or_is_listed_as_unsupported(
                 method(**keywords)
             except NotImplementedError:
                 unsupported.add(name)
-    assert unsupported == unsupported_in_manual()
+    assert unsupported == set(values("celery/unsupported-channel-methods"))
 
 
 def test_multiple_acknowledges_the_messages_up_to_its_tag(channel):

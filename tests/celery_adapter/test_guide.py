@@ -3,7 +3,6 @@
 import os
 import re
 import sys
-import textwrap
 import uuid
 
 import pytest
@@ -13,17 +12,19 @@ from kombu import Exchange, Queue
 from tests.celery_adapter.backend_support import application
 from tests.celery_adapter.broker_site import Site
 from tests.deployments import shipped
-from tests.documents import FENCE, ROOT, read
+from tests.documents import example, examples, value, whole_manual
 from tests.harness.commands import process_output
 from tests.harness.members import stop_member
 from tests.harness.processes import Process
 from tests.patience import PATIENCE
 from tests.sync.helpers import Background
 
-GUIDE = read(ROOT / "docs/celery.md")
-CONFIG, FLASK, FASTAPI, DJANGO, PRODUCTION_CONFIG, SINGLETON = (
-    textwrap.dedent(code) for _, code in FENCE.findall(GUIDE)
-)
+CONFIG = example("celery/config")
+FLASK = example("celery/flask")
+FASTAPI = example("celery/fastapi")
+DJANGO = example("celery/django")
+SINGLETON = example("celery/singleton")
+PRODUCTION_CONFIG = example("celery-production/config")
 
 DJANGO_SHOP = """
 import os
@@ -54,7 +55,9 @@ def test_shop_runs_a_task_and_a_tick(tmp_path, framework):
     shop, request = SHOPS[framework]
     for name, code in {"celeryconfig": CONFIG, "settings": DJANGO, "shop": shop + SCHEDULE}.items():
         (tmp_path / f"{name}.py").write_text(code)
-    variable, command = re.search(r"export (\w+)=.*\n(celery .*)", GUIDE).groups()
+    variable, command = re.search(
+        r"export (\w+)=.*\n(celery .*)", example("celery/laptop")
+    ).groups()
     environment = os.environ | {variable: str(tmp_path / "data")}
     environment.pop("DJANGO_SETTINGS_MODULE", None)
     options = {"cwd": tmp_path, "env": environment}
@@ -106,18 +109,17 @@ def test_units_select_the_settings_for_an_application_that_has_only_the_urls(tmp
 
 def test_production_steps_agree_with_the_laptop_the_units_and_the_deployment_page():
     assert set(PRODUCTION_CONFIG.splitlines()) < set(CONFIG.splitlines())
-    blocks = shipped.blocks("celery.md", "In production")
-    member_variables = shipped.blocks("deployment.md", "systemd")[0]
-    assert member_variables in blocks
+    assert example("celery-production/member-variables") == example("deployment/member-variables")
+    commands = "".join(examples("celery-production").values()) + example("celery/queues")
     unit = shipped.file("clusterconsensus.service")
     program = re.search(r"ExecStart=(\S+)", unit)[1]
     directory = re.search(r"CLUSTERCONSENSUS_DIRECTORY=(\S+)", unit)[1]
     for command in ("status", "store queues"):
-        assert f"sudo {program} {command} --address {directory}\n" in GUIDE
-    for name in re.findall(r"examples/deploy/(\S+\.service)", GUIDE):
+        assert f"sudo {program} {command} --address {directory}\n" in commands
+    for name in re.findall(r"examples/deploy/(\S+\.service)", whole_manual()):
         assert shipped.file(name)
-    for name in re.findall(r"^CLUSTERCONSENSUS_\w+=/.*/(.*\.(?:pem|key))$", "".join(blocks), re.M):
-        assert re.search(rf"sudo install .* {name} ", GUIDE), name
+    for name in re.findall(r"^CLUSTERCONSENSUS_\w+=/.*/(.*\.(?:pem|key))$", commands, re.M):
+        assert re.search(rf"sudo install .* {name} ", commands), name
 
 
 def test_lock_skips_a_duplicate_of_a_running_task(store):
@@ -133,14 +135,14 @@ def test_lock_skips_a_duplicate_of_a_running_task(store):
 
 
 def test_small_result_has_the_stated_size(store):
-    limits = read(ROOT / "docs/store-limits.md")
-    stated = int(re.search(r"\(celery.md\) \| (\d+) bytes", limits)[1])
+    stated = int(value("celery/result-bytes"))
     application().backend.mark_as_done(str(uuid.uuid4()), "reports/2030-01.pdf")
     assert store.participant.status().store["size_bytes"] == pytest.approx(stated, rel=0.03)
 
 
 def test_containers_have_the_stated_image_and_variables_and_no_disk():
-    commands, variables = shipped.blocks("celery.md", "In containers")
+    commands = example("celery/container-commands")
+    variables = example("celery/container-variables")
     build = commands.splitlines()[0]
     assert build in shipped.file("celery/Containerfile")
     stated = dict(line.split("=", 1) for line in variables.splitlines())
@@ -154,7 +156,7 @@ def test_containers_have_the_stated_image_and_variables_and_no_disk():
 
 @pytest.mark.slow
 def test_commands_remove_only_the_old_binding(tmp_path):
-    (commands,) = shipped.blocks("celery.md", "Removing an old binding")
+    commands = example("celery/old-binding")
     orders = Exchange("orders", "topic")
     names = ["audit", "audit2"]
     with Site(tmp_path) as site, site.app.connection_for_write() as connection:

@@ -1,4 +1,5 @@
 """Runs the files of ``examples/deploy`` and the runbook under real systemd, Docker and Kubernetes.
 
-``make hosts`` starts it. ``docs/testing.md`` says what runs, and how it differs from production.
+``make hosts`` starts it. ``docs/internals/testing.md`` says what runs, and how it differs from
+production.
 """

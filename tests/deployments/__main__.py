@@ -126,7 +126,7 @@ def main():
         return "the test hosts need Linux and root"
     needed = PROGRAMS + node.PROGRAMS * (Kubernetes.name in options.platforms)
     if missing := [each for each in needed if not shutil.which(each)]:
-        return f"install {', '.join(missing)}; docs/checks.md names the packages"
+        return f"install {', '.join(missing)}; docs/internals/development.md names the packages"
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     LOGS.mkdir(parents=True, exist_ok=True)
     began, settings = time.monotonic(), kernel_settings()

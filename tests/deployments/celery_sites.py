@@ -11,6 +11,7 @@ from tests.deployments.installation import INSTALLED
 from tests.deployments.load import post
 from tests.deployments.machine import Machine
 from tests.deployments.systemd import Serve
+from tests.documents import example
 from tests.harness.web import fetch
 
 ADDRESS = "10.0.0.1"
@@ -137,7 +138,7 @@ class CeleryCompose(CelerySite):
         self._host.write("/etc/docker/daemon.json", json.dumps(engine))
         self._host.write(self.file, shipped.file("celery/compose.yaml"))
         self._host.shell("systemctl start docker; docker load < /images/celery-shop.tar")
-        _build, start = shipped.blocks("celery.md", "In containers")[0].splitlines()
+        _build, start = example("celery/container-commands").splitlines()
         self._host.shell(start)
 
     def status(self):
@@ -166,8 +167,7 @@ class CeleryHosts(Serve):
 
     def install(self, host):
         host.write("/srv/shop/shop.py", shipped.file("celery/shop.py"))
-        blocks = shipped.blocks("celery.md", "In production")
-        host.write("/etc/shop/env", next(each for each in blocks if each.startswith("CELERY_")))
+        host.write("/etc/shop/env", example("celery-production/worker-variables"))
         self.enable(host, *self.units, "shop-web", "celery-worker", "celery-beat")
 
 

@@ -8,6 +8,7 @@ from tests.deployments import shipped
 from tests.deployments.commands import run, wait
 from tests.deployments.installation import INSTALLED
 from tests.deployments.three_hosts import LONG_JOB_SECONDS, ThreeHosts
+from tests.documents import value
 
 FILE = "/srv/shop/compose.yaml"
 COMPOSE = f"sudo docker compose -f {FILE}"
@@ -48,12 +49,12 @@ class Compose(ThreeHosts):
     def back_up(self):
         command = re.search(r"docker compose .*snapshot save.*", shipped.file("compose.yaml"))
         assert command, "compose.yaml does not say how to back up"
-        assert f"`{command[0]}`" in shipped.section("backups.md", "Make a backup")
+        assert command[0] == value("backups/compose")
         self.hosts["a"].shell(f"sudo COMPOSE_FILE={FILE} {command[0]}", user="admin")
 
     def further_steps(self, life):
         def published_ports():
-            """Change one host as deployment.md says, and deploy in the order that it gives."""
+            """Change one host, and deploy, in the order of operating/deployment.md."""
             host, file = self.hosts["c"], yaml.safe_load(shipped.file("compose.yaml"))
             for service in file["services"].values():
                 del service["network_mode"]

@@ -12,8 +12,8 @@ from tests.deployments.issuer import Issuer
 from tests.deployments.machine import FIRST_UID
 from tests.deployments.node import Node
 from tests.deployments.platform import SMALL_DISK_SIZE, Platform
+from tests.documents import example
 
-PAGE = "kubernetes.md"
 LONG_JOB_SECONDS = 30
 """About as long as a rolling update."""
 NEW_CLIENTS = """
@@ -51,7 +51,7 @@ class Kubernetes(Platform):
         snippet = re.findall(r"^#     (.*)$", shipped.file("certificate.yaml"), re.MULTILINE)
         objects[-1]["spec"]["template"]["spec"]["volumes"] = yaml.safe_load("\n".join(snippet))
         self.node.write("/root/kubernetes.yaml", yaml.safe_dump_all(objects))
-        self._type("")
+        self._type(example("kubernetes/install"))
         (self._service,) = (
             each["metadata"]["name"]
             for each in objects
@@ -63,9 +63,8 @@ class Kubernetes(Platform):
         self.node.shell("kubectl wait --for=condition=Ready pod shop-a shop-b --timeout=3m")
         self.servers.update({n: self._pod(f"shop-{n}")["status"]["podIP"] for n in "ab"})
 
-    def _type(self, title, **names):
-        """Run the block of a section of the page."""
-        (script,) = shipped.blocks(PAGE, title)
+    def _type(self, script, **names):
+        """Run a block of the manual."""
         self.node.shell(shipped.checked(shipped.with_names(script, **names)))
 
     def _pod(self, name):
@@ -94,7 +93,7 @@ class Kubernetes(Platform):
         self.node.apply(self.issuer.secret(name, names, **options))
 
     def shell(self, member, script):
-        preamble = shipped.with_names(shipped.preamble("Kubernetes"), POD=member)
+        preamble = shipped.with_names(shipped.PREAMBLES["Kubernetes"], POD=member)
         return self.node.shell(shipped.checked(preamble + script))
 
     def address(self, member):
@@ -114,7 +113,7 @@ class Kubernetes(Platform):
     def deploy(self, life):
         for name in self.servers:
             life.start_long_job(name, LONG_JOB_SECONDS)
-        self._replace(self.members, lambda: self._type("Deploy"))
+        self._replace(self.members, lambda: self._type(example("kubernetes/deploy")))
 
     def _signal(self, member, name):
         container = self._pod(member)["status"]["containerStatuses"][0]["containerID"]
@@ -145,7 +144,7 @@ class Kubernetes(Platform):
 
     def lose(self, member):
         self._provision(member)
-        self._replace([member], lambda: self._type("A lost volume", LOST=member))
+        self._replace([member], lambda: self._type(example("kubernetes/lost-volume"), LOST=member))
         claim = self.node.shell(f"kubectl get pvc data-{member} -o jsonpath={{.spec.volumeName}}")
         assert claim == f"volume-{self._volumes}", f"{member} still has {claim}"
 
@@ -159,7 +158,7 @@ class Kubernetes(Platform):
         self.node.shell("kubectl exec -i shop-a -c web -- python -", input=NEW_CLIENTS)
         generation = "kubectl get statefulset store -o jsonpath={.metadata.generation}"
         before = self.node.shell(generation)
-        self.node.shell(f"if {shipped.blocks(PAGE, 'Deploy')[0]} then false; fi")
+        self.node.shell("if " + example("kubernetes/deploy") + " then false; fi")
         assert self.node.shell(generation) == before, "a deploy began while a member was down"
 
     def expire_certificates(self):
@@ -172,7 +171,7 @@ class Kubernetes(Platform):
         steps.step("every host")
 
     def back_up(self):
-        self._type("Back up")
+        self._type(example("kubernetes/back-up"))
 
     def further_steps(self, life):
         def growth_to_five_members():
@@ -181,7 +180,7 @@ class Kubernetes(Platform):
                 self.certificate["dnsNames"].append(f"{member}.member.clusterconsensus.internal")
                 self.members.append(member)
             self._issue()
-            self._type("Grow to five members")
+            self._type(example("kubernetes/grow"))
 
         return [growth_to_five_members]
 

@@ -11,9 +11,9 @@ from tests.deployments.load import Load, post
 class Procedure:
     """The blocks of one incident of the runbook, which must all be run in their order."""
 
-    def __init__(self, platform, title, **names):
+    def __init__(self, platform, incident, **names):
         self._platform = platform
-        self._blocks = [shipped.with_names(each, **names) for each in shipped.incident(title)]
+        self._blocks = [shipped.with_names(each, **names) for each in shipped.incident(incident)]
         self._names = {}
 
     def step(self, place, *members, repeat=False):
@@ -145,12 +145,12 @@ class Life:
     def _replacement(self, member=None):
         member = member or self.c
         address = self.platform.address(member)
-        steps = Procedure(self.platform, "A host is down", DOWN=member, DOWN_ADDRESS=address)
+        steps = Procedure(self.platform, "host-down", DOWN=member, DOWN_ADDRESS=address)
         steps.step("a healthy host", self.a, repeat=True)
         return steps
 
     def disk_is_full(self):
-        steps = Procedure(self.platform, "A disk is full")
+        steps = Procedure(self.platform, "disk-full")
         self.platform.resize_small_disk(is_full=True)
 
         def is_reported():
@@ -164,7 +164,7 @@ class Life:
         steps.done("a healthy host", self.a)
 
     def certificates_expire(self):
-        steps = Procedure(self.platform, "A certificate has expired")
+        steps = Procedure(self.platform, "expired")
         members = self.platform.members
         self.platform.expire_certificates()
         script = "clusterconsensus status || true"
@@ -182,7 +182,7 @@ class Life:
 
     def majority_is_lost(self):
         """The survivor takes part in a write after the first loss, so no write may be lost."""
-        steps = Procedure(self.platform, "The majority is lost", OTHERS=self._others())
+        steps = Procedure(self.platform, "majority-lost", OTHERS=self._others())
         self.platform.lose(self.c)
         self.load.wait_for_orders(next(iter(self.load.addresses)))
         self.platform.lose(self.b)
@@ -200,7 +200,7 @@ class Life:
         self.platform.back_up()
 
     def restore(self):
-        steps = Procedure(self.platform, "Restore a backup", OTHERS=self._others())
+        steps = Procedure(self.platform, "restore", OTHERS=self._others())
         assert self._first_after_backup is not None, "the step backup must come first"
         self.platform.shell(self.a, "clusterconsensus kv put mistake yes")
         steps.step("the chosen host", self.a)

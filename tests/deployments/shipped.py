@@ -1,11 +1,9 @@
 """The deployment files and the pages of the manual that are under test."""
 
 import re
-import textwrap
 
-from tests.documents import DOCS, ROOT, read
+from tests.documents import ROOT, example, examples, read
 
-BLOCK = re.compile(r"^( *)```(?:sh|ini)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
 NAMES = re.compile(r"^[A-Z_]+=.*\n", re.MULTILINE)
 """The lines of a block that the reader adapts."""
 ASSIGNMENT = re.compile(r'\b([A-Z_]+)=("[^"]*"|\S*)')
@@ -21,27 +19,25 @@ def file(name):
     return read(REPLACEMENTS.get(name, DEPLOY / name))
 
 
-def section(page, title):
-    """Return the text below a second-level heading, or above the first if the title is empty."""
-    introduction, *sections = read(DOCS / page).split("\n## ")
-    return ({"": introduction} | dict(each.split("\n", 1) for each in sections))[title]
+PREAMBLES = {
+    "systemd": example("prepare/systemd"),
+    "systemd, `serve`": example("prepare/serve"),
+    "Compose": example("prepare/compose"),
+    "Kubernetes": example("prepare/kubernetes"),
+}
+"""The block with which the runbook prepares a shell on each platform."""
+INCIDENTS = {
+    "host-down": [examples("host-down")],
+    "disk-full": [examples("disk-full")],
+    "expired": [examples("expired")],
+    "majority-lost": [examples("majority-lost"), examples("add-hosts")],
+    "restore": [examples("restore"), examples("add-hosts")],
+}
 
 
-def blocks(page, title):
-    """Return the shell and configuration blocks of a section."""
-    return [textwrap.dedent(code) for _, code in BLOCK.findall(section(page, title))]
-
-
-def preamble(platform):
-    """Return the block with which the runbook prepares a shell on a platform."""
-    tab = section("runbook.md", "Prepare the shell").split(f'=== "{platform}"\n')[1]
-    return textwrap.dedent(BLOCK.search(tab)[2])
-
-
-def incident(title):
-    """Return the blocks of an incident, including those of the section that it ends with."""
-    goes_on = "(#add-the-other-hosts)" in section("runbook.md", title)
-    return blocks("runbook.md", title) + goes_on * blocks("runbook.md", "Add the other hosts")
+def incident(name):
+    """Return the steps of an incident, in the order in which the runbook gives them."""
+    return [step for group in INCIDENTS[name] for step in group.values()]
 
 
 def with_names(script, **values):

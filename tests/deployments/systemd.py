@@ -3,6 +3,7 @@
 from tests.deployments import shipped
 from tests.deployments.commands import wait
 from tests.deployments.three_hosts import LONG_JOB_SECONDS, ThreeHosts
+from tests.documents import example
 
 SHOP_UNITS = ("shop-web", "shop-worker")
 KILL = """
@@ -33,7 +34,7 @@ class Systemd(ThreeHosts):
         host.shell(f"systemctl enable --now {' '.join(units)}")
 
     def restart(self, host):
-        host.shell(shipped.blocks("deployment.md", "systemd")[-1], user="admin")
+        host.shell(example("deployment/restart"), user="admin")
 
     def kill_repeatedly(self, member):
         host = self.hosts[member]
@@ -62,9 +63,12 @@ class Serve(Systemd):
     def configure(self, host):
         host.shell(f"chmod 700 {self.volume}; install -d -o shop -m 700 /etc/shop")
         self.copy_certificates(host)
-        host.write("/etc/clusterconsensus.env", self.variables(host, "deployment.md", "systemd"))
+        host.write(
+            "/etc/clusterconsensus.env",
+            self.variables(host, example("deployment/member-variables")),
+        )
         self.copy(host, "/etc/shop", "client-app")
-        host.write("/etc/shop/env", self.variables(host, "three-hosts.md", "A fourth host"))
+        host.write("/etc/shop/env", self.variables(host, example("three-hosts/client-variables")))
 
     def install(self, host):
         self.enable(host, *self.units, *SHOP_UNITS)

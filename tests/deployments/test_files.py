@@ -10,10 +10,8 @@ import pytest
 import yaml
 
 from tests.deployments import life, shipped
-from tests.documents import DOCS, PAGES, read
+from tests.documents import blocks, example, examples, values, whole_manual
 from tests.harness.commands import run_process
-
-TABS = re.findall(r'^=== "(.*)"$', shipped.section("runbook.md", "Prepare the shell"), re.MULTILINE)
 
 
 def unit(name):
@@ -28,7 +26,7 @@ def test_manifest_pulls_the_tag_that_the_containerfile_builds():
 
 
 def test_documented_client_address_leads_only_to_ready_pods():
-    (variable,) = shipped.blocks("kubernetes.md", "Clients")
+    variable = example("kubernetes/clients")
     name, port = variable.strip().partition("=")[2].split(":")
     objects = yaml.safe_load_all(shipped.file("kubernetes.yaml"))
     services = {o["metadata"]["name"]: o["spec"] for o in objects if o["kind"] == "Service"}
@@ -39,29 +37,29 @@ def test_documented_client_address_leads_only_to_ready_pods():
 def test_documented_grace_periods_end_10_seconds_before_the_shipped_stop_timeouts():
     worker = yaml.safe_load(shipped.file("compose.yaml"))["services"]["worker"]
     timeouts = [worker["stop_grace_period"], unit("shop-worker")["Service"]["TimeoutStopSec"]]
-    manual = "".join(map(read, PAGES))
-    periods = re.findall(r"worker .*--grace[ =](\d+)s|`grace` seconds \((\d+) by default", manual)
-    longest = max(int("".join(each)) for each in periods)
+    periods = re.findall(r"worker .*--grace[ =](\d+)s", whole_manual())
+    longest = max(map(int, periods + values("jobs/grace-seconds")))
     assert longest + 10 <= min(int(each.rstrip("s")) for each in timeouts)
 
 
 def test_every_incident_of_the_runbook_has_a_step():
-    titles = re.findall(r"^## (.*)\n\n\*\*Symptom", read(DOCS / "runbook.md"), re.MULTILINE)
+    """An incident that needs a class has no commands: see cluster_lifecycle/test_office.py."""
+    steps = [each for each in blocks() if each.path.stem == "runbook" and each.language == "sh"]
+    groups = {(each.name or "").partition("/")[0] for each in steps}
+    assert groups == {"prepare", "add-hosts", *shipped.INCIDENTS}
     source = inspect.getsource(life)
-    titles.remove("A call never returns")  # needs a class: see cluster_lifecycle/test_office.py
-    assert len(titles) == 5
-    assert [each for each in titles if f'"{each}"' not in source] == []
+    assert [each for each in shipped.INCIDENTS if f'"{each}"' not in source] == []
 
 
-@pytest.mark.parametrize("tab", TABS)
+@pytest.mark.parametrize("tab", examples("prepare"))
 def test_preamble_defines_what_the_steps_use(tab):
-    preamble = shipped.preamble(tab)
+    preamble = examples("prepare")[tab]
     for name in ("start_member()", "stop_member()", "as_member()", "clusterconsensus()", "KEEP="):
         assert name in preamble
 
 
 def test_lost_volume_is_not_deleted_until_the_reader_names_it():
-    (script,) = shipped.blocks("kubernetes.md", "A lost volume")
+    script = example("kubernetes/lost-volume")
 
     def calls(script):
         command = ["sh", "-c", f'kubectl() {{ echo "$@"; }}\n{script}']
@@ -72,7 +70,7 @@ def test_lost_volume_is_not_deleted_until_the_reader_names_it():
 
 
 def test_failed_backup_keeps_the_previous_one(tmp_path):
-    (script,) = shipped.blocks("kubernetes.md", "Back up")
+    script = example("kubernetes/back-up")
     (command,) = re.findall(r"docker compose .*snapshot save.*", shipped.file("compose.yaml"))
     (backup := tmp_path / "backup.snap").write_text("yesterday")
     failing = "kubectl() { false; }; docker() { false; }"
@@ -103,7 +101,7 @@ def test_block_passes_only_with_its_documented_status(script, passes):
 @pytest.mark.slow
 @pytest.mark.needs("bash")
 def test_steps_for_clients_install_a_new_certificate(tmp_path):
-    issue, install = shipped.incident("A certificate has expired")[3:5]
+    issue, install = example("expired/renew-clients"), example("expired/install-clients")
     script = f"""
 clusterconsensus() {{ {sys.executable} -m clusterconsensus "$@"; }}
 scp() {{ cp "$1" "${{2#d:}}"; }}

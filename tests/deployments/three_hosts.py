@@ -9,6 +9,7 @@ from tests.deployments.debian import DEBIAN
 from tests.deployments.installation import INSTALLED
 from tests.deployments.machine import Machine, empty
 from tests.deployments.platform import SMALL_DISK_SIZE, Platform
+from tests.documents import example
 
 AUTHORITY = "CA"
 """The shell on the CA's host. It is the administrator's on the first host, and is not prepared."""
@@ -57,11 +58,10 @@ class ThreeHosts(Platform):
         """Give a host the tutorial's directories, certificates and variables."""
         host.shell("install -d -o shop -m 700 /etc/shop /var/lib/shop")
         self.copy_certificates(host)
-        host.write("/etc/shop/env", self.variables(host, "three-hosts.md", "The environment file"))
+        host.write("/etc/shop/env", self.variables(host, example("three-hosts/variables")))
 
-    def variables(self, host, page, title):
-        """Return a page's environment file for a host."""
-        text = next(each for each in shipped.blocks(page, title) if each.startswith("CLUSTERC"))
+    def variables(self, host, text):
+        """Return an environment file of the manual for a host."""
         text = text.replace("NAME=a", f"NAME={host.name}").replace("-a.", f"-{host.name}.")
         text = text.replace("CLIENT=10.0.0.1", f"CLIENT={host.address}")
         return f"{text}SHOP_HOST={host.name}\n"
@@ -80,7 +80,7 @@ class ThreeHosts(Platform):
         if member == AUTHORITY:
             host, preamble = self.hosts["a"], "PATH=/srv/shop/venv/bin:$PATH\n"
         else:
-            host, preamble = self.hosts[member], shipped.preamble(self.tab)
+            host, preamble = self.hosts[member], shipped.PREAMBLES[self.tab]
         return host.shell(shipped.checked(preamble + script), user="admin")
 
     def address(self, member):

@@ -4,7 +4,6 @@ import contextlib
 import http.client
 import json
 import os
-import re
 import signal
 import sys
 from pathlib import Path
@@ -12,7 +11,7 @@ from typing import NamedTuple
 
 import django
 
-from tests.documents import DOCS, FENCE, read
+from tests.documents import example, read, value
 from tests.harness.commands import run_process
 from tests.harness.members import member_pid, stop_member
 from tests.harness.ports import Ports
@@ -20,10 +19,12 @@ from tests.harness.processes import Process, at_home, read_text
 from tests.harness.waiting import until
 from tests.patience import PATIENCE
 
-PAGE = read(DOCS / "django.md")
-SETTINGS, MIGRATE, COPY_SESSIONS = (code for _, code in FENCE.findall(PAGE))
-LAPTOP, SERVICES = (code.splitlines() for code in re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL))
-SHORT_TIMEOUT = re.search(r"`CLUSTERCONSENSUS_SET=(.*?)`", PAGE)[1]
+SETTINGS = example("django/settings")
+MIGRATE = example("django/migrate")
+COPY_SESSIONS = example("django/copy-sessions")
+LAPTOP = example("django/laptop").splitlines()
+SERVICES = example("django/services").splitlines()
+SHORT_TIMEOUT = value("django/short-timeout").removeprefix("CLUSTERCONSENSUS_SET=")
 LIMIT = 5
 
 PROJECT = f"""

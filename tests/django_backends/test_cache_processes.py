@@ -8,9 +8,9 @@ import django
 import pytest
 
 from tests.django_backends.hosts import SETTINGS
-from tests.documents import free_ports
+from tests.documents import free_ports, tabs
 from tests.harness.commands import process_output
-from tests.manual.pages import as_program, stated_output, tabs
+from tests.manual.pages import as_program, stated_output
 from tests.patience import PATIENCE
 from tests.shared_store import servers
 from tests.shared_store.helpers import member_pid, stop_member
@@ -18,7 +18,7 @@ from tests.sync.helpers import until
 
 pytestmark = pytest.mark.slow
 
-EXAMPLE, ASYNC_EXAMPLE = tabs("docs/django-cache.md")
+EXAMPLE, ASYNC_EXAMPLE = tabs("django-cache")
 PROJECT = f"""
 SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "test", ["*"], "urls"
 DATABASES = {{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}}}

@@ -4,7 +4,6 @@ import json
 import re
 import signal
 import sys
-from pathlib import Path
 from unittest import mock
 
 import django
@@ -12,8 +11,9 @@ import pytest
 
 from clusterconsensus.store.model.layout import CONSUMER_LOST, Deliveries
 from tests.cluster_lifecycle.releases import RELEASES, releases_from, unpacked
+from tests.documents import example, tabs
 from tests.jobs.processes import Site
-from tests.manual.pages import as_program, stated_output, tabs
+from tests.manual.pages import as_program, stated_output
 from tests.patience import BUSY, PATIENCE
 from tests.sync.helpers import served, until
 
@@ -428,14 +428,13 @@ def test_released_worker_runs_scheduled_and_rerun_tasks(site, tmp_path_factory, 
 
 @pytest.mark.slow
 def test_documented_project_runs_on_the_store_of_the_environment(site, capfd):
-    page = (Path(__file__).parents[2] / "docs/django-tasks.md").read_text()
-    settings, tasks = re.findall(r"^```python\n(.*?)```", page, re.DOTALL | re.MULTILINE)
+    settings, tasks = example("django-tasks/settings"), example("django-tasks/tasks")
     site.write("settings.py", f"INSTALLED_APPS = {APPS}\n{settings}")
     site.write("shop.py", tasks.replace("django.tasks", FRAMEWORK))
     site.environment["CLUSTERCONSENSUS_DIRECTORY"] = str(site.directory / "data")
-    command = re.search(r"python manage.py (.*)", page)[1]
+    command = re.search(r"python manage.py (.*)", example("django-tasks/worker"))[1]
     process = site.python("-m", "django", *command.split())
-    blocking, asynchronous = tabs("docs/django-tasks.md")
+    blocking, asynchronous = tabs("django-tasks")
     for source, get_result, wrap in (
         (blocking, "add.get_result", str),
         (asynchronous, "await add.aget_result", as_program),

@@ -9,11 +9,9 @@ import textwrap
 import pytest
 
 from clusterconsensus.django.testing import current_store
-from tests.documents import DOCS, read
+from tests.documents import example, value
 from tests.harness.commands import run_process
 from tests.patience import PATIENCE
-
-PAGE = read(DOCS / "unit-tests.md")
 
 PROJECT = {
     "settings.py": """
@@ -131,11 +129,11 @@ def test_documented_line_gives_each_test_an_empty_store_and_starts_no_member(
     tmp_path, short_path, runner, has_variable
 ):
     files = {name: textwrap.dedent(text) for name, text in PROJECT.items()}
-    files["test_shop.py"] += re.search(r"```py\n(.*?)```", PAGE, re.DOTALL)[1]
+    files["test_shop.py"] += example("unit-tests/django")
     if runner == "pytest":
-        files["conftest.py"] = re.search(r"`(pytest_plugins = .*)`", PAGE)[1]
+        files["conftest.py"] = value("unit-tests/plugin")
     else:
-        files["settings.py"] += re.search(r"`(TEST_RUNNER = .*)`", PAGE)[1]
+        files["settings.py"] += value("unit-tests/runner")
     for name, text in files.items():
         (tmp_path / name).write_text(text)
     variables = {

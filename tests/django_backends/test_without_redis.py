@@ -1,4 +1,4 @@
-"""The project of django.md: on a laptop, and on three hosts of which one is killed."""
+"""The project of django/index.md: on a laptop, and on three hosts of which one is killed."""
 
 import pytest
 

@@ -3,7 +3,6 @@
 import asyncio
 import re
 from base64 import b64decode
-from pathlib import Path
 from zlib import crc32
 
 import msgspec
@@ -17,6 +16,7 @@ from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
 from clusterconsensus.store.config.member_options import MemberOptions
 from clusterconsensus.store.model.operations import Range
+from tests.documents import example
 from tests.etcd.differences import text
 from tests.etcd.helpers import caller, channel_to, etcdctl, needs_etcd, ours, theirs
 from tests.participant.helpers import Ports, flip, run
@@ -58,8 +58,8 @@ def test_backup_saved_by_etcdctl_is_restored_unless_corrupt(tmp_path):
 @needs_etcd
 @pytest.mark.parametrize("direction", [1, -1], ids=["from etcd", "to etcd"])
 def test_documented_mirror_copies_keys_and_later_changes(tmp_path, direction):
-    page = (Path(__file__).parents[2] / "docs" / "etcd.md").read_text()
-    documented = re.search(r"^etcdctl --endpoints=OLD (make-mirror.*)$", page, re.MULTILINE)[1]
+    command = example("etcd/mirror")
+    documented = re.search(r"^etcdctl --endpoints=OLD (make-mirror.*)$", command, re.MULTILINE)[1]
 
     async def contents(side):
         _, found = await side("/kv/range", key="AA==", range_end="AA==")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -12,14 +11,13 @@ import pytest
 
 from clusterconsensus import Participant
 from clusterconsensus.transport import grpc as package
+from tests.documents import example
 from tests.grpc.helpers import QUICK, member
 from tests.harness.async_processes import async_process
 from tests.manual.pages import Page
 from tests.transport.helpers import run
 
 PACKAGE = Path(package.__file__).parent
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "grpc.md"
-PROGRAM = re.compile(r'^```python\n("""Usage: till.*?)^```$', re.MULTILINE | re.DOTALL)
 ALONE = '\nassert not any(name.startswith("clusterconsensus") for name in sys.modules)\n'
 
 
@@ -34,14 +32,12 @@ async def call(*arguments: str, directory: Path) -> str:
 
 @pytest.mark.slow
 def test_documented_client_works_with_only_the_proto_file(tmp_path: Path) -> None:
-    found = PROGRAM.search(PAGE.read_text())
-    assert found is not None
     client = tmp_path / "client"
     client.mkdir()
-    (client / "till.py").write_text(found[1] + ALONE)
+    (client / "till.py").write_text(example("grpc/till-py") + ALONE)
 
-    http = Page("docs/http.md", None)
-    http.execute(http.remaining[0].partition("async def main")[0])
+    http = Page("http", None)
+    http.execute(example("http/class-stock").partition("async def main")[0])
     members = {name: member(name).address for name in "abc"}
 
     async def main() -> None:

@@ -77,7 +77,7 @@ def test_only_the_listed_modules_start_processes_without_the_harness():
         if path.parent != ROOT / "tests/harness"
         for name in starters(path.read_text("utf-8"))
     }
-    assert not found - EXCEPTIONS.keys(), "use tests/harness; see docs/writing-tests.md"
+    assert not found - EXCEPTIONS.keys(), "use tests/harness; see docs/internals/development.md"
     assert not EXCEPTIONS.keys() - found, "delete these rows of EXCEPTIONS"
 
 

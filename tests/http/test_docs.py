@@ -1,4 +1,4 @@
-"""The programs in ``docs/http.md`` run, and its commands give the documented responses."""
+"""The programs in ``docs/reference/http.md`` and its commands work as documented."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.documents import example, examples
 from tests.harness.commands import run_process
 from tests.http.helpers import running
 from tests.patience import PATIENCE
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import free_port
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "http.md").read_text(encoding="utf-8")
 MARK = "-- the next command --"
 TLS = (
     'HttpTransport(address, tls=Tls(certificate="member-a.pem", key="member-a.key", '
@@ -22,14 +22,10 @@ TLS = (
 )
 
 
-def blocks(kind: str) -> list[str]:
-    return re.findall(rf"^```{kind}\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
-
-
 def commands(*, secured: bool) -> list[tuple[str, str]]:
     """Each command with what it prints, of the blocks that are with or without TLS."""
     found: list[tuple[str, str]] = []
-    for block in blocks("console"):
+    for block in examples("http", "console").values():
         if ("https:" in block) is secured:
             for one in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
                 command, _, said = one.partition("\n")
@@ -63,7 +59,7 @@ def ask_all(directory: Path, address: str, asked: list[tuple[str, str]]) -> None
 def test_documented_programs_and_commands_work(tmp_path: Path) -> None:
     port = free_port()
     address = f"127.0.0.1:{port}"
-    program = next(block for block in blocks("python") if "asyncio.run" in block)
+    program = example("http/class-stock")
     program = program.replace("127.0.0.1:8001", address)
     (tmp_path / "stock.py").write_text(program)
     with running(tmp_path, port, "stock.py"):
@@ -80,7 +76,7 @@ def test_documented_programs_and_commands_work(tmp_path: Path) -> None:
             (tls.authority, "authority.pem"),
         ):
             os.replace(path, tmp_path / file)
-    assert "".join(TLS.split()) in "".join(PAGE.split())
+    assert "".join(TLS.split()) in "".join(example("http/tls").split())
     later = program.replace("HttpTransport(address)", TLS).replace(
         "import Participant", "import Participant, Tls"
     )

@@ -112,7 +112,7 @@ def python(names: Iterable[str] = ()) -> Iterator[str]:
 
 def documented() -> list[str]:
     """Return the names in the API reference."""
-    pages = sorted((Path(__file__).parents[2] / "docs").glob("*.md"))
+    pages = sorted((Path(__file__).parents[2] / "docs").rglob("*.md"))
     return [name for page in pages for name in DOCUMENTED.findall(page.read_text())]
 
 

@@ -8,11 +8,11 @@ import sys
 import pytest
 
 from tests.admin.browser import browser, needs_browser, until_shown
+from tests.documents import tabs
 from tests.harness.members import stop_member
 from tests.harness.ports import Ports, is_listening
 from tests.harness.processes import Process, at_home
 from tests.harness.waiting import until
-from tests.manual.pages import tabs
 
 PAGE = """
 <button>Export</button> <output></output>
@@ -41,7 +41,7 @@ WORK = """\
 """
 """Replaces ``REPORT`` in the manual's task, so that the test sets the pace."""
 
-FLASK, FASTAPI = tabs("docs/jobs.md")
+FLASK, FASTAPI = tabs("jobs")
 APPLICATIONS = {
     "flask": (
         FLASK.replace(REPORT, WORK.format(sleep="time.sleep")) + f"app.get('/')(lambda: {PAGE!r})",

@@ -1,4 +1,4 @@
-"""The examples of jobs.md run in real processes, and the calls in its table work."""
+"""The examples of jobs/index.md run in real processes, and the calls in its table work."""
 
 import re
 import shlex
@@ -8,19 +8,17 @@ import pytest
 
 from clusterconsensus.jobs import Jobs, current_task
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.documents import DOCS, FENCE, read
+from tests.documents import example, passage, tabs, value
 from tests.harness.ports import Ports, is_listening
 from tests.jobs.processes import Site, request
-from tests.manual.pages import tabs
 from tests.patience import PATIENCE
 from tests.sync.helpers import served, until
 
-PAGE = read(DOCS / "jobs.md")
-FLASK, FASTAPI = tabs("docs/jobs.md")
-[NIGHTLY] = [source for _, source in FENCE.findall(PAGE) if "@jobs.schedule" in source]
-_, *WORKER = shlex.split(re.search(r"```sh\n(.*)\n", PAGE)[1])
-PATH, VALUE = re.search(r"`POST (.+?)` returns .*? with the value `(.+?)`", PAGE, re.S).groups()
-OUTPUT = re.search(r"one prints `(.+?)`", PAGE)[1]
+FLASK, FASTAPI = tabs("jobs")
+NIGHTLY = example("jobs/nightly")
+_, *WORKER = shlex.split(example("jobs/worker").splitlines()[0])
+PATH, VALUE = value("jobs/request").removeprefix("POST "), value("jobs/result")
+OUTPUT = value("jobs/nightly-output")
 
 DJANGO = """
 import os
@@ -98,7 +96,8 @@ def test_nightly_example_runs_under_django_and_retries_its_mail(site, capfd):
 
 
 def test_calls_in_the_table_for_users_of_celery_work():
-    cells = [row.split("|")[-2] for row in PAGE.splitlines() if row.startswith("| ")]
+    rows = passage("coming-from-celery").splitlines()
+    cells = [row.split("|")[-2] for row in rows if row.startswith("| ")]
     calls = re.findall(r"`([\w.]+\(.*?)`", " ".join(cells))
     with BlockingTemporaryStore() as store:
         jobs = Jobs(store)
@@ -114,19 +113,17 @@ def test_calls_in_the_table_for_users_of_celery_work():
 
 def test_defaults_in_the_table_are_those_of_a_task():
     defaults = Jobs.task.__kwdefaults__
-    assert f"| {defaults['max_tries']}: `max_tries` |" in PAGE
+    assert value("jobs/default-max-tries") == str(defaults["max_tries"])
     assert (defaults["time_limit"], defaults["result_ttl"]) == (None, 86400)
-    assert "| none: `time_limit` |" in PAGE
-    assert "| a day: `result_ttl` |" in PAGE
-
-
-def example(text):
-    return next(source for _, source in FENCE.findall(PAGE) if text in source)
+    assert value("jobs/default-time-limit") == "none"
+    assert value("jobs/default-result-ttl") == "day"
 
 
 @pytest.mark.slow
 def test_async_application_enqueues_from_both_kinds_of_endpoint_and_runs_nothing(site):
-    source = FASTAPI.replace("app = FastAPI(lifespan=jobs.lifespan)", example("from_thread"))
+    source = FASTAPI.replace(
+        "app = FastAPI(lifespan=jobs.lifespan)", example("jobs/async-with-worker")
+    )
     site.write("app.py", "import os\n" + source.replace("{user}.{format}", "{os.getpid()}"))
     address = site.enter_context(Ports()).take()
     site.python("-m", "uvicorn", "app:app", "--port", address.split(":")[1])
@@ -141,9 +138,9 @@ def test_examples_of_options_and_listing_work(capsys):
         jobs = Jobs(store)
         names = {"jobs": jobs, "export": jobs.task(name="export")(lambda user: f"{user}.csv")}
         with jobs:
-            exec(example("priority="), names)
+            exec(example("jobs/options"), names)
             until(lambda: not names["export"].queue.size())
         assert names["value"] == "7.csv"
         waiting = names["export"].enqueue(9)
-        exec(example("jobs.results("), names)
+        exec(example("jobs/listing"), names)
     assert capsys.readouterr().out == f"{waiting.id} {waiting.enqueued_at} (9,) {{}}\n"

@@ -13,9 +13,8 @@ from http.client import HTTPConnection
 import pytest
 
 from clusterconsensus.jobs import Jobs
-from tests.documents import DOCS, read
+from tests.documents import example, tabs
 from tests.jobs.processes import Site
-from tests.manual.pages import tabs
 from tests.patience import PATIENCE
 from tests.sync.helpers import served, until
 
@@ -62,11 +61,6 @@ def import_orders(fence):
 """
 
 
-def example(page, marker):
-    [source] = [each for each in read(DOCS / page).split("```")[1::2] if marker in each]
-    return source.partition("\n")[2]
-
-
 @pytest.fixture
 def site(tmp_path):
     with served(tmp_path) as (store, address), Site(tmp_path) as site:
@@ -76,13 +70,13 @@ def site(tmp_path):
 
 def test_flask_factory_runs_jobs_with_sqlalchemy_and_the_variables_of_its_env_file(site):
     database = site.directory / "orders.db"
-    site.write("app.py", example("jobs.md", "def create_app"))
+    site.write("app.py", example("jobs/flask-factory"))
     site.write("shop/models.py", MODELS)
     uri = f"FLASK_SQLALCHEMY_DATABASE_URI=sqlite:///{database}"
     site.write(".env", f"CLUSTERCONSENSUS_ADDRESS={site.address}\n{uri}\n")
     site.environment["PATH"] = os.path.dirname(sys.executable) + os.pathsep + os.environ["PATH"]
     assert site.python("-m", "dotenv", "run", "--", "python", "-c", VIEW).wait(PATIENCE) == 0
-    worker = site.python("-m", *shlex.split(example("jobs.md", "dotenv run")), "--threads", "4")
+    worker = site.python("-m", *shlex.split(example("jobs/flask-worker")), "--threads", "4")
     until(lambda: not Jobs(site.store).task(name="any")(lambda: None).queue.size())
     worker.terminate()
     assert (worker.wait(PATIENCE), site.logged("failed")) == (0, 0)
@@ -112,8 +106,8 @@ def test_fastapi_lifespan_regains_leadership_after_a_loss_and_passes_it_on_at_a_
             if kv.lease and b"feed" in kv.key:
                 site.store.delete(kv.key)
 
-    leader = example("web.md", "async def lead")
-    site.write("app.py", FEED + tabs("docs/web.md")[1].replace("\napp = ", f"\n{leader}\napp = "))
+    leader = example("web/leader")
+    site.write("app.py", FEED + tabs("web")[1].replace("\napp = ", f"\n{leader}\napp = "))
     servers, addresses = serve(site, 2)
     until(lambda: site.lines("terms"))
     assert [post(each, "/orders")[0] for each in addresses] == [200, 200]
@@ -132,7 +126,7 @@ def test_fastapi_lifespan_regains_leadership_after_a_loss_and_passes_it_on_at_a_
 
 def test_fastapi_dependency_holds_a_blocking_lock_for_each_of_several_requests(site):
     head = "from fastapi import FastAPI\napp, Store = FastAPI(), sync.Store\n"
-    site.write("app.py", FEED + head + example("threads.md", "Depends("))
+    site.write("app.py", FEED + head + example("threads/dependency"))
     _, [address] = serve(site, 1)
     with ThreadPoolExecutor(8) as pool:
         responses = list(pool.map(post, [address] * 8, ["/import"] * 8))
@@ -144,7 +138,7 @@ def test_fastapi_dependency_holds_a_blocking_lock_for_each_of_several_requests(s
 def test_fastapi_request_fails_if_its_dependency_has_lost_the_lock(site):
     head = "from fastapi import FastAPI\napp, Store = FastAPI(), sync.Store\n"
     losing = "\ndef import_orders(fence):\n    store.delete(store.range('lock/').kvs[0].key)\n"
-    site.write("app.py", FEED + head + example("threads.md", "Depends(") + losing)
+    site.write("app.py", FEED + head + example("threads/dependency") + losing)
     _, [address] = serve(site, 1)
     assert post(address, "/import")[0] == 500
     until(lambda: site.logged("LeaseLostError"))

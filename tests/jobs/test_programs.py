@@ -6,7 +6,7 @@ import textwrap
 import pytest
 
 from tests.cluster_lifecycle.releases import RELEASES, unpacked
-from tests.documents import DOCS, FENCE, read
+from tests.documents import example
 from tests.jobs.processes import Site
 from tests.patience import PATIENCE
 from tests.sync.helpers import served, until
@@ -222,7 +222,7 @@ async def report():
 
 
 def test_sentry_receives_failures_with_the_documented_setting(site):
-    [(_, setting)] = FENCE.findall(read(DOCS / "exact-jobs.md"))
+    setting = example("jobs/sentry")
     site.install(FAILING + SENTRY + setting)
     site.store.queue("x", str).put("ada")
     site.worker("shop")

@@ -16,7 +16,7 @@ from tests.machine.defaults import CODEC, sent
 from tests.machine.deploys import LOG_ONLY, deploy, form_cluster
 from tests.participant.helpers import cluster
 
-STEPS = "docs/versions.md#changing-a-default"
+STEPS = "docs/classes/changing.md#changing-a-default"
 
 PROGRAM = """
 import attrs, dataclasses, enum, msgspec

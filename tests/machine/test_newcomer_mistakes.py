@@ -12,7 +12,7 @@ import pytest
 from clusterconsensus import ApplyError, InvalidChangeError, SettingsError
 from clusterconsensus.errors import SnapshotError
 from clusterconsensus.runtime.monitors import determinism_monitor
-from tests.documents import DOCS, read
+from tests.documents import states
 from tests.machine.newcomer import deployment, source
 from tests.participant.helpers import run
 from tests.patience import PATIENCE, until
@@ -147,13 +147,12 @@ class Logs:
 
 @dataclass
 class Undetected:
-    """The manual lists the mistake with this phrase, and a single member indeed logs nothing."""
+    """The manual lists the mistake under this name, and a single member indeed logs nothing."""
 
-    phrase: str
+    name: str
 
     async def check(self, app, act, caplog):
-        listed = read(DOCS / "exact-machine.md").split("**not detected**")[1].split("\n#")[0]
-        assert self.phrase in " ".join(listed.split())
+        assert states(f"undetected/{self.name}")
         await app.start_and(act)
         if len(app.members) == 1:
             assert caplog.messages == []
@@ -256,16 +255,16 @@ MISTAKES = [
         "Shop.last += 1\nreturn Shop.last",
         attributes="last = 0",
     ),
-    row("global counter", Undetected("global variables"), "global n\nn += 1", top="n = 0"),
+    row("global counter", Undetected("global-variables"), "global n\nn += 1", top="n = 0"),
     stores(
         "itertools.count",
-        Undetected("`itertools.count`"),
+        Undetected("itertools-count"),
         "next(self.ids)",
         attributes="ids = itertools.count()",
     ),
-    stores("iterating a set", Undetected("iterating over a set"), "[*{'pear', 'plum'}]"),
-    stores("id", Undetected("`id()`"), "id(self)"),
-    stores("local time", Undetected("local time zone"), f"datetime.fromtimestamp({TIME})"),
+    stores("iterating a set", Undetected("set-order"), "[*{'pear', 'plum'}]"),
+    stores("id", Undetected("id"), "id(self)"),
+    stores("local time", Undetected("time-zone"), f"datetime.fromtimestamp({TIME})"),
     # Attributes
     row(
         "time as an initial value",
@@ -361,13 +360,13 @@ MISTAKES = [
     ),
     row(
         "changing the result of read",
-        Undetected("one that `read` returned"),
+        Undetected("result-of-read"),
         act=change_result_of_read,
         attributes=ITEMS,
     ),
     row(
         "changing a nested object",
-        Undetected("a nested object of `shop.state`"),
+        Undetected("nested-object"),
         act=change_nested_object,
         attributes=ITEMS,
     ),

@@ -1,4 +1,4 @@
-"""Runs the Python blocks of a page in one namespace, as a cluster of one member on loopback."""
+"""Runs a group of examples in one namespace, as a cluster of one member on loopback."""
 
 import ast
 import inspect
@@ -6,7 +6,7 @@ import re
 import textwrap
 from pathlib import Path
 
-from tests.documents import FENCE, ROOT, read
+from tests.documents import ROOT, examples, read
 
 ADDRESS = re.compile(r"\b\d+\.\d+\.\d+\.(\d+):(\d+)")
 OTHER_MEMBERS = re.compile(r', "[bc]": "[\d.:]+"')
@@ -18,16 +18,6 @@ def stated_output(source):
     return "".join(f"{line}\n" for line in PRINTS.findall(source))
 
 
-def tabs(path, heading=None):
-    """Return the blocking and the async form of the first example of a page or of a section."""
-    text = read(ROOT / path)
-    if heading is not None:
-        text = text.partition(f"## {heading}\n")[2]
-    found = re.findall(r'^=== "(\w+)"\n\n    ```python\n(.*?)^    ```', text, re.M | re.S)[:2]
-    assert [title for title, _ in found] == ["Blocking", "Async"]
-    return [textwrap.dedent(source) for _, source in found]
-
-
 def as_program(source):
     """Return a program that runs an async example."""
     body = textwrap.indent(source, "    ")
@@ -35,11 +25,15 @@ def as_program(source):
 
 
 class Page:
-    """The blocks of one page. ``remaining`` holds those that no test step has taken yet."""
+    """A group of examples. ``remaining`` holds those that no test step has taken yet.
 
-    def __init__(self, path, ports):
-        self.text = read(ROOT / path)
-        self.remaining = [textwrap.dedent(source) for _, source in FENCE.findall(self.text)]
+    For a program in ``examples``, give its path instead of a group; ``text`` is then its source.
+    """
+
+    def __init__(self, group, ports):
+        is_program = group.endswith(".py")
+        self.text = read(ROOT / group) if is_program else None
+        self.remaining = {} if is_program else examples(group, "python")
         self.names = {"__name__": __name__}
         self._ports = ports
         self._addresses = {}
@@ -59,22 +53,20 @@ class Page:
         text = text.replace("/var/lib/", f"{Path.cwd()}/var/")
         return ADDRESS.sub(local, OTHER_MEMBERS.sub("", text))
 
-    def take(self, marker):
-        """Return the first remaining block that contains ``marker``, localized."""
-        source = next(each for each in self.remaining if marker in each)
-        self.remaining.remove(source)
-        return self.localize(source)
+    def take(self, name):
+        """Return a remaining example, localized."""
+        return self.localize(self.remaining.pop(name))
 
     def execute(self, source, /, **names):
         """Execute source code. Return a coroutine if it awaits at the top level."""
         self.names.update(names)
         return eval(compile(source, "<manual>", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), self.names)
 
-    def run(self, marker, /, **names):
+    def run(self, name, /, **names):
         """Execute a block that does not await."""
-        assert not inspect.iscoroutine(self.execute(self.take(marker), **names))
+        assert not inspect.iscoroutine(self.execute(self.take(name), **names))
 
-    async def arun(self, marker, /, body="...", **names):
+    async def arun(self, name, /, body="...", **names):
         """Execute a block in the running loop, with ``body`` in place of its ``...`` line."""
-        source = self.take(marker).replace("    ...\n", f"    {body}\n")
+        source = self.take(name).replace("    ...\n", f"    {body}\n")
         await self.execute(source.replace("asyncio.run(main())", "await main()"), **names)

@@ -28,7 +28,7 @@ from clusterconsensus.client import Client
 from clusterconsensus.store import Store
 from clusterconsensus.transport.grpc import GrpcTransport, clients_pb2, clients_pb2_grpc
 from clusterconsensus.transport.http import HttpTransport
-from tests.documents import FENCE, PAGES, ROOT, TEXTS, read
+from tests.documents import FENCE, TEXTS, example, read
 from tests.harness.commands import process_output
 from tests.harness.processes import PIPES, Process, at_home
 from tests.http.helpers import running
@@ -36,31 +36,11 @@ from tests.manual.pages import ADDRESS, Page, stated_output
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.shared_store.helpers import stop_member
-from tests.store.documented import RECIPES
 from tests.sync.helpers import until
 
-RUN_ELSEWHERE = {
-    "celery.md": "celery_adapter/test_guide.py",
-    "django.md": "django_backends/test_without_redis.py",
-    "django-cache.md": "django_backends/test_cache_processes.py",
-    "django-tasks.md": "django_backends/test_task_worker.py",
-    "jobs.md": "jobs/test_documented.py",
-    "exact-jobs.md": "jobs/test_programs.py",
-    "keys.md": "store/documented.py",
-    "locks.md": "store/test_documented.py",
-    "queues.md": "store/test_documented.py",
-    "maps.md": "manual/test_first_examples.py",
-    "schedules.md": "manual/test_first_examples.py",
-    "web.md": "shared_store/test_documented.py",
-    "three-hosts.md": "manual/test_three_hosts.py",
-    "simulation.md": "test_simulation_docs.py",
-    "unit-tests.md": "testing/test_temporary_store.py",
-}
-RUN_HERE = set()
 
-
-def examples_of(path):
-    """Give a test the fixture ``page`` for a file, and run the test in a loop if it is async."""
+def examples_of(group):
+    """Give a test the fixture ``page`` for a group, and run it in a loop if it is async."""
 
     def decorate(test):
         @functools.wraps(test)
@@ -69,9 +49,8 @@ def examples_of(path):
                 asyncio.run(asyncio.wait_for(coroutine, PATIENCE))
             assert not fixtures["page"].remaining, "the test does not run these examples"
 
-        return pytest.mark.parametrize("page", [path], indirect=True)(run)
+        return pytest.mark.parametrize("page", [group], indirect=True)(run)
 
-    RUN_HERE.add(Path(path).name)
     return decorate
 
 
@@ -86,7 +65,7 @@ def page(request, tmp_path, monkeypatch):
 @pytest.fixture
 def tls(page, capsys):
     """Run the commands of the security page, and copy their files as it describes."""
-    text = read(ROOT / "docs/security.md")
+    text = example("security/cluster-certificates") + example("security/client-certificate")
     for command in re.findall(r"^ *clusterconsensus (certs .*)$", text, re.MULTILINE):
         assert main(command.split()) == 0
     for name in ("member-a.pem", "member-a.key", "authority.pem"):
@@ -96,8 +75,8 @@ def tls(page, capsys):
 
 
 def stock():
-    guide = Page("docs/embedding.md", None)
-    guide.run("class Stock")
+    guide = Page("custom-state", None)
+    guide.run("class-stock")
     return guide["Stock"]()
 
 
@@ -118,13 +97,6 @@ async def background(coroutine):
         task.cancel()
 
 
-def test_every_page_with_python_examples_has_a_test():
-    with_examples = {path.name for path in PAGES if FENCE.search(read(path))}
-    assert with_examples <= RUN_HERE | RUN_ELSEWHERE.keys()
-    for name, test in RUN_ELSEWHERE.items():
-        assert name in read(ROOT / "tests" / test)
-
-
 def test_listeners_on_network_addresses_have_tls_or_allow_plain_text():
     """The other tests move addresses to loopback, where this mistake would raise nothing."""
     listeners = [
@@ -142,41 +114,42 @@ def test_listeners_on_network_addresses_have_tls_or_allow_plain_text():
 
 
 def assert_sells_two_apples(page, capsys):
-    source = page.take("sold apple")
+    source = page.take("sold-apple")
     page.execute(source)
     page.execute(source)
     output = capsys.readouterr().out
     assert output == "sold apple number 1\nsold apple number 2\n"
-    assert f"```text\n{output}```" in page.text
+    assert output == example("readme/sold-apple-output")
 
 
-@examples_of("README.md")
+@examples_of("readme")
 def test_readme_programs_run_as_typed(page, monkeypatch, capsys):
     assert_sells_two_apples(page, capsys)
     with patch.multiple(sys, argv=["till.py", "a"], stdin=["2\n"]):
-        page.run("class Till")
+        page.run("class-till")
     assert capsys.readouterr().out == "sold 2\n"
 
-    monkeypatch.setenv(*re.search(r"^export (\w+)=(.*)$", page.text, re.MULTILINE).groups())
-    page.run("Flask")
+    commands = example("readme/flask-commands")
+    monkeypatch.setenv(*re.search(r"^export (\w+)=(.*)$", commands, re.MULTILINE).groups())
+    page.run("flask")
     with page["store"] as store:
         store.map("settings", int).set("limit", 2)
         browser = page["app"].test_client()
-        order = re.search(r"POST [\d.:]+(\S+)\)", page.text)[1]
+        order = re.search(r"POST [\d.:]+(\S+)\)", commands)[1]
         responses = [browser.post(order) for _ in range(3)]
         assert [each.status_code for each in responses] == [202, 202, 429]
         status = functools.partial(browser.get, f"/orders/{responses[0].text}")
         assert status().json == {"status": "waiting", "value": None}
         with page["jobs"]:
             until(lambda: status().json["status"] == "succeeded")
-        assert f"```text\n{status().text}```" in page.text
+        assert status().text == example("readme/flask-output")
         assert browser.get("/orders/unknown").status_code == 404
     stop_member(Path("~/app-data").expanduser())
 
 
 @pytest.mark.slow
 def test_readme_class_shares_its_total_among_three_processes_and_survives_a_kill(tmp_path):
-    [source] = [each for each in Page("README.md", None).remaining if "class Till" in each]
+    source = example("readme/class-till")
     with contextlib.closing(Ports()) as ports, contextlib.ExitStack() as stack:
         (tmp_path / "till.py").write_text(ADDRESS.sub(lambda _: ports.take(), source))
 
@@ -214,7 +187,7 @@ async def test_apple_shop_sells_consecutive_numbers(page):
             assert await lines.get() == f"a sold apple number {number}"
 
 
-@examples_of("docs/store.md")
+@examples_of("store")
 async def test_store_opens_and_gets_the_sum_from_a_retry(page, capsys):
     async def work():
         async def lose_response(*arguments, **options):
@@ -228,20 +201,17 @@ async def test_store_opens_and_gets_the_sum_from_a_retry(page, capsys):
             await page.arun("retry")
         assert (page["total"], retry.await_count) == (2, 1)
 
-    page.run("MEMBERS")
-    blocking, asynchronous = page.take("sync import"), page.take("async with Store")
+    page.run("members")
+    blocking, asynchronous = page.take("blocking"), page.take("async")
     await asyncio.to_thread(page.execute, blocking.replace("store-data", "other"), name="a")
     await page.execute(f"{asynchronous}    await work()", work=work)
     assert capsys.readouterr().out == stated_output(blocking + asynchronous) == "1\n1\n"
-    for source in RECIPES.values():  # these run in three processes
-        if source in page.remaining:  # the others are in keys.md and locks.md
-            page.take(source)
 
 
-@examples_of("docs/store-client.md")
+@examples_of("store-client")
 async def test_store_clients_add_to_a_counter(page, capsys):
     store = Store(**one_member(page))
-    blocking, asynchronous = page.take("sync import"), page.take("async with")
+    blocking, asynchronous = page.take("blocking"), page.take("async")
     async with store, Admin(store, address=page.localize("10.0.0.1:7200")):
         await asyncio.to_thread(page.execute, blocking)
         await store.counter("orders").reset()
@@ -257,27 +227,27 @@ async def starts_reacts_and_closes(page):
             cluster="shop", member=member, state=page["Till"](), directory="b", **options
         )
 
-    await page.arun("wait_for_master")
+    await page.arun("wait-for-master")
     lines, shown = asyncio.Queue(), asyncio.Queue()
-    page.run("class Display", show=shown.put)
+    page.run("class-display", show=shown.put)
     async with participant(event_handler=page["Display"]()) as first:
         page.names |= {"shop": first, "print": lambda *words: lines.put_nowait(words)}
-        async with background(page.arun("commits=True")):
-            await page.arun("init_master", name="a")
+        async with background(page.arun("events")):
+            await page.arun("init-master", name="a")
             await first.call(page["Till"].sell, 2)
             assert (await lines.get(), await shown.get()) == (("sell", {"count": 2}), 2)
     del page.names["print"]
     second = participant()
-    closing = asyncio.create_task(page.arun("wait_closed", shop=second))
+    closing = asyncio.create_task(page.arun("wait-closed", shop=second))
     await asyncio.to_thread(until, lambda: second.is_master)
-    await page.arun("sold = await")
+    await page.arun("read")
     await second.aclose()
     await closing
     assert page["sold"] == 2
 
 
 async def refuses(page):
-    page.run("class SoldOut")
+    page.run("class-soldout")
     async with Participant(
         cluster="stall", state=page["Stall"](), **one_member(page, "~/stall")
     ) as shop:
@@ -286,7 +256,7 @@ async def refuses(page):
 
 
 async def sweeps(page):
-    page.execute(page.take("class Seats").replace("sleep(1)", "sleep(0.01)"), time=time)
+    page.execute(page.take("class-seats").replace("sleep(1)", "sleep(0.01)"), time=time)
     state = page["Seats"]()
     async with Participant(cluster="shop", state=state, **one_member(page, "seats")) as shop:
         await shop.call(page["Seats"].hold, 1, 0)
@@ -296,10 +266,10 @@ async def sweeps(page):
 
 
 async def serves_clients(page):
-    page.run("@query")
+    page.run("query")
     address = page.localize("127.0.0.1:8001")
     options = {"cluster": "shop", "member": "a", "members": {"a": address}}
-    for form in ("sync import Client", "client import Client"):
+    for form in ("blocking-client", "async-client"):
         state, transport = page["Till"](), HttpTransport(address)
         async with Participant(**options, state=state, directory=form, transport=transport):
             if coroutine := await asyncio.to_thread(page.execute, page.take(form)):
@@ -308,11 +278,11 @@ async def serves_clients(page):
                 await asyncio.to_thread(page["client"].close)
 
 
-@examples_of("docs/machine.md")
+@examples_of("classes")
 def test_replicated_class_runs_in_each_way_of_the_guide(page, tls, capsys):
     page.names |= {name: getattr(clusterconsensus, name) for name in clusterconsensus.__all__}
-    page.run("class Till")
-    blocking, asynchronous = page.take("sync import"), page.take("async with")
+    page.run("class-till")
+    blocking, asynchronous = page.take("blocking"), page.take("async")
     for _ in range(2):
         page.execute(blocking.replace("till-data", "other"))
     assert capsys.readouterr().out == stated_output(blocking) + "4\n"
@@ -321,18 +291,18 @@ def test_replicated_class_runs_in_each_way_of_the_guide(page, tls, capsys):
     for part in (starts_reacts_and_closes, refuses, sweeps, serves_clients):
         asyncio.run(asyncio.wait_for(part(page), PATIENCE))
     assert capsys.readouterr().out == "2\n8\n" * 2
-    page.run("any_call")
+    page.run("any-call")
     options = one_member(page, "~/till-data")
     with sync.Participant(cluster="shop", state=page["Till"](), **options) as shop:
         assert shop.submit(page["any_call"](Mock(randrange=min))) == 3
         assert shop.call(page["Till"].sell, -1) == 2
 
 
-@examples_of("docs/changing-a-class.md")
+@examples_of("changing")
 def test_each_version_of_the_shop_keeps_the_values_of_the_previous_one(page):
     options, currencies = one_member(page), []
     for version in range(1, 8):
-        page.run("class Shop")
+        page.run(f"version-{version}")
         with sync.Participant(cluster="shop", state=page["Shop"](), **options) as shop:
             shop.call(page["Shop"].place, "tea")
             until(lambda version=version: shop.status().state_version == version)
@@ -351,20 +321,20 @@ def test_each_version_of_the_shop_keeps_the_values_of_the_previous_one(page):
                 assert shop.read(lambda state: (len(state.orders), state.limit_cents)) == (8, 10000)
 
 
-@examples_of("docs/embedding.md")
+@examples_of("custom-state")
 async def test_custom_state_submits_and_restarts(page, capsys):
-    page.run("class Stock")
-    blocking, asynchronous = page.take("sync import"), page.take("print(await")
+    page.run("class-stock")
+    blocking, asynchronous = page.take("blocking"), page.take("async")
     await asyncio.to_thread(page.execute, blocking.replace("stock-data", "other"))
     await page.execute(asynchronous)
     assert capsys.readouterr().out == stated_output(blocking + asynchronous) == "5\n5\n"
 
     page.names |= {name: getattr(clusterconsensus, name) for name in clusterconsensus.__all__}
-    for marker in ("class LargeStock", "Deposit"):
-        page.run(marker)
+    page.run("class-largestock")
+    page.run("deposit")
     options = {"cluster": "shop", **one_member(page)}
     async with Participant(state=page["LargeStock"](), **options) as first:
-        await page.arun("submit_all", participant=first)
+        await page.arun("submit-all", participant=first)
         assert (page["left"], page["results"]) == (5, [4, 2])
     async with Participant(state=page["LargeStock"](), **options) as second:
         assert await second.read(lambda stock: stock.items["apple"]) == 4
@@ -373,14 +343,14 @@ async def test_custom_state_submits_and_restarts(page, capsys):
     member = clusterconsensus.Member("a", options["members"]["a"])
     options = {"cluster": "shop", "member": member, "directory": "imported"}
     async with Participant(state=page["Stock"](), **options) as third:
-        await page.arun("init_master", participant=third)
+        await page.arun("init-master", participant=third)
         assert await third.submit(["plum", 1]) == 8
 
 
-@examples_of("docs/disk.md")
+@examples_of("disk")
 def test_state_on_disk_resumes_and_rebuilds(page, capsys, caplog):
     caplog.set_level("INFO", "clusterconsensus")
-    source = page.take("class Documents")
+    source = page.take("class-documents")
     page.execute(source)
     assert capsys.readouterr().out == stated_output(source)
     page.execute(source)
@@ -391,7 +361,7 @@ def test_state_on_disk_resumes_and_rebuilds(page, capsys, caplog):
     assert capsys.readouterr().out == "2\n3\n"
 
 
-@examples_of("docs/threads.md")
+@examples_of("threads")
 def test_admin_listener_runs_beside_a_blocking_participant(page):
     page.execute(
         page.take("beside").replace("...", "status = get('http://127.0.0.1:7200/status')"),
@@ -401,16 +371,16 @@ def test_admin_listener_runs_beside_a_blocking_participant(page):
     assert b"shop" in page["status"]
 
 
-@examples_of("docs/exact-workers.md")
+@examples_of("notebook")
 async def test_notebook_cell_frees_the_directory_for_its_second_run(page):
     first, second = (Participant(cluster="shop", state=stock(), **one_member(page)) for _ in "12")
     await first.start()
-    await page.arun("globals()", participant=first)
+    await page.arun("restart", participant=first)
     async with second:
         assert await second.submit(["pear", 1]) == 1
 
 
-@examples_of("docs/workers.md")
+@examples_of("sharing")
 def test_worker_setups_start_and_stop_their_member(page, monkeypatch, capsys):
     async def serve():
         page.execute(asynchronous)
@@ -419,8 +389,8 @@ def test_worker_setups_start_and_stop_their_member(page, monkeypatch, capsys):
             await page["store"].put("color", "red")
 
     monkeypatch.setenv("MEMBER", "a")
-    page.run("MEMBERS")
-    blocking, asynchronous = page.take("sync import"), page.take("lifespan")
+    page.run("members")
+    blocking, asynchronous = page.take("blocking"), page.take("async")
     try:
         page.execute(blocking)
         with page["store"] as store:
@@ -434,14 +404,14 @@ def test_worker_setups_start_and_stop_their_member(page, monkeypatch, capsys):
     options = one_member(page, "var/shop/a")
     admin = functools.partial(Admin, address=page.localize("127.0.0.1:7201"))
     with sync.Store(**options) as member, sync.beside(member, admin):
-        page.run("StoreClient")
+        page.run("storeclient")
         with page["store"] as client:
             assert client.get("color") == b"red"
 
-    create = page.take("# shop.py").replace("...", "cluster='shop', state=stock(), **options")
+    create = page.take("shop-py").replace("...", "cluster='shop', state=stock(), **options")
     page.execute(create, Participant=sync.Participant, stock=stock, options=one_member(page))
     monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(participant=page["participant"]))
-    page.run("# gunicorn.conf.py")
+    page.run("gunicorn-conf-py")
     page["post_fork"](None, None)
     assert page["participant"].submit(["apple", 1]) == 1
     page["worker_exit"](None, None)
@@ -449,24 +419,24 @@ def test_worker_setups_start_and_stop_their_member(page, monkeypatch, capsys):
     page.execute(create)
     with contextlib.ExitStack() as at_exit:
         with patch("atexit.register", at_exit.callback):
-            page.run("# wsgi.py", get_wsgi_application=Mock())
+            page.run("wsgi-py", get_wsgi_application=Mock())
         assert page["participant"].submit(["apple", 1]) == 2
 
 
-@examples_of("docs/http.md")
+@examples_of("http")
 async def test_http_client_uses_the_member(page, tls):
     """tests/http/test_docs.py runs the curl commands."""
     address = page.localize("127.0.0.1:8001")
-    async with background(page.arun("class Stock")), Client([address], "shop") as client:
+    async with background(page.arun("class-stock")), Client([address], "shop") as client:
         await client.submit(["apple", 5], timeout=PATIENCE)
-        await page.arun("import Client")
+        await page.arun("import-client")
     assert page["left"] == page["seen"] == 4
-    page.run("app.mount", app=FastAPI())
+    page.run("app-mount", app=FastAPI())
     assert page["app"].routes[-1].path == "/_clusterc"
-    page.run("tls=Tls", Tls=Tls, address=address)
+    page.run("tls", Tls=Tls, address=address)
 
 
-@examples_of("docs/grpc.md")
+@examples_of("grpc")
 async def test_grpc_client_changes_the_stock_and_reads_with_tls(page, tls, monkeypatch, capsys):
     def apples(channel):
         request = clients_pb2.ReadRequest(cluster="shop", question='"apple"')
@@ -478,14 +448,14 @@ async def test_grpc_client_changes_the_stock_and_reads_with_tls(page, tls, monke
     monkeypatch.setitem(sys.modules, "clients_pb2", clients_pb2)
     monkeypatch.setitem(sys.modules, "clients_pb2_grpc", clients_pb2_grpc)
     monkeypatch.setattr(sys, "argv", ["till.py", address])
-    page.run("GrpcTransport")
-    _, shop = FENCE.findall(read(ROOT / "docs/http.md"))[0]
+    page.run("grpctransport")
+    shop = example("http/class-stock")
     shop = shop.replace("HttpTransport(address)", "transport").partition("\nwith contextlib")[0]
     page.execute(page.localize(shop))
     async with background(page["main"]()):
         with grpc.insecure_channel(address) as channel:
             await asyncio.to_thread(until, lambda: apples(channel))
-        await asyncio.to_thread(page.run, "till.py")
+        await asyncio.to_thread(page.run, "till-py")
     assert "20: 25 left\n-100: refused: only 25 of apple are left\n" in capsys.readouterr().out
 
     files = {"authority": "authority.pem", "key": "client-web.key", "certificate": "client-web.pem"}
@@ -497,67 +467,68 @@ async def test_grpc_client_changes_the_stock_and_reads_with_tls(page, tls, monke
             assert await asyncio.to_thread(apples, channel) == "25"
 
 
-@examples_of("docs/etcd.md")
+@examples_of("etcd")
 async def test_embedded_etcd_port_responds(page):
     fetch = functools.partial(asyncio.to_thread, get, page, "http://127.0.0.1:2379/version")
     await page.arun(
-        "EtcdFront", "got = await fetch()", store=Store(**one_member(page)), fetch=fetch
+        "etcdfront", "got = await fetch()", store=Store(**one_member(page)), fetch=fetch
     )
     assert b"etcdserver" in page["got"]
 
 
-@examples_of("docs/security.md")
+@examples_of("security")
 async def test_generated_certificates_start_a_member(page, tls):
-    page.run("TcpTransport")
+    page.run("tcptransport")
     async with Store(**one_member(page), transport=page["transport"]) as store:
         assert await store.counter("starts").add() == 1
 
 
-@examples_of("docs/settings.md")
+@examples_of("settings")
 def test_example_settings_are_valid(page):
-    page.run("Settings")
+    page.run("settings")
     assert page["settings"].validate().election_timeout_seconds == 3
 
 
-@examples_of("docs/monitoring.md")
+@examples_of("monitoring")
 async def test_admin_listener_reports_the_member(page):
     first, second = (Participant(cluster="shop", state=stock(), **one_member(page)) for _ in "12")
     fetch = functools.partial(asyncio.to_thread, get, page, "http://127.0.0.1:7200/status")
-    await page.arun("import Admin", "got = await fetch()", participant=first, fetch=fetch)
+    await page.arun("import-admin", "got = await fetch()", participant=first, fetch=fetch)
     assert b"shop" in page["got"]
     async with second:
-        await page.arun("app.mount", participant=second, app=FastAPI())
+        await page.arun("app-mount", participant=second, app=FastAPI())
 
 
-@examples_of("docs/metrics.md")
+@examples_of("metrics")
 async def test_collector_reports_the_member(page, monkeypatch):
     registry = prometheus_client.CollectorRegistry()
     monkeypatch.setattr(prometheus_client, "REGISTRY", registry)
     monkeypatch.setattr(prometheus_client, "start_http_server", Mock())  # its port is fixed
     async with Participant(cluster="shop", state=stock(), **one_member(page)) as participant:
-        page.run("REGISTRY", participant=participant)
+        page.run("registry", participant=participant)
         metrics = await asyncio.to_thread(prometheus_client.generate_latest, registry)
     assert b'clusterconsensus_server_running{cluster="shop",member="a"} 1' in metrics
 
 
 @pytest.mark.slow
-@examples_of("docs/extending.md")
+@examples_of("extending")
 def test_files_suite_passes_for_real_files(page):
     """tests/examples runs the two slower suites."""
-    Path("suites.py").write_text(page.take("FilesSuite"))
+    Path("suites.py").write_text(page.take("filessuite"))
     Path("shop.py").write_text("from clusterconsensus.storage.files import RealFiles as MyFiles\n")
     check = "import suites, clusterconsensus.testing as t; print(t.examine(suites.TestMyFiles).ok)"
     assert process_output([sys.executable, "-c", check], timeout=PATIENCE) == b"True\n"
 
 
 @pytest.mark.slow
-@examples_of("docs/deployment.md")
+@examples_of("deployment")
 def test_shell_commands_reach_the_tls_server(page, tls):
-    text = page.localize(re.sub(r",[bc]=[\d.:]+|\\\n", "", page.text))
-    serve = re.search(r"^ *clusterconsensus serve .*", text, re.MULTILINE)[0]
+    serve, commands = (
+        page.localize(re.sub(r",[bc]=[\d.:]+|\\\n", "", text))
+        for text in (example("deployment/serve"), example("deployment/shell"))
+    )
     Path("import.sh").write_text('#!/bin/sh\necho "$CLUSTERCONSENSUS_TOKEN" > token\n')
     Path("import.sh").chmod(0o700)
-    commands = re.search(r"\n```sh\n(.*?)```", text, re.DOTALL)[1]
     script = f'clusterconsensus() {{ {shlex.quote(sys.executable)} -m clusterconsensus "$@"; }}\n'
     port = int(page.localize("10.0.0.1:7200").rpartition(":")[2])
     with running(Path.cwd(), port, "-m", *serve.split()):

@@ -1,18 +1,21 @@
 """Both forms of the first example of each recipe's guide print what their comments state."""
 
 import asyncio
-import re
 
 import pytest
 
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
-from tests.documents import DOCS, ROOT, read
-from tests.manual.pages import Page, stated_output, tabs
+from tests.documents import PAGES, read, tabs
+from tests.manual.pages import Page, stated_output
 from tests.patience import PATIENCE
 
-GUIDES = ["keys.md", "locks.md", "maps.md", "queues.md", "schedules.md"]
-ONE_FORM = {"celery.md", "django.md", "etcd.md", "lock-command.md", "simulation.md", "threads.md"}
-"""These guides begin with settings or a command, or describe the blocking interface itself."""
+FIRST = {
+    "keys": tabs("keys"),
+    "locks": tabs("locks"),
+    "maps": tabs("maps"),
+    "queues": tabs("queues"),
+    "schedules": tabs("schedules"),
+}
 OVERDUE = ".schedules/report", '{"rule": "0 3 * * * Europe/Berlin"}'
 
 
@@ -21,29 +24,29 @@ def without_waiting(source):
     return source.replace("delay=60", "delay=0.01") + "    break\n" * ("for tick" in source)
 
 
-@pytest.mark.parametrize("guide", GUIDES)
+@pytest.mark.parametrize("guide", FIRST)
 def test_blocking_form_prints_the_stated_output(guide, capsys):
-    source, _ = tabs(f"docs/{guide}")
+    source, _ = FIRST[guide]
     with BlockingTemporaryStore() as store:
         store.put(*OVERDUE)
         exec(without_waiting(source), {"store": store})
     assert capsys.readouterr().out == stated_output(source) != ""
 
 
-@pytest.mark.parametrize("guide", GUIDES)
+@pytest.mark.parametrize("guide", FIRST)
 def test_async_form_prints_the_stated_output(guide, capsys):
     async def main():
         async with asyncio.timeout(PATIENCE), TemporaryStore() as store:
             await store.put(*OVERDUE)
-            await Page(f"docs/{guide}", None).execute(without_waiting(source), store=store)
+            await Page(guide, None).execute(without_waiting(source), store=store)
 
-    _, source = tabs(f"docs/{guide}")
+    _, source = FIRST[guide]
     asyncio.run(main())
     assert capsys.readouterr().out == stated_output(source) != ""
 
 
 def test_both_forms_of_the_election_print_the_leader_and_pass_its_token(capsys):
-    blocking, asynchronous = tabs("docs/locks.md", "Leader election")
+    blocking, asynchronous = tabs("election")
     tokens = []
 
     async def run_jobs(fence):
@@ -51,7 +54,7 @@ def test_both_forms_of_the_election_print_the_leader_and_pass_its_token(capsys):
 
     async def main():
         async with asyncio.timeout(PATIENCE), TemporaryStore() as store:
-            await Page("docs/locks.md", None).execute(asynchronous, store=store, run_jobs=run_jobs)
+            await Page("election", None).execute(asynchronous, store=store, run_jobs=run_jobs)
 
     with BlockingTemporaryStore() as store:
         exec(blocking, {"store": store, "run_jobs": lambda fence: tokens.append(fence)})
@@ -61,6 +64,9 @@ def test_both_forms_of_the_election_print_the_leader_and_pass_its_token(capsys):
 
 
 def test_every_guide_has_both_forms_unless_only_one_exists():
-    guides = read(ROOT / "mkdocs.yml").partition("- Guides:")[2].partition("- Operating:")[0]
-    pages = re.findall(r"(\S+\.md)", guides)
-    assert {page for page in pages if '=== "Async"' not in read(DOCS / page)} == ONE_FORM
+    """A guide that shows only settings, commands or one interface has a comment that says so."""
+    folders = ("classes", "store", "web", "jobs", "celery", "django")
+    guides = {path: read(path) for path in PAGES if path.parent.name in folders}
+    assert guides
+    for path, text in guides.items():
+        assert ('=== "Async"' in text) != ("<!-- one form -->" in text), path

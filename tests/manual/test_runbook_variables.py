@@ -1,17 +1,23 @@
-"""A variable that is not set stops a step of runbook.md. No real program is on the PATH."""
+"""A variable that is not set stops a step of operating/runbook.md. The PATH has no programs."""
 
 import re
 import shutil
 
 import pytest
 
-from tests.documents import DOCS, read
+from tests.documents import blocks, example
 from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 BASH = shutil.which("bash")
 PROGRAMS = ("as_member", "clusterconsensus", "scp", "sleep", "start_member", "stop_member", "sudo")
-BLOCKS = re.findall(r"^```sh\n(.*?)^```$", read(DOCS / "runbook.md"), re.M | re.S)
+BLOCKS = [
+    each.code
+    for each in blocks()
+    if each.path.stem == "runbook"
+    and each.language == "sh"
+    and not (each.name or "").startswith("prepare/")
+]
 STEPS = dict.fromkeys(re.sub(r"(?m)^[A-Z_]+=.*\n", "", block) for block in BLOCKS)
 
 
@@ -50,10 +56,12 @@ def test_unset_variable_stops_the_step(step, tmp_path):
         assert not any(call.startswith("as_member find") for call in calls)
 
 
-@pytest.mark.parametrize("page", ["deployment.md", "three-hosts.md"])
-def test_documented_environment_file_has_the_variables_of_the_runbook(page):
-    files = re.findall(r"^```(?:ini)?\n(CLUSTERCONSENSUS_.*?)^```", read(DOCS / page), re.M | re.S)
-    file = next(each for each in files if "CLUSTERCONSENSUS_KEY=" in each)
+@pytest.mark.parametrize(
+    "file",
+    [example("deployment/member-variables"), example("three-hosts/variables")],
+    ids=["serve", "web"],
+)
+def test_documented_environment_file_has_the_variables_of_the_runbook(file):
     needed = [name for name in variables_of("".join(STEPS)) if name.startswith("CLUSTERC")]
     assert needed
     assert [name for name in needed if f"{name}=" not in file] == []

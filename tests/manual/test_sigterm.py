@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from clusterconsensus.sync import Client
-from tests.documents import FENCE, ROOT, TEXTS, read
+from tests.documents import ROOT, blocks, read, value
 from tests.harness.processes import Process, at_home
 from tests.manual.pages import Page
 from tests.participant.helpers import Ports
@@ -32,7 +32,7 @@ def applies_an_http_change(process, page):
 
 
 PROGRAMS = {
-    "docs/http.md": ("", applies_an_http_change),
+    "http": ("", applies_an_http_change),
     "examples/apple_shop.py": ("a", prints("sold apple")),
     "examples/replicated_map.py": (
         "-listen 127.0.0.1:7001 -initMaster -interval 0.05",
@@ -74,16 +74,16 @@ def assert_stops_cleanly(process, folder):
 )
 def test_program_stops_cleanly_on_sigterm(path, page, tmp_path):
     arguments, wait_for_a_change = PROGRAMS[path]
-    source = page.localize(page.text) if path.endswith(".py") else page.take("asyncio.run(")
+    source = page.localize(page.text) if path.endswith(".py") else page.take("class-stock")
     with started(source, page.localize(arguments), tmp_path) as process:
         wait_for_a_change(process, page)
         assert_stops_cleanly(process, tmp_path)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", ["docs/machine.md"])
+@pytest.mark.parametrize("path", ["classes"])
 def test_handler_for_blocking_programs_stops_cleanly(page, tmp_path):
-    [handler] = re.findall(r"`(signal\.signal\(.*?)`", page.text)
+    handler = value("classes/signal-handler")
     source = f"""
 import signal, sys, time
 from clusterconsensus.sync import Store
@@ -100,10 +100,14 @@ with Store("a", members={{"a": "127.0.0.1:7001"}}, directory="data") as store, s
 
 
 def test_every_long_running_async_program_has_the_same_handler():
-    sources = [(path, source) for path in TEXTS for _, source in FENCE.findall(read(path))]
+    sources = [
+        (each.name or each.path, each.code) for each in blocks() if each.language == "python"
+    ]
     sources += [(path, read(path)) for path in (ROOT / "examples").rglob("*.py")]
     programs = [
         each for each in sources if "asyncio.run(" in each[1] and LONG_RUNNING.search(each[1])
     ]
-    assert {ROOT / each for each in PROGRAMS} <= {path for path, _ in programs}
+    assert {ROOT / each for each in PROGRAMS if each != "http"} | {"http/class-stock"} <= {
+        path for path, _ in programs
+    }
     assert [path for path, source in programs if not HANDLER.search(source)] == []

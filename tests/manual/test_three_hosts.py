@@ -1,4 +1,4 @@
-"""Every block of three-hosts.md runs as written. A host is a folder and a loopback address."""
+"""Every block of the tutorial runs as written. A host is a folder and a loopback address."""
 
 import contextlib
 import os
@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus.storage.files import RealFiles
-from tests.documents import DOCS, read
+from tests.documents import examples, read
 from tests.harness.processes import Process
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
@@ -20,7 +20,6 @@ from tests.sync.helpers import until
 
 HOSTS = {"a": 1, "b": 2, "c": 3, "d": 4, "laptop": 5}
 PORTS = ("7001", "7002", "7003", "7200", "7201", "7202", "7203", "8000")
-BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 ORDER = re.compile(r"^order \d+$", re.MULTILINE)
 SCP = """scp() {
     for target; do :; done
@@ -32,7 +31,7 @@ SCP = """scp() {
 class Site:
     def __init__(self, root, ports):
         self.root = root
-        self.blocks = [text for _, text in BLOCK.findall(read(DOCS / "three-hosts.md"))]
+        self.blocks = examples("three-hosts")
         self.ports = {port: ports.take().split(":")[1] for port in PORTS}
         self.profile = ""
         self.servers = {}
@@ -59,13 +58,16 @@ class Site:
             **options,
         )
 
-    def run(self, shows_output=True):
-        """Run the next block on the host that it names, and compare the output that follows it.
+    def take(self, name):
+        return self.blocks.pop(name)
+
+    def run(self, name, shows_output=True):
+        """Run a block on the host that it names, and compare the output that the page shows.
 
         The page shows only some lines, with ``…`` for what varies.
         """
-        script = self.blocks.pop(0)
-        shown = self.blocks.pop(0) if shows_output else ""
+        script = self.take(name)
+        shown = self.take(f"{name}-output") if shows_output else ""
         with self.shell(script.split()[1], script, stdout=subprocess.PIPE) as process:
             output, _ = process.communicate(timeout=PATIENCE)
         assert process.returncode == 0, script + output
@@ -107,38 +109,45 @@ def site(tmp_path):
             stack.callback(site.switch_off, host)
 
 
+def test_the_test_below_takes_exactly_the_blocks_of_the_tutorial():
+    source = read(Path(__file__))
+    taken = re.findall(r'site\.(?:take|run)\("([\w-]+)"', source)
+    outputs = [f"{name}-output" for name in re.findall(r'site\.run\("([\w-]+)"\)', source)]
+    assert sorted(taken + outputs) == sorted(examples("three-hosts"))
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 @pytest.mark.needs("curl")
 def test_data_moves_from_a_laptop_to_three_hosts_and_survives_a_failover(site):
-    program = site.blocks.pop(0)
+    program = site.take("program")
     for host in HOSTS:
         site.write(host, "shop.py", program)
-    site.start(site.blocks.pop(0), "laptop")
-    site.run()
+    site.start(site.take("start-laptop"), "laptop")
+    site.run("order")
     site.switch_off("laptop")
-    site.start(site.blocks.pop(0), "laptop")
-    assert re.search(r"^[bc] .* is master", site.run(), re.MULTILINE)
+    site.start(site.take("start-three"), "laptop")
+    assert re.search(r"^[bc] .* is master", site.run("failover"), re.MULTILINE)
     site.switch_off("laptop")
-    site.run()
+    site.run("certificates")
 
-    variables = site.blocks.pop(0)
+    variables = site.take("variables")
     for host in "abc":
         site.write(host, "etc/shop/env", re.sub(r"(?<=[=-])a(?=[.\n])", host, variables))
-    site.profile = site.blocks.pop(0)
-    site.run()
-    site.start(server := site.blocks.pop(0), *"abc")
-    site.run()
-    status = site.run()
+    site.profile = site.take("profile")
+    site.run("move")
+    site.start(server := site.take("start-hosts"), *"abc")
+    site.run("add-hosts")
+    status = site.run("status")
     assert len(re.findall(r"^[abc] +(master|follower) ", status, re.MULTILINE)) == 3, status
 
     site.switch_off("a")
-    site.run()
+    site.run("host-fails")
     site.start(server, "a")
-    site.run()
+    site.run("host-returns")
 
-    site.run(shows_output=False)
-    site.write("d", "etc/shop/env", site.blocks.pop(0))
+    site.run("client-certificate", shows_output=False)
+    site.write("d", "etc/shop/env", site.take("client-variables"))
     site.start(server, "d")
-    site.run()
-    assert site.blocks == []
+    site.run("fourth-host")
+    assert site.blocks == {}

@@ -15,11 +15,10 @@ from clusterconsensus.monitoring.metrics import METRICS, PREFIX
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.monitoring.queue_metrics import QUEUE_METRICS
 from clusterconsensus.monitoring.schedule_metrics import SCHEDULE_METRICS
+from tests.documents import DOCS, passage, read
 from tests.participant.helpers import cluster, run
 from tests.patience import until
 from tests.sync.helpers import founded
-
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "metrics.md"
 
 
 def samples(text: str) -> dict[str, float]:
@@ -110,8 +109,8 @@ def test_a_registry_refuses_the_same_metrics_twice(tmp_path: Path) -> None:
 
 
 def test_every_alert_is_documented_and_uses_existing_metrics() -> None:
-    rules = (PAGE.parent / "alerts.yml").read_text("utf-8")
-    section = PAGE.read_text("utf-8").partition("\n## Alerts")[2].partition("\n#")[0]
+    rules = read(DOCS / "alerts.yml")
+    section = passage("alerts")
     listed = re.findall(r"^- (`.+?`):", section, re.MULTILINE)
     documented = re.findall(r"`(\w+)`", str(listed))
     assert sorted(documented) == sorted(re.findall(r"alert: (\w+)", rules))
@@ -127,7 +126,7 @@ def test_every_alert_is_documented_and_uses_existing_metrics() -> None:
 
 
 def test_every_metric_is_documented() -> None:
-    section = PAGE.read_text("utf-8").partition("\n## Alerts")[0]
+    section = passage("metrics")
     rows = re.findall(r"^- `(\w+_\w+)`: (.+?)( Histogram\.)?$", section, re.MULTILINE)
     assert sorted(rows) == sorted(
         (metric.name, metric.meaning, " Histogram." if metric.kind == "histogram" else "")

@@ -1,4 +1,4 @@
-"""With the settings of django.md, tasks that hang keep no row lock and stop no healthy task."""
+"""With the manual's settings, tasks that hang keep no row lock and stop no healthy task."""
 
 import collections
 import contextlib

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import re
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
@@ -14,7 +13,7 @@ from flask import Flask
 from clusterconsensus import sync
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.documents import DOCS, read
+from tests.documents import example
 from tests.harness.members import stop_member
 from tests.harness.ports import Ports
 from tests.http.helpers import listening
@@ -23,7 +22,7 @@ from tests.patience import PATIENCE
 # slowapi's own use of it.
 pytestmark = pytest.mark.filterwarnings("ignore:'asyncio.iscoroutinefunction':DeprecationWarning")
 
-EXAMPLE = re.search(r"```python\n(from flask_limiter .*?)```", read(DOCS / "web.md"), re.S)[1]
+EXAMPLE = example("web/flask-limiter")
 STRATEGIES = pytest.mark.parametrize("strategy", ["fixed-window", "sliding-window-counter"])
 
 

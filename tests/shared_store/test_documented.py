@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import os
-import re
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -12,19 +11,16 @@ import pytest
 from clusterconsensus.cli import main
 from clusterconsensus.store import LeaseLostError
 from clusterconsensus.testing import BlockingTemporaryStore
+from tests.documents import example, tabs, value
 from tests.http.helpers import listening
-from tests.manual.pages import tabs
 from tests.patience import PATIENCE
 from tests.shared_store.helpers import stop_member
 from tests.sync.helpers import until
 
-DOCS = Path(__file__).parents[2] / "docs"
-BLOCKING, ASYNC = tabs("docs/web.md")
+BLOCKING, ASYNC = tabs("web")
 
 
-def example(heading, lines, language="python"):
-    section = (DOCS / "web.md").read_text().partition(f"# {heading}\n")[2]
-    source = re.search(rf"```{language}\n(.*?)```", section, re.DOTALL)[1]
+def short(source, lines):
     assert len(source.splitlines()) <= lines
     return source
 
@@ -43,11 +39,11 @@ def store():
 @pytest.fixture
 def worker(tmp_path, monkeypatch):
     """Return a function that creates the store of a worker on a laptop."""
-    variable = re.search(r"a laptop needs only\s`(\w+)=(.*)`", (DOCS / "web.md").read_text())
+    variable = value("web/laptop-variable").split("=", 1)
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setenv(*variable.groups())
+    monkeypatch.setenv(*variable)
     yield lambda: run(BLOCKING, __name__=__name__)["store"]
-    stop_member(Path(variable[2]).expanduser())
+    stop_member(Path(variable[1]).expanduser())
 
 
 def test_two_workers_share_a_store(worker):
@@ -68,8 +64,8 @@ def test_blocking_and_async_workers_return_the_stated_responses():
             web.request("POST", path)
             return web.getresponse().read().decode()
 
-    page = (DOCS / "web.md").read_text()
-    path, *stated = re.search(r"`POST (.+?)` returns `(.+?)`, then `(.+?)`", page).groups()
+    path = value("web/request").removeprefix("POST ")
+    stated = [value("web/first-response"), value("web/second-response")]
     flask = run(BLOCKING, __name__=__name__)
     with flask["store"]:
         first = flask["app"].test_client().post(path).text.strip()
@@ -78,7 +74,7 @@ def test_blocking_and_async_workers_return_the_stated_responses():
 
 
 def test_settings(store):
-    names = run(example("Settings in memory", 3), store=store)
+    names = run(short(example("web/settings"), 3), store=store)
     assert names["page_size"] == 50
     store.map("settings", int).set("page-size", 70)
     until(lambda: names["settings"]["page-size"] == 70)
@@ -87,9 +83,9 @@ def test_settings(store):
 @pytest.mark.slow
 def test_expiring_key_and_rate_limit(store):
     def is_allowed():
-        return run(example("A rate limit", 1), store=store, user="ada")["allowed"]
+        return run(short(example("web/rate-limit"), 1), store=store, user="ada")["allowed"]
 
-    assert run(example("Sessions and caches", 5), store=store)["quotes"].get(["EUR"]) == {}
+    assert run(short(example("web/sessions"), 5), store=store)["quotes"].get(["EUR"]) == {}
     assert [is_allowed() for _ in range(101)] == [True] * 100 + [False]
     assert store.get("session/42") == b"ada"
     store.expire_leases()
@@ -98,7 +94,7 @@ def test_expiring_key_and_rate_limit(store):
 
 def test_see_and_break_a_lock(worker, capsys):
     def operate(lock):
-        for command in example("See who holds a lock, and break it", 2, language="sh").splitlines():
+        for command in short(example("web/break-lock"), 2).splitlines():
             assert lock.held
             assert main(command.split()[1:]) == 0
             assert f":{os.getpid()}" in capsys.readouterr().out

@@ -1,21 +1,18 @@
 """A lazy store in real processes: the ``flask`` command, web servers, the worker, and forks."""
 
-import re
-
 import pytest
 
-from tests.documents import DOCS, read
+from tests.documents import example, tabs
 from tests.harness.members import has_process, stop_member
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 from tests.jobs.processes import Site
-from tests.manual.pages import tabs
 from tests.patience import PATIENCE
 
 pytestmark = pytest.mark.slow
 
-FLASK, FASTAPI = tabs("docs/web.md")
-HOOK = re.search(r"```python\n(# gunicorn.conf.py\n.*?)```", read(DOCS / "web.md"), re.S)[1]
+FLASK, FASTAPI = tabs("web")
+HOOK = example("web/gunicorn-hook")
 
 COMMANDS = """
 from clusterconsensus.jobs import Jobs

@@ -17,12 +17,13 @@ from clusterconsensus.simulation.report.explanations import INVARIANTS, explain
 from clusterconsensus.simulation.report.recording import Finding, Recorder, Recording, Span
 from clusterconsensus.simulation.report.report import render, verdict
 from tests.admin.browser import CHROMIUM, needs_browser
+from tests.documents import page
 from tests.harness.commands import run_process
 from tests.patience import PATIENCE
 
 from .synthetic import HOSTILE, long_run, lost_write
 
-PROTOCOL = Path(__file__).parents[2] / "docs" / "protocol.md"
+PROTOCOL = page("internals/protocol")
 
 
 class Page(html.parser.HTMLParser):
@@ -257,7 +258,7 @@ def test_zero_recorder_limit_is_rejected(limits: dict[str, int]) -> None:
 
 
 def test_every_invariant_of_the_protocol_is_explained() -> None:
-    named = re.findall(r"^- \*\*I-(\d+)\*\*", PROTOCOL.read_text("utf-8"), re.MULTILINE)
+    named = re.findall(r"^- \*\*I-(\d+)\*\*", PROTOCOL, re.MULTILINE)
     assert len(named) >= 22
     assert sorted(INVARIANTS) == [int(number) for number in named]
 

@@ -10,12 +10,12 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.documents import FENCE, read
+from tests.documents import examples
 from tests.harness.async_processes import async_process
 from tests.manual.pages import stated_output
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
-from tests.store.documented import DOCS, RECIPES
+from tests.store.documented import RECIPES
 from tests.store.virtual import at_levels
 
 
@@ -75,11 +75,12 @@ def test_documented_recipes_survive_process_kills(tmp_path, members):
 
 
 @pytest.mark.parametrize(
-    ("page", "expected"),
-    [("locks.md", [()] * 2), ("queues.md", [("ada@example.org",)])],
+    ("group", "expected"),
+    [(examples("more-locks"), [()] * 2), (examples("more-queues"), [("ada@example.org",)])],
+    ids=["locks", "queues"],
 )
 @at_levels(4)
-async def test_examples_of_the_topic_pages_run(cluster, page, expected, capsys):
+async def test_examples_of_the_topic_pages_run(cluster, group, expected, capsys):
     calls = []
 
     async def work(*arguments, **_):
@@ -88,9 +89,7 @@ async def test_examples_of_the_topic_pages_run(cluster, page, expected, capsys):
     async def call(function):  # virtual time cannot wait for a thread
         function()
 
-    for indentation, source in FENCE.findall(read(DOCS / page)):
-        if indentation:  # the tabs run in manual/test_first_examples.py
-            continue
+    for source in group.values():
         names = {"store": cluster.process(), "name": "a"}
         names |= dict.fromkeys(("work", "send"), work)
         exec(f"async def example():\n{textwrap.indent(source, '    ')}", names)

@@ -1,7 +1,6 @@
 """The store for unit tests."""
 
 import asyncio
-import re
 import socket
 import subprocess
 import sys
@@ -12,9 +11,8 @@ import pytest
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import LeaseLostError
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
-from tests.documents import DOCS, FENCE, read
+from tests.documents import examples, tabs, value
 from tests.harness.commands import run_process
-from tests.manual.pages import tabs
 from tests.patience import PATIENCE
 
 SHOP = """
@@ -138,14 +136,14 @@ def run_pytest(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_both_documented_fixtures_give_the_stated_summary(run_pytest):
-    [stated] = re.findall(r"pytest prints `(.+?)`", read(DOCS / "unit-tests.md"))
-    blocking, asynchronous = tabs("docs/unit-tests.md")
+    stated = value("unit-tests/summary")
+    blocking, asynchronous = tabs("unit-tests")
     assert run_pytest(SHOP, blocking) == stated
     assert run_pytest(ASYNC_SHOP, asynchronous, "-p", "anyio") == stated
 
 
 @pytest.mark.slow
 def test_documented_tests_pass_with_the_blocking_fixture(run_pytest):
-    blocking, _ = tabs("docs/unit-tests.md")
-    later = [code for indent, code in FENCE.findall(read(DOCS / "unit-tests.md")) if not indent]
+    blocking, _ = tabs("unit-tests")
+    later = examples("more-unit-tests").values()
     assert run_pytest(SHOP, "\n".join([blocking, *later])) == "5 passed"

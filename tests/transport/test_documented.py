@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from clusterconsensus import calls
 from clusterconsensus.admin import listener as admin
 from clusterconsensus.store.member.service import MAX_UNSENT_ENTRIES
@@ -14,8 +12,8 @@ from clusterconsensus.transport.grpc import client_service as grpc_clients
 from clusterconsensus.transport.grpc import incoming as grpc_incoming
 from clusterconsensus.transport.http import bodies
 from clusterconsensus.transport.tcp import incoming
+from tests.documents import passage
 
-PAGE = Path(__file__).parents[2] / "docs" / "store-limits.md"
 PARTS = {4: "a quarter"}
 TIMES = {3: "three times"}
 KIB, MIB = 1024, 1024 * 1024
@@ -95,7 +93,7 @@ def test_documented_limits_match_constants() -> None:
         ),
         "viewers of the page and of `top`": ("", f"{admin.MAX_WATCHING}", ""),
     }
-    lines = PAGE.read_text("utf-8").partition("| limit |")[2].partition("\n\n")[0].splitlines()[2:]
+    lines = passage("connection-limits").splitlines()[2:]
     found = {}
     for line in lines:
         name, *cells = (cell.strip() for cell in line.strip().strip("|").split("|"))

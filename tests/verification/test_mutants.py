@@ -33,10 +33,11 @@ from clusterconsensus.verification.mutants import (
 )
 from clusterconsensus.verification.mutants.kills import rule_of
 from clusterconsensus.verification.mutants.table import EXPECT, TEXT, read
+from tests.documents import page
 from tests.searches import IS_FULL
 from tests.verification import reseed, stale
 
-PROTOCOL = (Path(__file__).parents[2] / "docs" / "protocol.md").read_text()
+PROTOCOL = page("internals/protocol")
 STORIES = Path(stories.__file__).parent
 
 

@@ -1,4 +1,4 @@
-"""The site runs with the settings and commands of django.md, while a host is replaced."""
+"""The site runs with the settings and commands of django/index.md, while a host is replaced."""
 
 import contextlib
 import itertools

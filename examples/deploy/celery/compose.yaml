@@ -1,4 +1,4 @@
-# A Celery application on three members; see docs/celery.md. From the checkout's root:
+# A Celery application on three members; see docs/celery/production.md. From the checkout's root:
 #     docker build -f examples/deploy/celery/Containerfile -t celery-shop .
 #     docker compose -f examples/deploy/celery/compose.yaml up --wait
 #     curl -X POST localhost:8000/reports/3

@@ -2,7 +2,7 @@
 
 A message is a frozen struct that msgspec encodes as a MessagePack array headed by a small number
 (its tag). Tags and the order of fields are the wire format: new fields go to the end, with a
-default. ``D1`` and the like are the rules of ``docs/protocol.md``.
+default. ``D1`` and the like are the rules of ``docs/internals/protocol.md``.
 
 The runtime handles the envelope (cluster, source, destination), so the core receives each message
 with a validated source.

@@ -49,7 +49,7 @@ class StateSuite(Suite):
 
     def test_clusters_of_it_agree(self) -> None:
         """All members must agree despite crashes, freezes, partitions and disk corruption. A
-        failure names its seed; see ``docs/simulation.md`` for how to replay it.
+        failure names its seed; see ``docs/classes/simulation.md`` for how to replay it.
         """
         state, change = self._parts()
         loaded, function = load_state(state, self.version), load_workload(change)

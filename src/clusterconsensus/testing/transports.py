@@ -4,7 +4,7 @@ The checks create instances of your transport and expose them to network and pee
 transport may lose, duplicate and reorder messages, so the checks retransmit. Each check's docstring
 states its requirement.
 
-See ``transport.base`` for the contract, and ``docs/extending.md`` for how to write one.
+See ``transport.base`` for the contract, and ``docs/reference/extending.md`` for how to write one.
 """
 
 from __future__ import annotations

@@ -137,7 +137,7 @@ class LoggedDefaults:
             self._warned.add(name)
             logger.warning(
                 "the default of %s was not logged with a call of %s, because %s. Before you change "
-                "it, follow the steps in docs/versions.md#changing-a-default",
+                "it, follow the steps in docs/classes/changing.md#changing-a-default",
                 name,
                 self._method.function.__qualname__,
                 reason,

@@ -2,8 +2,8 @@
 
 ``InvariantChecker`` observes every journal write, message, driver iteration and applied entry of
 all members, and raises ``BrokenError`` at the first event that violates an invariant. Invariants
-are numbered as in section 12 of ``docs/protocol.md``. If another rule is violated first, the error
-names that rule.
+are numbered as in section 12 of ``docs/internals/protocol.md``. If another rule is violated first,
+the error names that rule.
 
 Reading order: ``rules`` (stateless conditions), ``member_view`` (one member seen from outside),
 ``global_history`` (everything observed so far), ``message_invariants`` (outgoing messages), and

@@ -2,7 +2,7 @@
 
 The simulator's checker and the explorer collect the facts in different ways and share these
 conditions. ``who`` is the member's short name. A violation cites the rule's number in
-``docs/protocol.md``.
+``docs/internals/protocol.md``.
 """
 
 from __future__ import annotations

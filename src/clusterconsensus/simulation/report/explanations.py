@@ -1,7 +1,8 @@
 """Explanations of the protocol's rules for readers who do not know the protocol.
 
 A failing run names a rule. ``explanation`` gives the rule's guarantee, the consequence of a
-violation for users, and where to start debugging. ``docs/protocol.md`` has the exact rules.
+violation for users, and where to start debugging. ``docs/internals/protocol.md`` has the exact
+rules.
 """
 
 from __future__ import annotations
@@ -356,7 +357,8 @@ def explain(rule: str) -> Explanation:
             f"This is a protocol rule about {_SECTIONS[rule[0]]}.",
             "The library's guarantees depend on this rule. A violation that was harmless in this "
             "run may do harm in another.",
-            f"See rule {rule} in docs/protocol.md. The modules that implement it cite its number.",
+            f"See rule {rule} in docs/internals/protocol.md. "
+            "The modules that implement it cite its number.",
         )
     return Explanation(
         f"“{rule}” is a check of the simulator, not a protocol rule.",

@@ -87,7 +87,7 @@ class MemberOptions:
                 hint = (
                     f"did you mean {similar[0]}?"
                     if similar
-                    else "docs/settings.md lists all settings"
+                    else "docs/reference/settings.md lists all settings"
                 )
                 raise SettingsError(f"there is no setting {name!r:.80}; {hint}")
             try:

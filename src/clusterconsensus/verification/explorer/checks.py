@@ -2,7 +2,7 @@
 
 A check that involves one member runs once, when the step is computed. A check that involves other
 members becomes an ``Observation``, which is evaluated in every state where that step is taken. Rule
-numbers refer to the invariants in ``docs/protocol.md``.
+numbers refer to the invariants in ``docs/internals/protocol.md``.
 
 The simulator's checker remembers the entire history, but these checks see only the current state:
 the committed entries and their ballots (``Truth``), the promises each member has sent, and all

@@ -38,7 +38,7 @@ class Mutant:
     Arguments:
         name: A unique name in kebab-case.
         what: A one-line description of the bug.
-        violates: The rules and invariants of ``docs/protocol.md`` that it breaks.
+        violates: The rules and invariants of ``docs/internals/protocol.md`` that it breaks.
         hunks: The diff.
         reported: The rule that the failing check reports: one of ``violates``, or ``EXPECT``.
         story: A story that passes without the bug and fails with it.
