@@ -105,3 +105,36 @@ async def test_acknowledgement_does_not_wait_for_a_round_in_flight(cluster, is_p
     assert await store.queue("celery:a").size() == (3 if is_partitioned else 2)
     await asyncio.sleep(30)
     assert await store.queue("celery:a").size() == 2
+
+
+@at_levels(9)
+async def test_acknowledgements_that_end_during_a_round_leave_in_the_next_at_once(cluster):
+    store, channel = cluster.process(), new_prefetch(hub=Mock())
+    await store.queue("celery:a").put_many([TASK] * 20)
+    await channel.set_limit(store, 4)
+    await channel.add_feed(store, QueueFeed("a"))
+    await asyncio.sleep(1)
+    cluster.reset_counts()
+    store.response_seconds = 0.002
+    first, *others = channel.deliveries.held
+    assert not channel.may_gather(first)
+    await channel.acknowledge(store, first)
+    assert all(map(channel.may_gather, others))
+    channel.gathered.extend(others)
+    await channel.acknowledge_soon(store)
+    await asyncio.sleep(0.009)
+    assert len(channel.deliveries.held) == 4
+    assert [isinstance(each, Take) and bool(each.done) for each in cluster.changes] == [True] * 4
+    assert not any(map(channel.may_gather, channel.deliveries.held))
+
+
+@at_levels(9)
+@pytest.mark.parametrize(("waiting", "held"), [(1, 2), (100, 1)])
+async def test_round_waits_for_an_acknowledgement_only_if_many_tasks_wait(cluster, waiting, held):
+    store, channel = cluster.process(), new_prefetch(hub=Mock(), waiting_tasks=waiting)
+    await store.queue("celery:a").put_many([TASK] * 20)
+    store.response_seconds = 0.004
+    await channel.set_limit(store, 2)
+    await channel.add_feed(store, QueueFeed("a"))
+    await asyncio.sleep(0.015)
+    assert len(channel.deliveries.held) == held

@@ -114,6 +114,27 @@ async def test_order_survives_long_tasks_slow_responses_and_failures(cluster, li
 
 
 @at_levels(9)
+async def test_next_round_runs_while_the_reader_takes_the_previous_one(cluster):
+    store = cluster.process()
+    await store.queue("celery:a").put_many(numbered(100))
+    store.response_seconds = 0.04
+    worker, began = SoloWorker(store), store.now()
+    await worker.run(100, 16, lambda: 0.01)
+    assert worker.numbers() == list(range(100))
+    assert store.now() - began < 1.25  # the tasks take 1 s, and a pause for each round 0.4 s
+
+
+@at_levels(9)
+async def test_round_in_flight_does_not_overtake_the_messages_of_an_absent_reader(cluster):
+    store = cluster.process()
+    await store.queue("celery:a").put_many(numbered(12))
+    store.response_seconds = 1
+    worker = SoloWorker(store)
+    await worker.run(12, 8, lambda: 0.6 if len(worker.received) == 2 else 0)
+    assert worker.numbers() == list(range(12))
+
+
+@at_levels(9)
 async def test_claim_waits_for_a_return_that_an_outage_delays_beyond_a_lease(cluster):
     async def refuse_returns(operation, *, timeout=None):
         if isinstance(operation, Settle) and store.now() < 2 * deliveries.LEASE_SECONDS:
