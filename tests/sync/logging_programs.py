@@ -67,11 +67,15 @@ def fatal_error():
     async def stop():
         await log_numbers()
         logging.getLogger("clusterconsensus.runtime").critical("stopped")
-        os._exit(0)
+        raise LookupError
 
-    log_relay.CATCH_UP_SECONDS = 60
-    logging.root.addHandler(logging.StreamHandler(sys.stdout))
-    LoopThread().add_user("never removed").call(stop)
+    log_relay.CATCH_UP_SECONDS = 0
+    Handler(print_slowly)
+    logging.getLogger("clusterconsensus").handlers = logger.handlers
+    try:
+        LoopThread().add_user("never removed").call(stop)
+    except LookupError:
+        os._exit(0)
 
 
 def handler_uses_client(address):

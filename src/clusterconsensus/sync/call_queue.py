@@ -121,7 +121,7 @@ class Call(Generic[ResultT]):
         """
         self.done.wait()
         if RELAY.newest is not None:
-            RELAY.catch_up()
+            RELAY.catch_up(has_failed=self.error is not None)
         if self.error is None:
             return self._result
         try:
