@@ -51,6 +51,34 @@ if first_use == "before the exit":
     send("main")
 """
 
+WAITING_CHILD = """
+import atexit, contextlib, multiprocessing, sys, threading, time
+
+@atexit.register
+def oldest_handler():
+    print(store.get("child"), lock.held)
+    lock.release()
+
+from clusterconsensus import ConsensusError
+from clusterconsensus.sync import StoreClient
+
+def child():
+    with store.lock("exit"):
+        store.put("child", "ran")
+
+def daemon():
+    while True:
+        with contextlib.suppress(ConsensusError):
+            store.lock("exit", ttl=600).acquire(timeout=0)
+        time.sleep(0.01)
+
+store = StoreClient(sys.argv[1])
+lock = store.lock("exit", ttl=600)
+lock.acquire()
+multiprocessing.get_context("fork").Process(target=child).start()
+threading.Thread(target=daemon, daemon=True).start()
+"""
+
 TEARDOWN = """
 import os, sys
 from clusterconsensus import ParticipantClosedError
@@ -104,12 +132,17 @@ def test_handlers_send_tasks_and_their_lock_is_released(address, first_use, prel
         check_exit(store, queue, first_use)
 
 
-def test_handler_can_start_a_shared_member(tmp_path, monkeypatch):
+def test_lock_is_released_before_the_exit_waits_for_a_child_that_needs_it(address):
+    assert run(WAITING_CHILD, address) == "b'ran' False\n"
+
+
+@pytest.mark.parametrize("first_use", ["before the exit", "in a handler"])
+def test_handler_can_start_a_shared_member(tmp_path, monkeypatch, first_use):
     monkeypatch.setenv("CLUSTERCONSENSUS_DIRECTORY", str(tmp_path))
     try:
-        run(PROGRAM, "clusterconsensus://", "shared", "in a handler")
+        run(PROGRAM, "clusterconsensus://", "shared", first_use)
         with Store.from_env() as store:
-            check_exit(store, "shared", "in a handler")
+            check_exit(store, "shared", first_use)
     finally:
         stop_member(tmp_path)
 
