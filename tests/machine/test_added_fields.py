@@ -267,6 +267,15 @@ def test_added_parameter_keeps_its_first_default():
     Shops("a", shop(order("struct"), 1, more=more)).run(scenario)
 
 
+def test_field_can_be_added_while_the_defaults_of_its_record_change():
+    async def scenario(shops):
+        await reach_second_version(shops, source)
+
+    source = record("struct", "Retry", "tries: int = <1¦2>")
+    source += order("struct", "first: Retry = made(Retry)", "<pass¦second: Retry = made(Retry)>")
+    Shops("a", shop(source, 1)).run(scenario)
+
+
 def test_added_attribute_keeps_its_first_initial_value():
     async def scenario(shops):
         await shops.place("a")

@@ -79,7 +79,7 @@ class ClassDefaults:
             for name, method in self._methods.items():
                 for owner, key in legacy.changed_defaults(name, method, previous.machine):
                     changed.add((self.usage.names[owner], key))
-        return self._with_enclosing(changed), self._with_enclosing(added)
+        return self._with_enclosing(changed) - added, self._with_enclosing(added)
 
     def _with_enclosing(self, places: set[Place]) -> set[Place]:
         """Add the fields whose default is a record with one of some defaults."""
