@@ -123,12 +123,13 @@ def test_long_directory_is_shared_with_0_7_0(options, tmp_path_factory, is_membe
         assert sorted(run_program("locks", options, worker)[0]) == list(range(1, 21))
 
 
-def test_member_of_0_5_0_is_used_over_http(options, tmp_path_factory, http, monkeypatch):
+@pytest.mark.parametrize("commit", [RELEASES[5], "0d2792a5"], ids=["0.5.0", "0.11.0"])
+def test_released_member_is_used_over_http(options, tmp_path_factory, http, monkeypatch, commit):
     monkeypatch.setattr(line_dialer, "NO_LINE_SECONDS", 0.1)
     with sync.Store("a", **options | {"shared": True}):
         pass  # it creates the directory
     with (
-        running_member(options, unpacked(RELEASES[5], tmp_path_factory)) as old,
+        running_member(options, unpacked(commit, tmp_path_factory)) as old,
         sync.Store("a", **options | {"shared": True}, settings=PATIENT) as store,
     ):
         counter = store.counter("n")

@@ -11,6 +11,7 @@ from tests.cluster_lifecycle.served import Served
 from tests.patience import PATIENCE
 from tests.shared_store.lines import record_http, run_program, wait_for_line
 from tests.sync.helpers import Background, until
+from tests.transport.names import NameServer
 
 pytestmark = pytest.mark.slow
 
@@ -71,7 +72,11 @@ def test_released_member_declines_a_line_and_is_used_over_http(tmp_path, tmp_pat
         assert seconds == 60
 
 
-def test_additions_count_once_while_the_master_is_frozen_and_then_killed(tmp_path, monkeypatch):
+def test_additions_count_once_while_the_master_is_frozen_and_then_killed(
+    tmp_path, monkeypatch, request
+):
+    """The client knows its members by one name."""
+
     def add():
         while not stop.is_set():
             sums.append(counter.add())
@@ -88,8 +93,9 @@ def test_additions_count_once_while_the_master_is_frozen_and_then_killed(tmp_pat
         security = {"tls": Tls(**files_of(tmp_path, "client-app")), "timeout": PATIENCE}
         with sync.Client(list(served.clients.values()), "store", **security) as admin:
             first = master()
-            order = [served.clients[each] for each in sorted("abc", key=first.__eq__)]
-            with sync.StoreClient(order, **security) as client:
+            request.addfinalizer((names := NameServer(monkeypatch)).finish)
+            names.hosts["lines.test"] = [served.clients[n] for n in sorted("abc", key=first.__eq__)]
+            with sync.StoreClient("lines.test:7200", **security) as client:
                 wait_for_line(client, http)
                 until(lambda: client.delete("unused") or client._async._search.address)
                 counter = client.counter("n")
