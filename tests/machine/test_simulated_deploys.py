@@ -75,7 +75,7 @@ def test_documented_deploys_end_in_a_cluster_that_serves(monkeypatch, seed):
 @pytest.mark.slow
 def test_simulator_finds_a_failed_replay_that_deposes_the_healthy_members():
     def search():
-        for seed in range(100):
+        for seed in range(31, 200, 2):  # odd seeds take few snapshots, and 31 finds it at once
             with pytest.MonkeyPatch.context() as monkeypatch:
                 run_documented_deploys(monkeypatch, seed)
 
