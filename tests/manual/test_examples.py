@@ -1,4 +1,4 @@
-"""The examples of the README and the manual run, and have the results that the text describes."""
+"""The examples of the manual run, and have the results that the text describes."""
 
 import ast
 import asyncio
@@ -30,7 +30,6 @@ from clusterconsensus.transport.grpc import GrpcTransport, clients_pb2, clients_
 from clusterconsensus.transport.http import HttpTransport
 from tests.documents import FENCE, TEXTS, example, read
 from tests.harness.commands import process_output
-from tests.harness.processes import PIPES, Process, at_home
 from tests.http.helpers import running
 from tests.manual.pages import ADDRESS, Page, stated_output
 from tests.participant.helpers import Ports
@@ -111,62 +110,6 @@ def test_listeners_on_network_addresses_have_tls_or_allow_plain_text():
     ]
     assert listeners
     assert [each for each in listeners if not re.search("tls=|plain_text=True", each)] == []
-
-
-def assert_sells_two_apples(page, capsys):
-    source = page.take("sold-apple")
-    page.execute(source)
-    page.execute(source)
-    output = capsys.readouterr().out
-    assert output == "sold apple number 1\nsold apple number 2\n"
-    assert output == example("readme/sold-apple-output")
-
-
-@examples_of("readme")
-def test_readme_programs_run_as_typed(page, monkeypatch, capsys):
-    assert_sells_two_apples(page, capsys)
-    with patch.multiple(sys, argv=["till.py", "a"], stdin=["2\n"]):
-        page.run("class-till")
-    assert capsys.readouterr().out == "sold 2\n"
-
-    commands = example("readme/flask-commands")
-    monkeypatch.setenv(*re.search(r"^export (\w+)=(.*)$", commands, re.MULTILINE).groups())
-    page.run("flask")
-    with page["store"] as store:
-        store.map("settings", int).set("limit", 2)
-        browser = page["app"].test_client()
-        order = re.search(r"POST [\d.:]+(\S+)\)", commands)[1]
-        responses = [browser.post(order) for _ in range(3)]
-        assert [each.status_code for each in responses] == [202, 202, 429]
-        status = functools.partial(browser.get, f"/orders/{responses[0].text}")
-        assert status().json == {"status": "waiting", "value": None}
-        with page["jobs"]:
-            until(lambda: status().json["status"] == "succeeded")
-        assert status().text == example("readme/flask-output")
-        assert browser.get("/orders/unknown").status_code == 404
-    stop_member(Path("~/app-data").expanduser())
-
-
-@pytest.mark.slow
-def test_readme_class_shares_its_total_among_three_processes_and_survives_a_kill(tmp_path):
-    source = example("readme/class-till")
-    with contextlib.closing(Ports()) as ports, contextlib.ExitStack() as stack:
-        (tmp_path / "till.py").write_text(ADDRESS.sub(lambda _: ports.take(), source))
-
-        def start(name):
-            command = [sys.executable, "-u", tmp_path / "till.py", name]
-            log = tmp_path / f"{name}.log"
-            return stack.enter_context(Process(command, log, env=at_home(tmp_path), **PIPES))
-
-        def sell(process):
-            process.write_line(b"2")
-            return process.read_line()
-
-        a, b, c = map(start, "abc")
-        assert [sell(a), sell(b), sell(c)] == [b"sold 2", b"sold 4", b"sold 6"]
-        a.end()
-        assert sell(b) == b"sold 8"
-        assert sell(start("a")) == b"sold 10"
 
 
 @examples_of("examples/bank_accounts.py")

@@ -1,4 +1,4 @@
-"""Every block of the tutorial runs as written. A host is a folder and a loopback address."""
+"""The tutorial's store runs as written. A host is a folder and a loopback address."""
 
 import contextlib
 import os
@@ -130,11 +130,13 @@ def test_data_moves_from_a_laptop_to_three_hosts_and_survives_a_failover(site):
     assert re.search(r"^[bc] .* is master", site.run("failover"), re.MULTILINE)
     site.switch_off("laptop")
     site.run("certificates")
+    site.run("copy-certificates", shows_output=False)
 
     variables = site.take("variables")
     for host in "abc":
         site.write(host, "etc/shop/env", re.sub(r"(?<=[=-])a(?=[.\n])", host, variables))
     site.profile = site.take("profile")
+    site.run("copy-backup", shows_output=False)
     site.run("move")
     site.start(server := site.take("start-hosts"), *"abc")
     site.run("add-hosts")

@@ -1,0 +1,131 @@
+"""The programs of the README, the site's first page and the pages in ``start`` run as described."""
+
+import contextlib
+import re
+import shlex
+import shutil
+import sys
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from clusterconsensus.cli import main
+from tests.documents import example, value
+from tests.harness.processes import PIPES, Process, at_home
+from tests.manual.pages import ADDRESS, Page, stated_output
+from tests.participant.helpers import Ports
+
+READY = "ready: type a number"
+
+
+@pytest.fixture
+def ports(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with contextlib.closing(Ports()) as ports:
+        yield ports
+
+
+def create_certificates():
+    command = example("three-hosts/certificates").splitlines()[-1]
+    assert main(shlex.split(command)[1:]) == 0
+
+
+def sell_on_one_member(source, ports, *arguments):
+    """Run a till twice as a cluster of one member, and type a number each time."""
+    page = Page("readme", ports)
+    for _ in range(2):
+        with patch.multiple(sys, argv=["till.py", "a", *arguments], stdin=["2\n"]):
+            page.execute(page.localize(source))
+
+
+def follow_the_steps(source, arguments_of):
+    """Run three tills as processes, kill one and restart it, as the quick start does."""
+    Path("till.py").write_text(source)
+    with contextlib.ExitStack() as stack:
+
+        def start(name):
+            command = [sys.executable, "-u", Path.cwd() / "till.py", *arguments_of(name)]
+            log = Path.cwd() / f"{name}.log"
+            return stack.enter_context(Process(command, log, env=at_home(Path.cwd()), **PIPES))
+
+        def sell(process, count):
+            process.write_line(count)
+            return process.read_line()
+
+        a, b, c = map(start, "abc")
+        assert [each.read_line().decode() for each in (a, b, c)] == [READY] * 3
+        assert [sell(a, b"2"), sell(b, b"3")] == [b"sold 2", b"sold 5"]
+        a.end()
+        assert sell(c, b"1") == b"sold 6"
+        a = start("a")
+        assert a.read_line().decode() == READY
+        assert sell(a, b"1") == b"sold 7"
+
+
+def test_readme_store_keeps_its_count_across_runs(ports, capsys):
+    page = Page("readme", ports)
+    for _ in range(2):
+        page.execute(page.localize(example("readme/sold-apple")))
+    assert capsys.readouterr().out == example("readme/sold-apple-output")
+
+
+def test_readme_class_keeps_its_total_across_runs(ports, capsys):
+    sell_on_one_member(example("readme/class-till"), ports)
+    assert capsys.readouterr().out == f"{READY}\nsold 2\n{READY}\nsold 4\n"
+
+
+@pytest.mark.slow
+def test_readme_class_shares_its_total_among_three_processes_and_survives_a_kill(ports):
+    source = ADDRESS.sub(lambda _: ports.take(), example("readme/class-till"))
+    follow_the_steps(source, lambda name: [name])
+
+
+def test_quick_start_has_the_programs_of_the_readme():
+    assert example("quickstart/class-till") == example("readme/class-till")
+    assert example("quickstart/sold-apple") == example("readme/sold-apple")
+    assert example("quickstart/sold-apple-output") == example("readme/sold-apple-output")
+
+
+def test_class_of_the_first_page_keeps_its_total_across_runs(ports, capsys):
+    page, source = Page("home", ports), example("home/till")
+    for _ in range(2):
+        page.execute(page.localize(source))
+    assert capsys.readouterr().out == stated_output(source) + "4\n"
+
+
+def test_class_of_the_tutorial_starts_with_its_certificates(ports, capsys):
+    create_certificates()
+    capsys.readouterr()
+    *_, certificates = value("class-on-hosts/laptop-command").split()
+    sell_on_one_member(example("class-on-hosts/program"), ports, certificates)
+    assert capsys.readouterr().out == f"{READY}\nsold 2\n{READY}\nsold 4\n"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
+def test_class_of_the_tutorial_survives_a_kill_on_three_hosts_with_tls(ports):
+    """A host is a loopback address, and a folder with the files that the tutorial copies there."""
+    create_certificates()
+    copied = re.findall(r"certs/\S+", example("three-hosts/copy-certificates"))
+    *_, folder = example("class-on-hosts/start").split()
+    for host in "abc":
+        Path(host + folder).mkdir(parents=True)
+        for file in copied:
+            shutil.copy(file.replace("$host", host), host + folder)
+    port = ports.take().split(":")[1]
+    source = ADDRESS.sub(rf"127.0.0.\1:{port}", example("class-on-hosts/program"))
+    follow_the_steps(source, lambda name: [name, Path(name + folder).absolute()])
+
+
+def test_class_and_locks_start_and_restart_on_one_port(ports, capsys):
+    sell_on_one_member(example("pysyncobj/one-port"), ports)
+    assert capsys.readouterr().out == f"{READY}\nsold 2\n{READY}\nsold 4\n"
+
+
+@pytest.mark.slow
+def test_class_and_locks_on_one_port_survive_a_kill(ports):
+    source, addresses = ADDRESS.subn(lambda _: ports.take(), example("pysyncobj/one-port"))
+    assert addresses == 3
+    follow_the_steps(source, lambda name: [name])
