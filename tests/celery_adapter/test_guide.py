@@ -109,8 +109,8 @@ def test_units_select_the_settings_for_an_application_that_has_only_the_urls(tmp
 
 def test_production_steps_agree_with_the_laptop_the_units_and_the_deployment_page():
     assert set(PRODUCTION_CONFIG.splitlines()) < set(CONFIG.splitlines())
-    assert example("celery-production/member-variables") == example("deployment/member-variables")
     commands = "".join(examples("celery-production").values()) + example("celery/queues")
+    commands += example("deployment/member-variables")
     unit = shipped.file("clusterconsensus.service")
     program = re.search(r"ExecStart=(\S+)", unit)[1]
     directory = re.search(r"CLUSTERCONSENSUS_DIRECTORY=(\S+)", unit)[1]
