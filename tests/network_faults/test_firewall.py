@@ -84,9 +84,8 @@ def test_followers_elect_a_master_without_waiting_for_a_dead_connection(tmp_path
 
 
 def ask(process, order="count"):
-    process.stdin.write(f"{order}\n".encode())
-    process.stdin.flush()
-    return json.loads(process.stdout.readline())
+    process.write_line(order.encode())
+    return json.loads(process.read_line())
 
 
 @contextmanager
