@@ -10,11 +10,14 @@ from pathlib import Path
 import uvicorn
 
 from clusterconsensus import Participant
+from clusterconsensus.admin import Admin
+from clusterconsensus.store import Store, StoreClient
+from clusterconsensus.store.caller.remote import line_dialer
 from clusterconsensus.transport.http import HttpTransport
 from tests.http.helpers import Stock
 from tests.participant.helpers import STEADY
-from tests.patience import until
-from tests.transport.helpers import member, run
+from tests.patience import PATIENCE, until
+from tests.transport.helpers import free_port, member, run
 
 
 class Server(uvicorn.Server):
@@ -63,3 +66,26 @@ def test_cluster_replicates_through_mounted_asgi_apps(tmp_path: Path) -> None:
             assert sorted(sold) == list(range(1, 61))
 
     run(main())
+
+
+def test_busy_client_does_not_fill_the_log_of_a_server_that_grants_no_line(
+    tmp_path, monkeypatch, caplog
+):
+    monkeypatch.setattr(line_dialer, "NO_LINE_SECONDS", 0.0)
+
+    async def main():
+        async with Store("a", members={"a": "127.0.0.1:0"}, directory=tmp_path / "a") as store:
+            app, port = Admin(store).app, free_port()
+            server = Server(uvicorn.Config(app, port=port, log_config=None, lifespan="off"))
+            serving = asyncio.ensure_future(server.serve())
+            try:
+                await until(lambda: server.started)
+                async with StoreClient(f"127.0.0.1:{port}", timeout=PATIENCE) as client:
+                    for _ in range(50):
+                        await client.get("k")
+            finally:
+                server.should_exit = True
+                await serving
+
+    run(main())
+    assert caplog.text.count("Unsupported upgrade request") == 1

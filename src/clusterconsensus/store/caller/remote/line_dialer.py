@@ -29,7 +29,8 @@ as they save in several calls, so short programs and rare callers stay with HTTP
 RECONNECT_SECONDS = 1.0
 """The least time between two connections of a slot, and the pause after a first failure."""
 NO_LINE_SECONDS = 60.0
-"""The pause after a server has declined. The pause after failures doubles up to it."""
+"""The pause after a server has declined, unless it asks for a longer one. The pause after failures
+doubles up to it."""
 
 
 class Dialer:
@@ -88,17 +89,17 @@ class Dialer:
         try:
             upgraded = await self._upgrader.upgrade(address, paths.LINE_ENDPOINT, headers)
         except ConnectError as error:
-            self._pause(address, was_declined=isinstance(error, NoUpgradeError))
+            self._pause(address, error)
             return None
         self._pauses.pop(address, None)
         return upgraded
 
-    def _pause(self, address: str, *, was_declined: bool) -> None:
+    def _pause(self, address: str, error: ConnectError) -> None:
         if self.is_paused(address):  # several lanes have tried at once
             return
         seconds = RECONNECT_SECONDS
-        if was_declined:
-            seconds = NO_LINE_SECONDS
+        if isinstance(error, NoUpgradeError):
+            seconds = max(NO_LINE_SECONDS, error.retry_seconds)
         elif address in self._pauses and not address.startswith(paths.UNIX_PREFIX):
             seconds = min(2 * self._pauses[address][1], NO_LINE_SECONDS)
         known = self._failover.addresses  # those of a name can change
