@@ -6,6 +6,7 @@ from operator import methodcaller
 import pytest
 
 from clusterconsensus import Participant, ReadFailedError, ReplayError
+from clusterconsensus.machine.fields import record_types_in
 from clusterconsensus.runtime.versions.repair.comparison import StateComparison
 from clusterconsensus.runtime.versions.replay import recorder
 from clusterconsensus.runtime.versions.replay.omissions import omissions
@@ -21,12 +22,21 @@ def make(name):
     return Order(name=name)
 def make_fully(name):
     return Order(name=name, currency="EUR")
+def make_late(name):
+    from editable_shop import make
+    return make(name)
 MAKERS = {"order": Order}
 PARTIAL = functools.partial(make, "x")
 class Factory:
     @staticmethod
     def create():
         return make("x")
+    def new(self):
+        return make("x")
+FACTORY = Factory()
+app = type(functools)("app")
+app.models = type(functools)("app.models")
+app.models.Order = Order
 """
 
 
@@ -62,6 +72,12 @@ OMITTING = [
     "make(name)",
     "PARTIAL()",
     "Factory.create()",
+    "FACTORY.new()",
+    "make_late(name)",
+    "app.models.Order(name=name)",
+    "type(self.orders[0])(name=name)",
+    "self.orders[0].__class__(name=name)",
+    "globals()['Order'](name=name)",
     "MAKERS['order'](name=name)",
     "[Order(name=each) for each in name][0]",
     "Order(name=make_fully(name).name)",
@@ -71,6 +87,8 @@ PASSING = [
     "Order(name=name, currency='EUR')",
     "Order(name=str(name), currency=name if count else str(count))",
     "make_fully(name)",
+    "Order(name=type(self).__name__, currency=self.__class__.__name__)",
+    "Order(name=name, currency='EUR' if isinstance(name, Order) else 'CHF')",
     "Order(name=name) if self.context.version != 1 else Order(name=name, currency='EUR')",
 ]
 
@@ -80,7 +98,7 @@ PASSING = [
 def test_search_tells_a_passed_field_from_an_omitted_one(kind, expression):
     machine = building(expression, order(kind, CURRENCY))[1]
     (record_type,) = machine.__annotations__["orders"].__args__
-    passed = omissions([machine.build], [machine])[record_type]
+    passed = omissions([machine.build], [machine, record_type])[record_type]
     assert ("currency" in passed) == (expression in PASSING)
 
 
@@ -115,6 +133,42 @@ HARMFUL = {
         order("struct", "fee: int = made(lambda: setting(<1¦2¦2>))"),
         "Order.fee",
     ),
+    "in a computed record": (
+        "Order(name)",
+        NESTED + order("struct", "payer: Payer = made(lambda: Payer())"),
+        "Order.payer",
+    ),
+    "by a factory's class method": (
+        "Order(name)",
+        record("struct", "Fee", "n: int", "@classmethod", "def low(cls): return cls(<1¦2¦2>)")
+        + order("struct", "fee: Fee = made(lambda: Fee.low())"),
+        "Order.fee",
+    ),
+    "in a pydantic dataclass": (
+        "Order(name, {})",
+        record("validated", "Payer", CURRENCY) + order("validated", "payer: Payer | None = None"),
+        "Payer.currency",
+    ),
+    "by a class method": (
+        "Order(name, 'CHF').blank()",
+        order("dataclass", CURRENCY, "@classmethod", "def blank(cls): return cls('')"),
+        "Order.currency",
+    ),
+    "by an operator": (
+        "-Order(name, 'CHF')",
+        order("dataclass", CURRENCY, "def __neg__(self): return Order('')"),
+        "Order.currency",
+    ),
+    "by a decoder": (
+        "DECODER.validate_python({'name': name})",
+        order("model", CURRENCY) + "DECODER = pydantic.TypeAdapter(Order)\n",
+        "Order.currency",
+    ),
+    "by a helper's parameter": (
+        "Order(name, unit())",
+        order("struct", "currency: str") + "def unit(code=<'EUR'¦'USD'¦'USD'>): return code\n",
+        "unit.code",
+    ),
 }
 
 
@@ -146,6 +200,35 @@ def test_only_voter_accepts_a_method_that_passes_the_old_value(expression):
         await shops.check("a")
 
     versions = building(expression)
+    Shops("a", versions[1]).run(scenario)
+
+
+def test_search_finds_the_record_that_a_defaultdict_builds():
+    source = "from collections import defaultdict\n" + NESTED
+    source += order("dataclass", "payers: defaultdict[str, Payer]")
+    machine = building("self.orders[0].payers[name]", source)[1]
+    records = record_types_in(machine.__annotations__["orders"])
+    assert omissions([machine.build], [machine, *records]) == {records[1]: set()}
+
+
+def test_search_knows_that_a_copy_resets_a_field_which_is_no_parameter():
+    source = order("dataclass", "currency: str = dataclasses.field(default='EUR', init=False)")
+    machine = building("dataclasses.replace(self.orders[0])", source)[1]
+    (kind,) = record_types_in(machine.__annotations__["orders"])
+    assert omissions([machine.build], [machine, kind])[kind] == {"name"}
+
+
+@pytest.mark.usefixtures("large_state")
+@pytest.mark.parametrize("default", ["Payer(1)", "made(lambda: Payer(1))"])
+@pytest.mark.parametrize("added", ["is_new: bool = False", "def label(self): pass"])
+def test_only_voter_accepts_an_addition_to_the_record_of_a_default(default, added):
+    async def scenario(shops):
+        await build(shops, "a")
+        await shops.restart("a", versions[2])
+        await shops.check("a")
+
+    source = record("frozen", "Payer", "id: int = 0", f"<pass¦{added}¦{added}>")
+    versions = building(source=source + order("dataclass", f"payer: Payer = {default}"))
     Shops("a", versions[1]).run(scenario)
 
 

@@ -25,6 +25,9 @@ Place = tuple[str, str]
 ATTRIBUTES = "(attributes)"
 """The name of the machine's class. Only the incomplete tables of earlier releases lack it."""
 
+HELPER = "()"
+"""Ends the name of a function that only methods call. No data is older than its parameters."""
+
 
 def names_of(owners: Collection[Owner]) -> dict[Owner, str]:
     """Return the names under which owners are saved. Ambiguous ones include their origin."""
@@ -44,7 +47,8 @@ def counterpart(saved: Mapping[str, dict[str, T]], own: Table, name: str) -> dic
     if name in saved:
         return saved[name]
     keys = own[name].keys()
-    similar = [each for other, each in saved.items() if other not in own and keys & each.keys()]
+    gone = [each for other, each in saved.items() if not (other in own or other.endswith(HELPER))]
+    similar = [each for each in gone if keys & each.keys() and not name.endswith(HELPER)]
     return min(similar, key=lambda each: len(keys ^ each.keys()), default={})
 
 
@@ -58,4 +62,4 @@ def differences(saved: Table, own: Table) -> tuple[set[Place], set[Place]]:
                 changed.add((name, key))
             elif default and key not in before and (before or ATTRIBUTES in saved):
                 added.add((name, key))
-    return changed, added
+    return changed, {place for place in added if not place[0].endswith(HELPER)}

@@ -7,14 +7,29 @@ start, or in a restored backup since its snapshot, the copy cannot be rebuilt.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Collection, Iterable
 from contextlib import suppress
+from functools import partial
+from types import FunctionType
+from typing import Any
+
+import msgspec
 
 from clusterconsensus.errors import ReplayError
 from clusterconsensus.machine.base import Machine, attributes_of, methods_of, track_defaults
 from clusterconsensus.machine.calls.recorded_defaults import constant_of
 from clusterconsensus.machine.calls.sameness import encode_value
-from clusterconsensus.machine.default_tables import ATTRIBUTES, Owner, Place, differences, names_of
+from clusterconsensus.machine.default_tables import (
+    ATTRIBUTES,
+    HELPER,
+    Owner,
+    Place,
+    Table,
+    counterpart,
+    differences,
+    names_of,
+)
 from clusterconsensus.machine.default_usage import DefaultUsage
 from clusterconsensus.machine.fields import (
     Field,
@@ -29,6 +44,8 @@ from clusterconsensus.runtime.versions.replay import legacy
 from clusterconsensus.runtime.versions.replay.fingerprint import (
     fingerprint_of,
     is_application_code,
+    is_constant,
+    is_third_party,
 )
 from clusterconsensus.runtime.versions.replay.omissions import omissions
 from clusterconsensus.runtime.versions.replay.records import Program
@@ -55,6 +72,14 @@ class ClassDefaults:
         records: list[Owner] = [*declared, *built]
         owners |= {each: fields for each in records if (fields := record_fields(each))}
         names = names_of(owners) | {kind: ATTRIBUTES}
+        helpers = {
+            each: fields
+            for each in built
+            if each not in owners
+            if (fields := _parameters(each, kind))
+        }
+        names |= {each: name + HELPER for each, name in names_of(helpers).items()}
+        owners |= helpers
         owners[kind] = [
             Field(name, name, attributes.annotations[name], b"", plain_default=value)
             for name, value in attributes.initial.items()
@@ -63,7 +88,7 @@ class ClassDefaults:
             (names[owner], field.key): (owner, field) for owner in owners for field in owners[owner]
         }
         table = {
-            names[owner]: {field.key: _checksum(owner, field, kind) for field in fields}
+            names[owner]: {field.key: _checksum(owner, field, self._classes) for field in fields}
             for owner, fields in owners.items()
         }
         described = types_in(*annotations)
@@ -74,21 +99,35 @@ class ClassDefaults:
     def differences(self, previous: Program | None) -> tuple[set[Place], set[Place]]:
         """Return the changed and the added defaults since a program, or else since the snapshot."""
         saved = previous.defaults if previous is not None else {}
-        changed, added = differences(saved or self.usage.saved, self.usage.table)
+        before = saved or self.usage.saved
+        changed, added = differences(before, self.usage.table)
+        changed = {place for place in changed if not self._has_only_grown(place, before, added)}
         if not saved and previous is not None and previous.machine is not None:
             for name, method in self._methods.items():
                 for owner, key in legacy.changed_defaults(name, method, previous.machine):
                     changed.add((self.usage.names[owner], key))
         return self._with_enclosing(changed) - added, self._with_enclosing(added)
 
+    def _has_only_grown(self, place: Place, saved: Table, added: set[Place]) -> bool:
+        """Return whether a default is the saved one, except for new fields of its records."""
+        (name, key), (owner, field) = place, self._fields[place]
+        nested = types_in(field.annotation)
+        new_keys = {each[1] for each in added if self._fields[each][0] in nested}
+        with suppress(Exception):  # the default is computed, or has no encoding
+            plain = _without(msgspec.msgpack.decode(_encoded(owner, field)), new_keys)
+            before = counterpart(saved, self.usage.table, name)[key]
+            return crc32(msgspec.msgpack.encode(plain)) == before
+        return False
+
     def _with_enclosing(self, places: set[Place]) -> set[Place]:
-        """Add the fields whose default is a record with one of some defaults."""
-        owners = {self._fields[place][0] for place in places}
-        return places | {
-            place
-            for place, (owner, field) in self._fields.items()
-            if _is_own_factory(owner, field) and not owners.isdisjoint(types_in(field.annotation))
-        }
+        """Add the fields whose factory may use one of some defaults."""
+        found = set(places)
+        for place, (owner, field) in self._fields.items() if places else ():
+            _, factory = declared_default(owner, field)
+            if factory is not None:
+                passed = omissions([partial(factory)], self._classes)
+                found |= {place} if self._unpassed(places, passed) else set()
+        return found if found == places else self._with_enclosing(found)
 
     def check(self, changed: set[Place], called: Collection[str]) -> None:
         """Raise ``ReplayError`` if the loaded data, or a method that was replayed, may have used
@@ -121,7 +160,9 @@ class ClassDefaults:
 
     def _omitted(self, places: set[Place], called: Collection[str]) -> set[Place]:
         """Return those defaults that the code of some methods may use."""
-        passed = self._omissions(called) if places else {}
+        return self._unpassed(places, self._omissions(called) if places else {})
+
+    def _unpassed(self, places: set[Place], passed: dict[Owner, set[str]]) -> set[Place]:
         fields = {place: self._fields[place] for place in places if place[0] != ATTRIBUTES}
         return {
             place
@@ -143,7 +184,34 @@ def _is_own_factory(owner: Owner, field: Field) -> bool:
     return factory is field.annotation and record_fields(factory) is not None
 
 
-def _checksum(owner: Owner, field: Field, kind: type) -> int:
+def _parameters(helper: Owner, machine: type) -> tuple[Field, ...]:
+    """Return the parameters with a constant default, for a named function of the application."""
+    is_named = type(helper) is FunctionType and not helper.__name__.startswith(("__", "<"))
+    if not is_named or is_third_party(helper, machine.__module__.partition(".")[0]):
+        return ()
+    with suppress(Exception):  # a signature evaluates annotations
+        return tuple(
+            Field(name, name, Any, b"", plain_default=each.default)
+            for name, each in inspect.signature(helper).parameters.items()
+            if is_constant(each.default)
+        )
+    return ()
+
+
+def _without(data: Any, keys: set[str]) -> Any:
+    """Return plain data without some keys, at any depth."""
+    if isinstance(data, dict):
+        return {key: _without(part, keys) for key, part in data.items() if key not in keys}
+    return [_without(part, keys) for part in data] if isinstance(data, list) else data
+
+
+def _encoded(owner: Owner, field: Field) -> bytes:
+    """Return the encoding of a default, or ``b""`` if it is computed. It may raise anything."""
+    value, factory = declared_default(owner, field)
+    return constant_of(field) or (b"" if factory else encode_value(value))
+
+
+def _checksum(owner: Owner, field: Field, classes: list[type]) -> int:
     """Identify a default by its value, or by the code of a factory, which may have side effects."""
     value, factory = declared_default(owner, field)
     if not field.has_default or (factory is None and is_sentinel(value)):
@@ -151,6 +219,7 @@ def _checksum(owner: Owner, field: Field, kind: type) -> int:
     if _is_own_factory(owner, field):
         return 1  # the fields of that record have their own checksums
     with suppress(Exception):  # the value has no encoding
-        if data := constant_of(field) or (b"" if factory else encode_value(value)):
+        if data := _encoded(owner, field):
             return crc32(data)
-    return crc32(fingerprint_of([factory or value], kind))
+    machine, *records = classes
+    return crc32(fingerprint_of([factory or value], machine, records if factory else ()))
