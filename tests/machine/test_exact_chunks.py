@@ -346,6 +346,13 @@ def test_nested_models_are_decoded_once_and_strays_have_the_same_outcome(monkeyp
         compare_paths([*baskets, Basket.model_construct(tallies=[stray])], list[Basket])
 
 
+def test_constraint_that_is_false_is_checked_in_every_chunk():
+    kind = pydantic.create_model("Reading", value=(pydantic.FiniteFloat, ...))
+    readings = [kind(value=1.0) for _ in range(40)]
+    readings[-1].value = float("inf")
+    assert "finite number" in encoded(readings, list[kind])[0]
+
+
 def test_passive_models_are_dumped_only_in_the_first_chunk(monkeypatch):
     dumped = []
     dump = models.model_fields
