@@ -49,7 +49,7 @@ async def notes(cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [FIRST, DECLARED[3]])
+@pytest.mark.parametrize("version", [FIRST, DECLARED[2]])
 def test_restarts_elections_and_transfers_digest_no_large_state(monkeypatch, digests, version):
     treat_as_large(monkeypatch, 20)
 

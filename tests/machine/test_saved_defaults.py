@@ -188,3 +188,16 @@ def test_copy_with_a_changed_default_is_saved_only_after_its_comparison(captures
         StateComparison, "on_request", lambda *args: is_slow.is_set() or respond(*args)
     )
     Shops("abc", shop(ORDER, 2)).run(scenario)
+
+
+@pytest.mark.parametrize("kind", ["dataclass", "struct", "model"])
+def test_rollback_loads_saved_defaults_that_their_annotation_converts(kind):
+    async def scenario(shops):
+        for number in (2, 2, 1):
+            await shops.restart("a", shop(source, number, is_declared=False))
+            await shops.on("a", methodcaller("submit", ["place", [[sent[number]]], {}]))
+            await shops.close("a")
+
+    sent = {1: {"name": "x"}, 2: {"name": "x", "weight": 0, "rebate": 0}}
+    source = order(kind, "<pass¦weight: float = 0>", "<pass¦rebate: Decimal = 0>")
+    Shops("a", shop(source, 1)).run(scenario)

@@ -94,6 +94,8 @@ def _is_encoding_of(default: bytes, value: Any) -> bool:
     if default == encode_default(value):
         return True
     try:
-        return bool(msgspec.msgpack.decode(default) == value)  # 0 under float has become 0.0
+        plain = msgspec.msgpack.decode(default)
+        # 0 under float has become 0.0, and under Decimal "0".
+        return bool(plain == value or (type(plain) in (int, float) and str(plain) == value))
     except msgspec.MsgspecError:
         return False
