@@ -106,7 +106,7 @@ class ClassDefaults:
             for name, method in self._methods.items():
                 for owner, key in legacy.changed_defaults(name, method, previous.machine):
                     changed.add((self.usage.names[owner], key))
-        return self._with_enclosing(changed) - added, self._with_enclosing(added)
+        return changed | (self._with_enclosing(changed) - added), self._with_enclosing(added)
 
     def _has_only_grown(self, place: Place, saved: Table, added: set[Place]) -> bool:
         """Return whether a default is the saved one, except for new fields of its records."""
