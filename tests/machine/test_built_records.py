@@ -164,6 +164,11 @@ HARMFUL = {
         order("model", CURRENCY) + "DECODER = pydantic.TypeAdapter(Order)\n",
         "Order.currency",
     ),
+    "by an instance of a model": (
+        "Order(name=name, currency='CHF').model_validate({'name': name})",
+        order("model", CURRENCY),
+        "Order.currency",
+    ),
     "by a helper's parameter": (
         "Order(name, unit())",
         order("struct", "currency: str") + "def unit(code=<'EUR'¦'USD'¦'USD'>): return code\n",

@@ -39,6 +39,8 @@ _REFLECTION = frozenset(
     (
         *((name, False) for name in ("type", "globals", "eval", "import_module")),
         *((name, True) for name in ("__class__", "__subclasses__", "import_module")),
+        # An instance of a model leads to its class through these methods.
+        *((f"model_{name}", True) for name in ("validate", "validate_json", "construct")),
     )
 )
 """The names that can lead to any class, and whether each is an attribute."""
