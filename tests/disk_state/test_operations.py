@@ -119,7 +119,7 @@ def test_backup_and_inspection_cover_the_log_and_keep_the_bookmark(tmp_path, cap
             assert inspect(members.directory("a")).verdict == WHOLE
             backup.save(files, members.directory("a"), file)
             disaster_recovery.restore(files, file, members.directory("b"), **new_cluster(members))
-            await rebuilds(members, caplog, "no bookmark", "b")
+            await rebuilds(members, caplog, "did not stop cleanly, or", "b")
             assert has_resumed(await members.start("a", state=Ledger()))
 
     run(main())
@@ -130,8 +130,8 @@ def test_recover_leaves_no_bookmark_in_either_directory(tmp_path, caplog):
         async with stopped(tmp_path) as members:
             directories = members.directory("a"), members.directory("b")
             disaster_recovery.recover(RealFiles(), *directories, **new_cluster(members))
-            await rebuilds(members, caplog, "no bookmark", "b")
+            await rebuilds(members, caplog, "did not stop cleanly, or", "b")
             (tmp_path / "a" / "identity.given-up").rename(tmp_path / "a" / "identity")
-            await rebuilds(members, caplog, "no bookmark")
+            await rebuilds(members, caplog, "did not stop cleanly, or")
 
     run(main())

@@ -18,6 +18,7 @@ SHARED = {
     },
     "clusterconsensus_failed.py": {"store.model.tickets", "util.printable"},  # ids as UUIDs
     "stores.py": {"store.lazy", "sync.base_store", "sync.wrapper"},  # to start a lazy store
+    "cache_settings.py": {"util.units"},  # to refuse a point in a count as other settings do
     "cache.py": {"sync.recipes"},  # to replace a session only if it exists
     # The task backend is an adapter of ``jobs.tasks``.
     "backend.py": {

@@ -129,8 +129,10 @@ def test_async_calls_use_the_line_alone_and_one_ordered_batch_together(host, opt
     async def main():
         async with Store("a", **options) as store:
             counter = store.counter("n")
-            while await store.delete("unused") or http:
-                http.clear()
+            # The line may open between a call's choice of a lane and its batch, which then uses it.
+            for _purpose in ("open the line", "open the lane's session"):
+                while await store.delete("unused") or http:
+                    http.clear()
             assert (await counter.add(), await counter.value(), http) == (1, 1, [])
             assert await asyncio.gather(*(counter.add() for _ in range(50))) == [*range(2, 52)]
             assert "submit" not in http

@@ -17,7 +17,8 @@ def test_every_bug_fits_the_source_and_names_a_test():
     for bug in BUGS.values():
         path, _, test = bug.drill.partition("::")
         assert changed(bug.hunks), bug.name
-        assert f"def {test or 'test_'}" in (ROOT / path).read_text(), bug.name
+        function = test.partition("[")[0] or "test_"
+        assert f"def {function}" in (ROOT / path).read_text(), bug.name
 
 
 @pytest.mark.slow
