@@ -2,7 +2,6 @@
 
 import json
 
-from clusterconsensus.calls import outcomes
 from clusterconsensus.state import Context
 from clusterconsensus.store import Put, StoreError, StoreState, Transaction
 from clusterconsensus.store.model import atomic_operations as atomic
@@ -33,4 +32,6 @@ def errors_at(level):
 
 
 if __name__ == "__main__":
+    from clusterconsensus.runtime import outcomes  # its place in 0.6.0
+
     print(json.dumps([outcomes.comparable(outcomes.failure(e), 6).hex() for e in errors_at(6)]))
