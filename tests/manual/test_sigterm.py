@@ -57,12 +57,12 @@ def started(source, arguments, folder):
 
 
 def assert_stops_cleanly(process, folder):
-    assert not list(folder.rglob("*.snap"))
+    assert not list(folder.rglob("snapshot-*.snap"))
     process.send_signal(signal.SIGTERM)
     output, _ = process.communicate(timeout=PATIENCE)
     assert process.returncode == 0, output
     assert "Traceback" not in output
-    assert list(folder.rglob("*.snap")), "a clean stop takes a snapshot"
+    assert list(folder.rglob("snapshot-*.snap")), "a clean stop takes a snapshot"
 
 
 @pytest.mark.parametrize(
