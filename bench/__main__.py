@@ -17,32 +17,29 @@ from typing import NoReturn
 
 import msgspec
 
-from bench import (
-    disk_state,
-    etcd,
-    expiry,
-    growth,
-    large,
-    limits,
-    many,
-    ours,
-    pauses,
-    restart,
-    theirs,
-    workers,
-)
-from bench.brokers import scenarios as brokers
-from bench.django import scenarios as django
-from bench.figures import Figures
-from bench.processes import BenchError
-from bench.remote import scenarios as remote
-from bench.report import build_report, console, print_table
-from bench.slow_disk import SlowDisk, slow_disk
-from bench.snapshot_pause import scenarios as snapshot_pause
-from bench.store import scenarios
-from bench.store.deployments import VARIANTS
-from bench.tasks import scenarios as tasks
-from bench.web import scenarios as web
+from bench.compare import etcd, workers
+from bench.compare.brokers import scenarios as brokers
+from bench.compare.django import scenarios as django
+from bench.compare.pysyncobj import run as theirs
+from bench.compare.remote import scenarios as remote
+from bench.compare.snapshot_pause import scenarios as snapshot_pause
+from bench.compare.store import scenarios
+from bench.compare.store.deployments import VARIANTS
+from bench.compare.tasks import scenarios as tasks
+from bench.compare.web import scenarios as web
+from bench.engine.cluster import run as ours
+from bench.engine.growth import run as growth
+from bench.engine.limits import run as limits
+from bench.engine.many import run as many
+from bench.large_state.disk import run as disk_state
+from bench.large_state.expiry import run as expiry
+from bench.large_state.machine import run as large
+from bench.large_state.pauses import run as pauses
+from bench.large_state.restart import run as restart
+from bench.support.figures import Figures
+from bench.support.processes import BenchError
+from bench.support.report import build_report, console, print_table
+from bench.support.slow_disk import SlowDisk, slow_disk
 from clusterconsensus.errors import ConsensusError
 from tests.harness.waiting import WaitError
 

@@ -8,11 +8,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from bench import report
 from bench.__main__ import parse_arguments
-from bench.figures import Figures
-from bench.processes import BenchError
-from bench.slow_disk import slow_disk
+from bench.support import report
+from bench.support.figures import Figures
+from bench.support.processes import BenchError
+from bench.support.slow_disk import slow_disk
 from tests.harness.processes import PIPES, Process
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmark needs Linux")

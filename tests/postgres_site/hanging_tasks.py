@@ -10,7 +10,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from bench.django import postgres
+from bench.compare.django import postgres
 from tests.django_backends.hosts import FILES, SERVICES, Host
 from tests.documents import read
 from tests.harness.ports import Ports

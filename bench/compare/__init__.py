@@ -1,0 +1,1 @@
+"""Comparisons with other systems, each under the same load in the same round."""

@@ -1,0 +1,1 @@
+"""PySyncObj under the engine's workload."""

@@ -1,0 +1,1 @@
+"""Throughput, latency, idle cost and outages of three members."""

@@ -1,0 +1,1 @@
+"""How a member's speed changes as its state and load grow."""

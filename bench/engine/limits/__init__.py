@@ -1,0 +1,1 @@
+"""The best that this disk, loopback interface and interpreter can do."""

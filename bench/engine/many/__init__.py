@@ -1,0 +1,1 @@
+"""The idle cost of many clusters in three processes."""

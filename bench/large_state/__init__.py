@@ -1,0 +1,1 @@
+"""Pauses, memory and restart times of members that hold much data."""

@@ -1,0 +1,1 @@
+"""A state machine that keeps a large file on disk."""

@@ -1,0 +1,1 @@
+"""A store in which many keys expire at once."""

@@ -1,0 +1,1 @@
+"""The pauses of a large ``Machine``."""

@@ -1,0 +1,1 @@
+"""The pauses and the memory of a large store."""

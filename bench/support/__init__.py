@@ -1,0 +1,1 @@
+"""What the stages share: child processes, load, figures, the report and a simulated disk."""
