@@ -46,8 +46,8 @@ def wait_for_line():
     failover.send = lambda *arguments: sent.append(arguments) or send(*arguments)
     while sent:
         sent.clear()
+        store.get("unused")  # first, as in ``lines.wait_for_line``
         store.delete("unused")
-        store.get("unused")
 
 
 def locks():

@@ -36,8 +36,10 @@ def wait_for_line(store, http):
 
     def is_direct():
         http.clear()
-        store.delete("unused")
+        # The read comes first, because it shows that the thread has its own line. Until then, a
+        # change may use the event loop's line, which leaves the thread's session unopened.
         store.get("unused")
+        store.delete("unused")
         return not http
 
     until(is_direct)
