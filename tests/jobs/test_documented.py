@@ -121,9 +121,13 @@ def test_defaults_in_the_table_are_those_of_a_task():
 
 @pytest.mark.slow
 def test_async_application_enqueues_from_both_kinds_of_endpoint_and_runs_nothing(site):
-    source = FASTAPI.replace(
-        "app = FastAPI(lifespan=jobs.lifespan)", example("jobs/async-with-worker")
-    )
+    lifespan = re.search(r"@asynccontextmanager\n.*?\napp = .*?\n", example("web/async"), re.DOTALL)
+    application = [
+        "from contextlib import asynccontextmanager",
+        lifespan[0].replace("with store", "with jobs.store"),
+        example("jobs/async-with-worker"),
+    ]
+    source = FASTAPI.replace("app = FastAPI(lifespan=jobs.lifespan)", "\n".join(application))
     site.write("app.py", "import os\n" + source.replace("{user}.{format}", "{os.getpid()}"))
     address = site.enter_context(Ports()).take()
     site.python("-m", "uvicorn", "app:app", "--port", address.split(":")[1])

@@ -327,7 +327,7 @@ async def test_notebook_cell_frees_the_directory_for_its_second_run(page):
 def test_worker_setups_start_and_stop_their_member(page, monkeypatch, capsys):
     async def serve():
         page.execute(asynchronous)
-        async with page["lifespan"](None):
+        async with page["store"]:
             await page["view"]()
             await page["store"].put("color", "red")
 
