@@ -8,6 +8,8 @@
 - ``support/`` controls child processes, generates load, collects figures, prints the report, and
   simulates a slower disk for ``--sync-delay-ms``.
 
+``--manual`` measures what the manual reports. ``support/manual.py`` defines its tables.
+
 In a stage's folder, ``run.py`` or ``scenarios.py`` directs the measurement, and ``child.py`` is the
 measured process.
 

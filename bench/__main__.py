@@ -16,6 +16,7 @@ from types import FrameType
 from typing import NoReturn
 
 import msgspec
+from msgspec.structs import replace
 
 from bench.compare import etcd, workers
 from bench.compare.brokers import scenarios as brokers
@@ -36,6 +37,7 @@ from bench.large_state.expiry import run as expiry
 from bench.large_state.machine import run as large
 from bench.large_state.pauses import run as pauses
 from bench.large_state.restart import run as restart
+from bench.support import manual
 from bench.support.figures import Figures
 from bench.support.processes import BenchError
 from bench.support.report import build_report, console, print_table
@@ -81,16 +83,21 @@ class Plan(msgspec.Struct, frozen=True):
     """The number of rounds, and the size of each measurement."""
 
     rounds: int
+    turn_seconds: float
+    """The length of a turn, where several systems take turns under load."""
     load_seconds: float
     idle_seconds: float
     missed_changes: int
     memory_seconds: float
     outages: dict[str, int]
     clusters: int
+    brief: bool = False
+    """Whether to take fewer turns, and to leave out long measurements that the manual omits."""
 
 
-FULL = Plan(3, 3.0, 5.0, 50_000, 30.0, {"failover": 5, "silence": 3}, 200)
-QUICK = Plan(1, 1.0, 2.0, 5_000, 4.0, {"failover": 1, "silence": 1}, 60)
+FULL = Plan(3, 0.25, 3.0, 5.0, 50_000, 30.0, {"failover": 5, "silence": 3}, 200)
+QUICK = Plan(1, 0.25 / 3, 1.0, 2.0, 5_000, 4.0, {"failover": 1, "silence": 1}, 60)
+MANUAL = replace(FULL, load_seconds=1.5, idle_seconds=3.0, brief=True)
 
 
 class Benchmark:
@@ -119,7 +126,7 @@ class Benchmark:
             self.figures.round = number
             path = self._directory / f"round-{number}"
             if "store" in self._stages:
-                self._store(path / "store")
+                self._attempt("store", partial(self._store, path))
             if "remote" in self._stages:
                 self._attempt("remote", partial(self._remote, path))
             if "web" in self._stages:
@@ -162,20 +169,21 @@ class Benchmark:
             self._attempt("disk", self._disk_state)
 
     def _store(self, path: Path) -> None:
-        seconds = self._plan.load_seconds / 3
+        seconds = 4 * self._plan.turn_seconds
         variants = [each for each in VARIANTS if each != "etcd" or shutil.which("etcd")]
-        self._attempt("store", partial(scenarios.measure, self.figures, path, variants, seconds))
+        scenarios.measure(self.figures, path / "store", variants, seconds, brief=self._plan.brief)
 
     def _remote(self, path: Path) -> None:
-        remote.measure(self.figures, path / "remote", self._plan.load_seconds / 12)
-
-    def _web(self, path: Path) -> None:
-        web.measure(
-            self.figures, path / "web", self._rows, self._plan.load_seconds / 12, self._disk
+        remote.measure(
+            self.figures, path / "remote", self._plan.turn_seconds, brief=self._plan.brief
         )
 
+    def _web(self, path: Path) -> None:
+        seconds, brief = self._plan.turn_seconds, self._plan.brief
+        web.measure(self.figures, path / "web", self._rows, seconds, self._disk, brief=brief)
+
     def _django(self, path: Path) -> None:
-        django.measure(self.figures, path / "django", self._plan.load_seconds / 12, self._disk)
+        django.measure(self.figures, path / "django", self._plan.turn_seconds, self._disk)
 
     def _tasks(self, path: Path) -> None:
         tasks.measure(self.figures, path / "tasks", quick=self._plan.rounds == 1)
@@ -215,7 +223,8 @@ class Benchmark:
         restart.measure(self.figures, self._directory / "restart", quick=self._plan.rounds == 1)
 
     def _expiry(self) -> None:
-        expiry.measure(self.figures, self._directory / "expiry", quick=self._plan.rounds == 1)
+        path, plan = self._directory / "expiry", self._plan
+        expiry.measure(self.figures, path, quick=plan.rounds == 1, brief=plan.brief)
 
     def _large(self) -> None:
         large.measure(self.figures, self._directory / "large", quick=self._plan.rounds == 1)
@@ -225,7 +234,8 @@ class Benchmark:
         snapshot_pause.measure(self.figures, path, quick=self._plan.rounds == 1)
 
     def _pauses(self) -> None:
-        pauses.measure(self.figures, self._directory / "pauses", quick=self._plan.rounds == 1)
+        path, plan = self._directory / "pauses", self._plan
+        pauses.measure(self.figures, path, quick=plan.rounds == 1, brief=plan.brief)
 
     def _disk_state(self) -> None:
         disk_state.measure(self.figures, self._directory / "disk", quick=self._plan.rounds == 1)
@@ -274,6 +284,11 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="run one short round instead of three")
     parser.add_argument(
+        "--manual",
+        action="store_true",
+        help="measure what docs/reference/performance.md reports, and print its tables as Markdown",
+    )
+    parser.add_argument(
         "--only", action="append", choices=STAGES, metavar="NAME", help=", ".join(STAGES)
     )
     parser.add_argument(
@@ -308,7 +323,12 @@ def parse_arguments() -> argparse.Namespace:
     if not 0 <= (delay := arguments.sync_delay_ms) <= MAX_SYNC_DELAY_MS:
         parser.error(f"--sync-delay-ms must be between 0 and {MAX_SYNC_DELAY_MS}, not {delay:g}")
     possible = SLOW_DISK_STAGES if delay else STAGES
-    arguments.only = tuple(arguments.only or possible)
+    stages, rows = possible, web.ROWS
+    if arguments.manual and delay:
+        stages, rows = ("web",), manual.SLOW_DISK_ROWS
+    elif arguments.manual:
+        stages, rows = manual.STAGES, manual.WEB_ROWS
+    arguments.only, arguments.row = tuple(arguments.only or stages), tuple(arguments.row or rows)
     if not set(arguments.only) <= set(possible):
         parser.error("--sync-delay-ms supports only the stages 'web' and 'django'")
     return arguments
@@ -332,8 +352,10 @@ def main() -> int:
 
 def run_and_report(arguments: argparse.Namespace, disk: SlowDisk | None) -> int:
     """Run the benchmark, print its report, and return the exit status."""
-    plan = QUICK if arguments.quick else FULL
-    stages, rows = arguments.only, arguments.row or web.ROWS
+    plan = MANUAL if arguments.manual else FULL
+    if arguments.quick:
+        plan = replace(QUICK, brief=plan.brief)
+    stages, rows = arguments.only, arguments.row
     arguments.directory.mkdir(parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(prefix="bench-", dir=arguments.directory)).resolve()
     begin = time.monotonic()
@@ -354,6 +376,8 @@ def run_and_report(arguments: argparse.Namespace, disk: SlowDisk | None) -> int:
         else:
             shutil.rmtree(directory, ignore_errors=True)
     print_table(report)
+    if arguments.manual:
+        sys.stderr.write(manual.tables([report]))
     sys.stdout.buffer.write(msgspec.json.format(msgspec.json.encode(report), indent=2) + b"\n")
     return 1 if report.failures else 0
 

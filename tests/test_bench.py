@@ -1,4 +1,4 @@
-"""The benchmark's simulated disk, and the labels and ranges of its report."""
+"""The benchmark's simulated disk, its flags, and the labels and ranges of its tables."""
 
 import os
 import sys
@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from bench.__main__ import parse_arguments
-from bench.support import report
+from bench.support import manual, report
 from bench.support.figures import Figures
 from bench.support.processes import BenchError
 from bench.support.slow_disk import slow_disk
@@ -131,3 +131,43 @@ def test_remote_table_has_ratios_to_valkey_and_names_a_missing_system(tmp_path):
         report.print_table(built)
     text = " ".join(captured.get().split())
     assert all(each in text for each in ("21 ms", "1.75", "etcd was not measured"))
+
+
+def markdown(tmp_path, values, delay=0):
+    figures = Figures()
+    for name, (unit, *runs) in values.items():
+        for value in runs:
+            figures.add(name, value, unit)
+    built = report.build_report(figures, tmp_path, quick=False, seconds=1, sync_delay_ms=delay)
+    return manual.tables([built]).splitlines()
+
+
+class TestTablesOfTheManual:
+    def test_readme_has_the_medians_of_the_page(self, tmp_path):
+        lines = markdown(tmp_path, {"web.get.shared": ("ms", 0.404, 0.3, 9.97)})
+        assert "| get one key | | 0.40 ms (0.30\N{EN DASH}10) | | |" in lines
+        assert lines[-1] == "| get one key | 0.40 ms | | | |"
+
+    def test_simulated_disk_fills_only_its_own_table(self, tmp_path):
+        lines = markdown(tmp_path, {"web.increment_8.durable": ("1/s", 2149)}, delay=2)
+        [title] = [line for line in lines if line.startswith("#")]
+        assert "simulated disk" in title
+        assert lines[-1].endswith("| 2,100/s | | |")
+
+    def test_cell_of_several_phases_has_the_longest_pause_of_this_version(self, tmp_path):
+        pauses = {"current.fill": 20, "current.election": 48, "0.9.0.election": 900}
+        values = {f"pauses.{name}.longest_block": ("ms", each) for name, each in pauses.items()}
+        assert markdown(tmp_path, values)[-1].endswith("| 48 ms | |")
+
+    @pytest.mark.parametrize(
+        ("flags", "stages", "rows"),
+        [
+            ("", manual.STAGES, manual.WEB_ROWS),
+            ("--sync-delay-ms 2", ("web",), manual.SLOW_DISK_ROWS),
+            ("--only web --row start", ("web",), ("start",)),
+        ],
+    )
+    def test_flag_selects_the_stages_and_rows(self, flags, stages, rows, monkeypatch):
+        monkeypatch.setattr(sys, "argv", ["bench", "--manual", *flags.split()])
+        arguments = parse_arguments()
+        assert (arguments.only, arguments.row) == (stages, rows)

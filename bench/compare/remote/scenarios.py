@@ -21,7 +21,7 @@ from bench.compare.web.deployments import ask_all
 from bench.support.figures import Figures, cpu_seconds
 from bench.support.processes import Command
 
-TURNS = 5
+TURNS, BRIEF_TURNS = 5, 3
 """How often each system is measured for one figure. An additional first turn is discarded."""
 
 
@@ -76,12 +76,13 @@ ROWS = {
 }
 
 
-def measure(figures: Figures, directory: Path, seconds: float) -> None:
+def measure(figures: Figures, directory: Path, seconds: float, *, brief: bool) -> None:
     """Measure the ``remote.*`` figures for one round, with turns of ``seconds``.
 
     The speed of a shared machine changes within seconds. All systems therefore run at once, and
     take short turns under load.
     """
+    turns = BRIEF_TURNS if brief else TURNS
     make_certificates(folder := directory / "certificates")
     for security, certificates in (("plain", None), ("tls", folder)):
         with ExitStack() as stack:
@@ -90,17 +91,17 @@ def measure(figures: Figures, directory: Path, seconds: float) -> None:
                 for name in installed_systems()
             ]
             for name, row in ROWS.items():
-                _take_turns(figures, f"remote.{security}.{name}", row, systems, seconds)
+                _take_turns(figures, f"remote.{security}.{name}", row, systems, seconds, turns)
 
 
 def _take_turns(
-    figures: Figures, name: str, row: Row, systems: list[Deployment], seconds: float
+    figures: Figures, name: str, row: Row, systems: list[Deployment], seconds: float, turns: int
 ) -> None:
     systems = [each for each in systems if each.system in row.systems]
     for each in systems:
         row.measure(each, seconds)  # opens the connections and sessions
     values, costs = defaultdict(list), defaultdict(list)
-    for number in range(TURNS):
+    for number in range(turns):
         for index in range(number, number + len(systems)):
             each = systems[index % len(systems)]
             before = sum(map(cpu_seconds, each.pids))

@@ -23,14 +23,16 @@ WATCH_INTERVAL_SECONDS = 0.137
 """Longer than a heartbeat and not a multiple of it, so the writes sample all of its phases."""
 QUEUE_INTERVAL_SECONDS = 0.023
 CONTENDERS_PER_PROCESS = 10
-TURNS = 7
-"""How often each variant is measured for one figure."""
+TURNS, BRIEF_TURNS = 7, 3
+"""How often each variant is measured for one figure. Rows with long turns get half as many."""
 
 Measurement = Callable[[str], float]
 """Measures the variant with this name once."""
 
 
-def measure(figures: Figures, directory: Path, variants: Sequence[str], seconds: float) -> None:
+def measure(
+    figures: Figures, directory: Path, variants: Sequence[str], seconds: float, *, brief: bool
+) -> None:
     """Measure the ``store.*`` figures for one round.
 
     The speed of a shared machine changes within seconds. All clusters therefore run at once, and
@@ -40,18 +42,22 @@ def measure(figures: Figures, directory: Path, variants: Sequence[str], seconds:
         running = {each: stack.enter_context(deploy(each, directory / each)) for each in variants}
         apps = {variant: deployment.by_role() for variant, deployment in running.items()}
         commands = {name: each.get_command for name, each in running.items() if each.get_command}
-        _compare(figures, apps, commands, seconds)
+        _compare(figures, apps, commands, seconds, BRIEF_TURNS if brief else TURNS)
         for variant, deployment in running.items():
             if deployment.by_role()[0] is not apps[variant][0]:
                 raise BenchError(f"the leader of {variant!r} changed during the measurements")
 
 
 def _compare(
-    figures: Figures, apps: dict[str, list[Child]], commands: dict[str, list[str]], seconds: float
+    figures: Figures,
+    apps: dict[str, list[Child]],
+    commands: dict[str, list[str]],
+    seconds: float,
+    turns: int,
 ) -> None:
     """Measure every row. ``apps`` has the processes of each variant, the leader's first."""
 
-    def alternate(variants: Collection[str], turns: int = TURNS, **rows: Measurement) -> None:
+    def alternate(variants: Collection[str], turns: int = turns, **rows: Measurement) -> None:
         values = defaultdict(list)
         for _, variant, row in product(range(turns), variants, rows):
             values[row, variant].append(rows[row](variant))
@@ -73,11 +79,11 @@ def _compare(
         return lambda variant: _delivery_ms(apps[variant], consumers, seconds)
 
     with_queues = [variant for variant in apps if variant in ("client", "embedded")]
-    alternate(apps, 3, watch=lambda variant: _watch_ms(*apps[variant][:2], seconds))
+    alternate(apps, turns // 2, watch=lambda variant: _watch_ms(*apps[variant][:2], seconds))
     alternate(apps, put=lambda variant: load(apps[variant][0], "put").median_ms)
     alternate(apps, lock=at_follower("lock"))
     alternate(apps, lock_line=lambda variant: _line_rate(apps[variant]))
-    alternate(apps, 3, lock_30=lambda variant: _contended_rate(apps[variant], seconds / 2))
+    alternate(apps, turns // 2, lock_30=lambda variant: _contended_rate(apps[variant], seconds / 2))
     alternate(with_queues, put_follower=at_follower("put"), take=at_follower("take"))
     alternate(with_queues, 1, delivery_1=delivery(1), delivery_100=delivery(100))
     alternate(commands, cli=lambda variant: _command_ms(commands[variant]))

@@ -20,12 +20,12 @@ from bench.support.figures import Figures, cpu_seconds, proc_field, resident_byt
 from bench.support.processes import BenchError, Command
 from bench.support.slow_disk import SlowDisk
 
-TURNS = 5
+TURNS, BRIEF_TURNS = 5, 3
 """How often each variant is measured for one figure."""
 CONSUMERS = 4
 BULK_JOBS = 10_000
 FAILURES = {"failover_killed": signal.SIGKILL, "failover_frozen": signal.SIGSTOP}
-FAILOVERS = 3
+FAILOVERS, BRIEF_FAILOVERS = 3, 1
 """How often each failure is measured for one figure."""
 IDLE_SECONDS = 7.5
 """Three renewals of a consumer's lease, at the default TTL."""
@@ -165,13 +165,20 @@ ROWS = (*TIMED, "memory", "idle", "failover", *BULK)
 
 
 def measure(
-    figures: Figures, directory: Path, rows: Collection[str], seconds: float, disk: SlowDisk | None
+    figures: Figures,
+    directory: Path,
+    rows: Collection[str],
+    seconds: float,
+    disk: SlowDisk | None,
+    *,
+    brief: bool,
 ) -> None:
     """Measure the ``web.*`` figures for one round, with turns of ``seconds``.
 
     The speed of a shared machine changes within seconds. All variants therefore run at once, and
     take short turns under load.
     """
+    turns, failovers = (BRIEF_TURNS, BRIEF_FAILOVERS) if brief else (TURNS, FAILOVERS)
     variants = VARIANTS if redis_server() else OURS
     with ExitStack() as stack:
         systems = [Deployment(variant, directory / variant, stack) for variant in variants]
@@ -183,7 +190,7 @@ def measure(
             _add_memory(figures, systems)
         for name, row in TIMED.items():
             if name in rows:
-                _take_turns(figures, name, row, systems, seconds)
+                _take_turns(figures, name, row, systems, seconds, turns)
         if "memory" in rows:
             for system in systems:
                 size = resident_bytes(system.servers[0]) / MIB
@@ -194,18 +201,18 @@ def measure(
         if "failover" in rows:
             for system in systems:
                 if system.variant in OURS:
-                    _add_failovers(figures, system)
+                    _add_failovers(figures, system, failovers)
         for name, row in BULK.items():
             if name in rows:
-                _take_turns(figures, name, row, systems, seconds)
+                _take_turns(figures, name, row, systems, seconds, turns)
 
 
 def _take_turns(
-    figures: Figures, name: str, row: Row, systems: list[Deployment], seconds: float
+    figures: Figures, name: str, row: Row, systems: list[Deployment], seconds: float, turns: int
 ) -> None:
     systems = [system for system in systems if system.variant in row.variants]
     samples, costs = defaultdict(list), defaultdict(list)
-    for number in range(TURNS):
+    for number in range(turns):
         for index in range(number, number + len(systems)):
             system = systems[index % len(systems)]
             master, cpu = system.find_master(), _cpu_seconds(system)
@@ -224,12 +231,12 @@ def _take_turns(
         figures.add(f"web.{name}_cpu.{variant}", median(values), "ms")
 
 
-def _add_failovers(figures: Figures, system: Deployment) -> None:
+def _add_failovers(figures: Figures, system: Deployment, count: int) -> None:
     """Time an increment at a follower's host that begins when the master fails."""
     increment = Command("repeat", path="increment")
     for name, failure in FAILURES.items():
         times = []
-        for _ in range(FAILOVERS):
+        for _ in range(count):
             system.find_master()
             worker = system.workers[0]
             worker.do(increment)  # it now has a session and a connection

@@ -1,4 +1,4 @@
-"""One member for ``disk_state``. Its arguments are ``PARENT DIRECTORY ID ADDRESS``."""
+"""One member of the stage ``disk``. Its arguments are ``PARENT DIRECTORY ID ADDRESS``."""
 
 from __future__ import annotations
 

@@ -19,6 +19,7 @@ from bench.support.processes import Child, Command
 from tests.harness.ports import free_ports
 
 SIZES = {200_000: ("plain", "ttl", "leased"), 1_000_000: ("plain", "ttl")}
+BRIEF_SIZES = {200_000: ("ttl",)}
 QUICK_SIZES = {50_000: ("plain", "ttl", "leased")}
 """The kinds of keys that are measured with each number of keys."""
 
@@ -26,11 +27,12 @@ TTL_SECONDS = 3_000
 PATIENCE_SECONDS = 900.0
 
 
-def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
+def measure(figures: Figures, directory: Path, *, quick: bool, brief: bool) -> None:
     """Measure the ``expiry.*`` figures."""
-    for count, kinds in (QUICK_SIZES if quick else SIZES).items():
+    sizes = BRIEF_SIZES if brief else SIZES
+    for count, kinds in (QUICK_SIZES if quick else sizes).items():
         for kind in kinds:
-            measure_kind(figures, directory, kind, count, 5.0 if quick else 60.0)
+            measure_kind(figures, directory, kind, count, 5.0 if quick or brief else 60.0)
         for kind in kinds[1:]:
             above, below = ([f"expiry.{count}.{each}.longest_write"] for each in (kind, "plain"))
             figures.ratio(f"ratio.expiry.{count}.longest_write.{kind}_vs_plain", above, below)

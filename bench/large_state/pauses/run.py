@@ -55,12 +55,18 @@ SETTINGS = ("--set=election_timeout_seconds=10", "--set=disk_timeout_seconds=10"
 a quarter of the quota, so the default one would evict sessions before the millionth key."""
 
 
-def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
-    """Measure the ``pauses.*`` figures, and record a failure for each missed target."""
+def measure(figures: Figures, directory: Path, *, quick: bool, brief: bool) -> None:
+    """Measure the ``pauses.*`` figures, and record a failure for each missed target.
+
+    ``brief`` leaves out the baseline release, and so the target for memory.
+    """
     sessions = QUICK_SESSIONS if quick else SESSIONS
     directory.mkdir(parents=True)
     try:
-        for name, source in (("current", ROOT / "src"), (BASELINE, _baseline(directory))):
+        sources = {"current": ROOT / "src"}
+        if not brief:
+            sources[BASELINE] = _baseline(directory)
+        for name, source in sources.items():
             with contextlib.closing(Cluster(directory / name, source)) as cluster:
                 asyncio.run(Scenario(figures, name, cluster, sessions).run())
     finally:
@@ -209,7 +215,9 @@ class Scenario:
     async def restart(self) -> None:
         """Kill all members, and start them again."""
         self._cluster.kill(*self._cluster.running)
+        began = time.monotonic()
         await asyncio.to_thread(self._cluster.start)
+        self._add("restart.duration", time.monotonic() - began, "s")
         await self._work(200)
 
     async def election(self) -> None:

@@ -1,0 +1,313 @@
+"""The tables of ``docs/reference/performance.md`` and of the README, as Markdown.
+
+``python -m bench.support.manual REPORT.json...`` prints them from the reports of earlier runs.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from bench.support.figures import Summary
+from bench.support.report import Report
+
+STAGES = (
+    *("store", "remote", "web", "celery", "pysyncobj", "submit", "read", "idle"),
+    *("expiry", "large", "snapshot", "pauses", "disk"),
+)
+WEB_ROWS = (
+    *("get", "get_local", "increment", "lock", "increment_8"),
+    *("jobs_rq", "jobs_rq_backlog", "idle", "failover"),
+)
+SLOW_DISK_ROWS = ("increment", "lock", "increment_8")
+SIMULATED = "simulated."
+"""The prefix that tells the figures of a simulated disk from the others."""
+SUFFIXES = {"1/s": "/s", "% of a core": " %"}
+
+
+class Table(NamedTuple):
+    """A table, with the name of the figure for each cell.
+
+    A name is a regular expression. If it matches several figures, the cell shows the highest.
+    """
+
+    title: str
+    headings: Sequence[str]
+    rows: Mapping[str, Sequence[str]]
+    has_ranges: bool = True
+
+
+def _grid(title: str, name: str, columns: Mapping[str, str], rows: Mapping[str, str]) -> Table:
+    """Return a table whose figures are ``name``, filled with the key of a row and of a column."""
+    cells = {text: [name.format(row, each) for each in columns] for row, text in rows.items()}
+    return Table(title, list(columns.values()), cells)
+
+
+_SHARED = '`shared="process"`'
+_LOCK = "acquire and release a free lock"
+_COUNTER = "8 processes increment one counter"
+_LOCAL = 'the same with `consistency="local"`'
+
+TABLES = (
+    *(
+        _grid(
+            f"Remote clients beside Valkey and etcd, {title}",
+            f"remote.{security}.{{}}.{{}}",
+            {"valkey": "durable Valkey", "etcd": "etcd", "ours": "`StoreClient`"},
+            {
+                "get": "get one key",
+                "get_local": _LOCAL,
+                "put": "put one key",
+                "increment": "increment a rate limit",
+                "lock": _LOCK,
+                "processes": _COUNTER,
+                "threads": "32 threads of one process put",
+                "tasks": "64 async tasks of one process put",
+            },
+        )
+        for security, title in (("plain", "without TLS"), ("tls", "with mutual TLS"))
+    ),
+    _grid(
+        "The store beside etcd",
+        "store.{}.{}",
+        {
+            "etcd": "etcd",
+            "port": "our etcd port",
+            "client": "`StoreClient`",
+            "embedded": "embedded `Store`",
+        },
+        {
+            "watch": "from a write to a watcher at a follower, idle cluster",
+            "lock": f"{_LOCK}, at a follower",
+            "put": "one put at a time, at the master",
+            "range": "read 10,000 keys, at a follower",
+            "cli": "`etcdctl get`; for `StoreClient`, `clusterconsensus kv get`",
+            "lock_line": "lock handovers, 30 waiters that acquire once",
+            "lock_30": "lock handovers, 30 contenders that acquire repeatedly",
+            "put_64": "puts with 64 in flight, at the master",
+            "take": "take and acknowledge a queue entry, at a follower",
+            "delivery_1": "from a queue's put to its acknowledgement, one idle consumer",
+            "delivery_100": "the same with 100 idle consumers",
+        },
+    ),
+    _grid(
+        "Web workers beside Redis",
+        "web.{}.{}",
+        {
+            "durable": "durable Redis",
+            "shared": _SHARED,
+            "client": "`sync.StoreClient`",
+            "redis": "default Redis",
+        },
+        {
+            "get": "get one key",
+            "get_local": _LOCAL,
+            "increment": "increment a rate limit",
+            "lock": _LOCK,
+            "increment_8": _COUNTER,
+            "increment_cpu": "CPU time of one increment, in all processes",
+            "idle_consumer_cpu": (
+                "share of a core when idle, with a mirror, a schedule and a consumer per worker"
+            ),
+        },
+    ),
+    _grid(
+        "Web workers beside Redis, on the simulated disk",
+        SIMULATED + "web.{}.{}",
+        {"durable": "durable Redis", "shared": _SHARED, "client": "`sync.StoreClient`"},
+        {"increment": "increment a rate limit", "lock": _LOCK, "increment_8": _COUNTER},
+    ),
+    _grid(
+        "Queue entries beside RQ",
+        "web.{}.{}",
+        {"redis": "RQ on default Redis", "shared": _SHARED, "client": "`sync.StoreClient`"},
+        {"jobs_rq": "from one producer", "jobs_rq_backlog": "from a backlog"},
+    ),
+    _grid(
+        "When the master fails",
+        "web.failover_{}.{}",
+        {"shared": _SHARED, "client": "`sync.StoreClient`"},
+        {"killed": "the master is killed", "frozen": "the master is frozen"},
+    ),
+    _grid(
+        "Celery beside RabbitMQ",
+        "celery.{}.{}",
+        {
+            "rabbitmq": "RabbitMQ",
+            "clients": "clients of `serve`",
+            "shared": "shared member",
+            "valkey": "default Valkey",
+        },
+        {
+            "delay": "`delay`",
+            "lone": "`delay().get()`, idle †",
+            "backlog": "tasks from a backlog",
+            "backlog_results": "the same with results †",
+            "failover_start": "longest gap between tasks after the leader is killed",
+            "memory_servers": "memory of all servers",
+            "memory_worker": "memory of a worker's five processes",
+        },
+    ),
+    _grid(
+        "A large store",
+        "pauses.current.({}).longest_{}",
+        {"block": "the loop alone", "block_with_threads": "with the other threads"},
+        {
+            "fill|catch_up|restart|election|writes": "up to 700,000 keys",
+            "snapshots|clear": "growth to a million, snapshots and `clear`",
+            "largest_writes": "atomic cache writes of 1,000 entries, which evict as many",
+        },
+    ),
+    _grid(
+        "A large store, restart and memory",
+        "pauses.current.{}",
+        {"": "up to 700,000 keys"},
+        {
+            "restart.duration": "all three members start after a kill",
+            "memory": "a member's resident memory",
+        },
+    ),
+    _grid(
+        "A large `Machine`, beside PySyncObj",
+        r"snapshot.\d+ records.{}.{}",
+        {
+            "default": "default settings",
+            "snapshot_in_fork": "`snapshot_in_fork`",
+            "pysyncobj": "PySyncObj",
+        },
+        {"longest_call": "longest call"},
+    ),
+    _grid(
+        "A large `Machine`, with nested records",
+        r"large.\d+ orders.{}",
+        {"": "longest pause"},
+        {
+            "comparison_delay": "a write, during comparisons, a follower's restart and a transfer",
+            "snapshot_block": "the event loop, during a snapshot",
+            "install_block": "the event loop, during a follower's repair",
+        },
+    ),
+    _grid(
+        "A state on disk",
+        "disk.{}",
+        {"": "a file of 1 GiB"},
+        {
+            "clean stop and start": "CPU time of a clean stop and start",
+            "rebuild": "CPU time of a rebuild after a kill",
+            "peak memory": "a member's peak memory, including a snapshot and a transfer",
+            "longest block in a snapshot": (
+                "longest block of the event loop during a snapshot, in CPU time"
+            ),
+        },
+    ),
+    _grid(
+        "Expiring keys",
+        r"expiry.\d+.ttl.mass_expiry.{}",
+        {"": "200,000 keys"},
+        {
+            "duration": "expiry takes",
+            "rate_limit_of_1_s_resets": "meanwhile, a one-second rate limit resets after",
+            "dead_lock_is_late": "meanwhile, a dead holder's lock is late by",
+        },
+    ),
+    _grid(
+        "The engine",
+        "{1}.{0}",
+        {
+            "pysyncobj.submit.leader": "PySyncObj, not synced",
+            "pysyncobj_prompt.submit.leader": "the same without batching",
+            "submit.master": "the engine, synced",
+        },
+        {
+            "1.median": "one change at a time",
+            "64.per_second": "64 in flight",
+            "512.per_second": "512 in flight",
+        },
+    ),
+    Table(
+        "The engine, reads and idle cost",
+        ["master", "follower"],
+        {
+            "one linearizable read at a time": ["read.master.1.median", "read.follower.1.median"],
+            "64 in flight": ["read.master.64.per_second", "read.follower.64.per_second"],
+            "share of a core when idle": [
+                "clusterconsensus.idle_cpu.master",
+                "clusterconsensus.idle_cpu.follower_[12]",
+            ],
+        },
+    ),
+    Table(
+        "README",
+        ["clusterconsensus", "durable Redis", "RabbitMQ", "default Redis"],
+        {
+            text: [f"{row}.{each}" for each in ("shared", "durable", "rabbitmq", "(redis|valkey)")]
+            for row, text in {
+                "web.get": "get one key",
+                "web.increment": "increment a rate limit",
+                "web.lock": "acquire and release a lock",
+                "celery.delay": "Celery: send a task",
+                "celery.backlog": "Celery: tasks from a backlog",
+                "celery.failover_start": "Celery: pause after the leader is killed",
+            }.items()
+        },
+        has_ranges=False,
+    ),
+)
+
+
+def _rounded(value: float) -> str:
+    """Format a number with two significant digits."""
+    value = float(f"{value:.2g}")
+    return f"{value:,.0f}" if value >= 10 else f"{value:#.2g}"
+
+
+def _cell(figures: Mapping[str, Summary], name: str, *, has_range: bool) -> str:
+    found = [figure for each, figure in figures.items() if re.fullmatch(name, each)]
+    if not found:
+        return ""
+    figure = max(found, key=lambda each: each.median)
+    text = _rounded(figure.median) + SUFFIXES.get(figure.unit, f" {figure.unit}")
+    least, most = _rounded(figure.min), _rounded(figure.max)
+    if has_range and least != most:
+        text += f" ({least}\N{EN DASH}{most})"
+    return text
+
+
+def _line(cells: Iterable[str]) -> str:
+    return "|" + "".join(f" {cell} |" if cell else " |" for cell in cells) + "\n"
+
+
+def tables(reports: Iterable[Report]) -> str:
+    """Return the tables and rows for which the reports have figures. A later report prevails."""
+    figures = {
+        (SIMULATED if report.simulated_sync_delay_ms else "") + figure.name: figure
+        for report in reports
+        for figure in report.figures
+    }
+    text = ""
+    for table in TABLES:
+        lines = []
+        for label, names in table.rows.items():
+            cells = [_cell(figures, name, has_range=table.has_ranges) for name in names]
+            if any(cells):
+                lines.append(_line([label, *cells]))
+        if lines:
+            rule = "|---" * (1 + len(table.headings)) + "|\n"
+            text += "".join([f"\n## {table.title}\n\n", _line(["", *table.headings]), rule, *lines])
+    return text
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.support.manual", description=__doc__)
+    parser.add_argument("reports", nargs="+", type=Path, help="the JSON output of the benchmark")
+    paths = parser.parse_args().reports
+    print(tables(msgspec.json.decode(path.read_bytes(), type=Report) for path in paths), end="")
+
+
+if __name__ == "__main__":
+    main()
