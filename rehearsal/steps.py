@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from rehearsal import findings, probes
 from rehearsal.balancer import Balancer
 from rehearsal.commands import StepError, run, wait_until

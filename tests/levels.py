@@ -2,7 +2,7 @@
 
 import pytest
 
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 
 
 def and_later(*levels):

@@ -6,13 +6,12 @@ import re
 import sys
 import tomllib
 from importlib import import_module
-from importlib.util import resolve_name
 from pathlib import Path
 
 import pytest
 
 from clusterconsensus.runtime.histograms import Distribution
-from clusterconsensus.store.released_paths import MOVED
+from clusterconsensus.util.released_paths import MOVED
 from tests.cluster_lifecycle.served import Served
 from tests.harness.commands import process_output
 
@@ -39,6 +38,7 @@ def test_importing_the_package_loads_only_its_errors():
         "clusterconsensus.errors",
         "clusterconsensus.util",
         "clusterconsensus.util.lazy",
+        "clusterconsensus.util.released_paths",
         "clusterconsensus.version",
     }
 
@@ -54,7 +54,7 @@ def test_kv_commands_load_no_member_code_and_no_slow_package(tmp_path):
     )
     with Served(tmp_path, "a") as served:
         loaded = modules_after(program, served.environment)
-    assert "clusterconsensus.store.caller.remote.key_client" in loaded
+    assert "clusterconsensus.store.client.key_client" in loaded
     unused = ("store.recipes", "cli.parsers.serve", "consensus.messages")
     assert not loaded & {f"clusterconsensus.{name}" for name in unused}
     assert not loaded & (MEMBER_ONLY | SLOW_PACKAGES)
@@ -85,8 +85,8 @@ def test_every_export_resolves_and_unknown_names_do_not(name):
 
 @pytest.mark.parametrize(("old", "new"), MOVED.items())
 def test_released_path_imports_the_moved_module(old, new):
-    module = import_module(f"clusterconsensus.store.{old}")
-    name = resolve_name(f".{new}", "clusterconsensus.store")
+    module = import_module(f"clusterconsensus.{old}")
+    name = f"clusterconsensus.{new}"
     assert module is import_module(name)
     assert module.__spec__.name == name
 
@@ -126,8 +126,7 @@ def test_only_the_hooks_know_the_libraries_around_a_job():
 
     paths = [path for name in ("store", "sync", "jobs") for path in (package / name).rglob("*.py")]
     candidates = [path for path in paths if names.search(path.read_text())]
-    assert [path.name for path in candidates if is_named_in_code(path)] == []
-    assert is_named_in_code(package / "job_hooks.py")
+    assert [path.name for path in candidates if is_named_in_code(path)] == ["integrations.py"]
 
 
 def test_no_test_module_is_imported_by_another_file():

@@ -15,8 +15,8 @@ from clusterconsensus.errors import TransportError
 from clusterconsensus.etcd import backend
 from clusterconsensus.runtime.status import SnapshotTaken
 from clusterconsensus.settings import Settings
-from clusterconsensus.store.caller.remote import line_dialer
-from clusterconsensus.store.caller.remote.line_connections import LoopConnection
+from clusterconsensus.store.client import line_dialer
+from clusterconsensus.store.client.line_connections import LoopConnection
 from clusterconsensus.store.member.housekeeping import HistoryRetention, Housekeeping
 from clusterconsensus.store.model.operations import Put
 from clusterconsensus.store.shared import supervision

@@ -9,7 +9,7 @@ import pytest
 from clusterconsensus.cli import cluster_view
 from clusterconsensus.cli.cluster_view import ClusterView
 from clusterconsensus.cli.tables import headline
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.monitoring.health import Rank
 from clusterconsensus.util.printable import printable
 

@@ -8,7 +8,7 @@ from clusterconsensus.cli import main
 from clusterconsensus.cli.commands import kv
 from clusterconsensus.errors import DeniedError
 from clusterconsensus.store import Put
-from clusterconsensus.store.caller.remote.key_client import KeyClient
+from clusterconsensus.store.client.key_client import KeyClient
 from clusterconsensus.sync import StoreClient
 from tests.cluster_lifecycle.served import Served
 

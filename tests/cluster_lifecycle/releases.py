@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from tests.cluster_lifecycle.children import ROOT, SOURCE, Child, Group
 from tests.harness.commands import run_process
 from tests.patience import PATIENCE

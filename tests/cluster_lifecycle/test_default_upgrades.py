@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from clusterconsensus import Participant, ReplayError
-from clusterconsensus.levels import OMITTED_CONSTANTS_LEVEL, REFUSAL_LEVEL
+from clusterconsensus.feature_levels import OMITTED_CONSTANTS_LEVEL, REFUSAL_LEVEL
 from tests.cluster_lifecycle.children import SOURCE
 from tests.cluster_lifecycle.releases import (
     ALL_RELEASES,

@@ -16,7 +16,7 @@ import pytest
 
 from clusterconsensus.admin import Admin
 from clusterconsensus.consensus.types import Member
-from clusterconsensus.levels import OLDEST_LEVEL
+from clusterconsensus.feature_levels import OLDEST_LEVEL
 from clusterconsensus.storage.backup import save
 from clusterconsensus.storage.disaster_recovery import recover
 from clusterconsensus.storage.files import RealFiles

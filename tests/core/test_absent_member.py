@@ -6,7 +6,7 @@ from clusterconsensus.consensus import events
 from clusterconsensus.consensus.messages import Accepted, Build, Group
 from clusterconsensus.consensus.sessions import decode_groups, encode_groups, encode_requests
 from clusterconsensus.consensus.types import Entry, EntryKind
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from tests.core.one import FIRST, A, B, C, D, One, configuration_entry
 
 OLDER = FEATURE_LEVEL - 1

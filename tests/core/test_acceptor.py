@@ -21,7 +21,7 @@ from clusterconsensus.consensus.messages import (
 from clusterconsensus.consensus.replica import Replica
 from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import NOWHERE, ZERO, Ballot, Entry, EntryKind, Position
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.settings import Settings
 from clusterconsensus.verification.explorer.freezing import freeze
 from tests.core.one import FIRST, A, B, C, D, One, configuration_entry, noop, of_kind, sent

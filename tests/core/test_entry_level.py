@@ -6,7 +6,7 @@ from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.messages import Accepted, Group
 from clusterconsensus.consensus.sessions import decode_groups, encode_groups, encode_requests
 from clusterconsensus.consensus.types import Entry, EntryKind
-from clusterconsensus.levels import FEATURE_LEVEL, OLDEST_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
 from tests.core.one import FIRST, A, B, C, One, noop, of_kind
 
 

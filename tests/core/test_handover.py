@@ -35,7 +35,7 @@ from clusterconsensus.consensus.types import (
     Role,
     Standing,
 )
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.settings import Settings
 from tests.core.one import FIRST, A, B, C, One, noop, of_kind, seat, sent, with_priorities
 from tests.runtime.helpers import group, request

@@ -16,7 +16,7 @@ from clusterconsensus.consensus.messages import (
 )
 from clusterconsensus.consensus.trust import certain, likely
 from clusterconsensus.consensus.types import Ballot, Position
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.settings import Settings
 from tests.core.helpers import SECOND, group, led
 from tests.core.one import FIRST, B, C, One, noop, of_kind, sent

@@ -27,7 +27,7 @@ from clusterconsensus.consensus.sessions import (
     decode_session_order,
 )
 from clusterconsensus.consensus.types import NO_MEMBER, Ballot, EntryKind, Position, Role
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.settings import Settings
 from tests.core.helpers import ack, group, led
 from tests.core.one import FIRST, A, B, C, D, One, configuration_entry, noop, of_kind, sent

@@ -25,7 +25,7 @@ from clusterconsensus.consensus.messages import (
     Refusal,
 )
 from clusterconsensus.consensus.types import Incarnation, Member, Position, Standing
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.settings import Settings
 from clusterconsensus.verification.cores.story import Story
 from tests.core.one import FIRST, A, B, C, D, One, of_kind, sent

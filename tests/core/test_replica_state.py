@@ -22,7 +22,7 @@ from clusterconsensus.consensus.types import (
     SnapshotId,
     Standing,
 )
-from clusterconsensus.levels import OLDEST_LEVEL
+from clusterconsensus.feature_levels import OLDEST_LEVEL
 from clusterconsensus.settings import Settings
 from tests.core.one import FIRST, A, B, C, D, configuration_entry, noop, of_kind
 

@@ -9,7 +9,7 @@ from clusterconsensus.consensus.messages import Accepted, Acknowledged, Build, C
 from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.trust import LIBRARY_PROGRAM, certain, likely
 from clusterconsensus.consensus.types import Ballot
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.runtime.versions.repair import vote
 from clusterconsensus.runtime.versions.repair.acknowledged import check_acknowledged
 from clusterconsensus.runtime.versions.repair.digester import Summary

@@ -19,7 +19,7 @@ from clusterconsensus.consensus.messages import (
     TransferMaster,
 )
 from clusterconsensus.consensus.types import Ballot, Member, Position, Role
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.settings import Settings
 from tests.core.one import FIRST, A, B, C, D, One, of_kind, sent, with_priorities
 

@@ -77,7 +77,7 @@ def internal_names(source):
 
 
 def test_backends_use_only_the_public_interface():
-    for wrong in ("from clusterconsensus.store import api", "import clusterconsensus.util"):
+    for wrong in ("from clusterconsensus.store import base_store", "import clusterconsensus.util"):
         assert internal_names(wrong)
     assert internal_names("from clusterconsensus.sync.bridge import Bridge")
     assert internal_names("store.internals")

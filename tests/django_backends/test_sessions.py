@@ -16,7 +16,7 @@ from django.test import RequestFactory
 from clusterconsensus import OutcomeUnknownError, SettingsError
 from clusterconsensus.django import cache, sessions
 from clusterconsensus.django.testing import temporary_store
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.store.model.atomic_operations import OPERATION_LEVELS, CacheReplace
 from tests.django_backends.project import BACKEND, project
 

@@ -10,7 +10,7 @@ import django
 import pytest
 
 from clusterconsensus import ConsensusError, sync
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from tests.cluster_lifecycle.releases import releases_from, unpacked
 from tests.harness.ports import Ports
 from tests.harness.processes import Process

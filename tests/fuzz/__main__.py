@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from random import Random
 
-from clusterconsensus.util.footprint import current_bytes
+from clusterconsensus.runtime.footprint import current_bytes
 from tests.fuzz.mutating import mutated
 from tests.fuzz.targets import TARGETS
 

@@ -10,7 +10,7 @@ from typing import Any, Literal
 import msgspec
 
 from clusterconsensus import Machine, MsgpackCodec, ReplayError
-from clusterconsensus.machine.calls.guard import Guard, objection
+from clusterconsensus.machine.methods.guard import Guard, objection
 from clusterconsensus.machine.snapshots.attributes import DECODE_ERRORS
 from clusterconsensus.runtime.versions.replay import records
 from clusterconsensus.simulation.world.disk import Disk

@@ -14,8 +14,8 @@ from typing import Any
 
 from clusterconsensus import Member, Participant
 from clusterconsensus.admin import Admin
+from clusterconsensus.runtime.footprint import current_bytes
 from clusterconsensus.transport.registry import make_transport
-from clusterconsensus.util.footprint import current_bytes
 
 
 class Echo:

@@ -9,7 +9,7 @@ from clusterconsensus import ConsensusError, calls
 from clusterconsensus.client.connector import ConnectError, ResponseLostError
 from clusterconsensus.client.failover import Failover
 from clusterconsensus.client.http import _Connection, _Pool
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.state import Context, whole
 from clusterconsensus.store import StoreState, wire
 from clusterconsensus.store.model.operations import (

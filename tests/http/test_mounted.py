@@ -12,7 +12,7 @@ import uvicorn
 from clusterconsensus import Participant
 from clusterconsensus.admin import Admin
 from clusterconsensus.store import Store, StoreClient
-from clusterconsensus.store.caller.remote import line_dialer
+from clusterconsensus.store.client import line_dialer
 from clusterconsensus.transport.http import HttpTransport
 from tests.http.helpers import Stock
 from tests.participant.helpers import STEADY

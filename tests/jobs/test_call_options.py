@@ -8,10 +8,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.jobs import Job, Jobs, Task
 from clusterconsensus.jobs.functions import in_context
 from clusterconsensus.jobs.running_job import RunningJob
-from clusterconsensus.levels import FEATURE_LEVEL
 from clusterconsensus.store import BaseStore
 from clusterconsensus.store.model.atomic_operations import Append, AppendMany
 from clusterconsensus.sync.wrapper import wrapped

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from clusterconsensus import ConsensusError
-from clusterconsensus.levels import EXPLAINED_LEVEL
+from clusterconsensus.feature_levels import EXPLAINED_LEVEL
 from clusterconsensus.store import LeaseLostError, StoreClient, WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Take
 from clusterconsensus.store.model.layout import CONSUMER_LOST, Deliveries, Failure

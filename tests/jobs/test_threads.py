@@ -12,7 +12,7 @@ import pytest
 from clusterconsensus import ParticipantClosedError
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.jobs.functions import for_entries
-from clusterconsensus.store.caller import base
+from clusterconsensus.store.caller import key_store
 from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
 from clusterconsensus.sync import StoreClient, job_thread
 from clusterconsensus.sync.job_thread import JobThread
@@ -252,7 +252,7 @@ def test_lifespan_opens_and_closes_a_blocking_store(release):
 
 
 def test_close_records_the_success_of_a_loop_over_ticks(cluster, monkeypatch):
-    monkeypatch.setattr(base, "CLOSE_SECONDS", PATIENCE)
+    monkeypatch.setattr(key_store, "CLOSE_SECONDS", PATIENCE)
     store, client = cluster
     drain, began = wrapped(client).internals.drain, threading.Event()
 

@@ -6,8 +6,8 @@ from clusterconsensus import Machine
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.machine import screen
 from clusterconsensus.machine.base import method_of
-from clusterconsensus.machine.calls.attachments import call_key, detach
-from clusterconsensus.machine.calls.signatures import signatures_of, with_attachments
+from clusterconsensus.machine.defaults.attachments import call_key, detach
+from clusterconsensus.machine.methods.signatures import signatures_of, with_attachments
 
 CODEC = MsgpackCodec()
 

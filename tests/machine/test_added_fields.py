@@ -12,7 +12,7 @@ import pytest
 from clusterconsensus import Machine, Member, Participant, ReplayError, Settings
 from clusterconsensus.errors import DiskFullError, StorageError
 from clusterconsensus.machine.base import track_defaults
-from clusterconsensus.machine.default_usage import DefaultUsage
+from clusterconsensus.machine.defaults.usage import DefaultUsage
 from clusterconsensus.runtime.versions.replay import recorder
 from clusterconsensus.simulation.world.disk import PowerFailure
 from clusterconsensus.storage.disaster_recovery import recover

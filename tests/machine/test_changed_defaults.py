@@ -8,9 +8,9 @@ from types import ModuleType
 import pytest
 
 from clusterconsensus import ReplayError
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.machine import base, screen
-from clusterconsensus.machine.calls.guard import Guard
+from clusterconsensus.machine.methods.guard import Guard
 from clusterconsensus.state import Context
 from tests.machine.defaults import CODEC, sent
 from tests.machine.deploys import LOG_ONLY, deploy, form_cluster

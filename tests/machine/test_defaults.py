@@ -22,7 +22,8 @@ import pytest
 from clusterconsensus import InvalidChangeError, Machine
 from clusterconsensus.codec.models import encode_field
 from clusterconsensus.machine import screen
-from clusterconsensus.machine.calls import defaults, sameness
+from clusterconsensus.machine.defaults import computed as defaults
+from clusterconsensus.machine.defaults import sameness
 from tests.machine.defaults import CODEC, logged, taking
 from tests.machine.helpers import NOW
 from tests.participant.helpers import STEADY, cluster, run

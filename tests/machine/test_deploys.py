@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from clusterconsensus import ApplyError, DivergedError, ReplayError
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.runtime.versions.replay import records
 from clusterconsensus.runtime.versions.replay.fingerprint import fingerprint
 from clusterconsensus.storage.files import RealFiles

@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from clusterconsensus import InvalidChangeError, Machine, Participant, QueryError, Refusal, query
 from clusterconsensus.client import Client
 from clusterconsensus.codec.models import encode_canonical
-from clusterconsensus.machine.calls.queries import bind_query
+from clusterconsensus.machine.methods.queries import bind_query
 from clusterconsensus.machine.protection import ownership
 from clusterconsensus.machine.protection.time_budget import TimeBudget
 from clusterconsensus.transport.http import HttpTransport

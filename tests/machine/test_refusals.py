@@ -28,7 +28,7 @@ from clusterconsensus import (
 )
 from clusterconsensus.calls import outcomes, refusals
 from clusterconsensus.client import Client
-from clusterconsensus.levels import REFUSAL_LEVEL
+from clusterconsensus.feature_levels import REFUSAL_LEVEL
 from clusterconsensus.transport.http import HttpTransport
 from tests.harness.ports import Ports
 from tests.participant.helpers import STEADY, Book, cluster, error_of, run

@@ -30,7 +30,7 @@ from typing_extensions import TypedDict
 
 from clusterconsensus import Context, InvalidChangeError, Machine
 from clusterconsensus.codec import MsgpackCodec, pairing
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.machine import call
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.harness.commands import process_output

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.skipif(
 PRELUDE = """
 import asyncio, gc, weakref
 from clusterconsensus.runtime import collector
-from clusterconsensus.util import footprint
+from clusterconsensus.runtime import footprint
 
 MIB = 2**20
 collector.INTERVAL_SECONDS = collector.COUNT_SECONDS = 0
@@ -134,7 +134,7 @@ def test_tuples_of_a_loading_state_are_untracked_before_a_full_collection():
 @pytest.mark.slow
 def test_young_collection_visits_a_bounded_part_of_new_lists():
     run_alone("""
-        from clusterconsensus.util.short_collections import STEP_ITEMS
+        from clusterconsensus.runtime.short_collections import STEP_ITEMS
         blocks, visited = [[b"key"] * 500 for _ in range(1000)], [0]
         def note(phase, info):
             visited.append(sum(map(len, filter(gc.is_tracked, blocks))))

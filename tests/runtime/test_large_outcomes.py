@@ -6,7 +6,7 @@ import pytest
 
 from clusterconsensus import Role, Settings
 from clusterconsensus.consensus.messages import Condition, Refusal, SubmitReply
-from clusterconsensus.levels import REPAIR_LEVEL
+from clusterconsensus.feature_levels import REPAIR_LEVEL
 from clusterconsensus.runtime.requests.large_outcomes import LARGE_BYTES, LargeOutcomes
 
 

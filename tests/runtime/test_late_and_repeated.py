@@ -5,7 +5,7 @@ import pytest
 from clusterconsensus.consensus.sessions import encode_mark
 from clusterconsensus.consensus.types import NO_MEMBER, Entry, EntryKind
 from clusterconsensus.errors import OutcomeUnknownError, SessionExpiredError
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.runtime.histograms import Histogram
 from clusterconsensus.runtime.requests.client_requests import ClientRequests
 from clusterconsensus.runtime.requests.flow_control import SendWindow

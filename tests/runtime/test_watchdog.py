@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from clusterconsensus import BrokenInvariantError, Machine, query
-from clusterconsensus.machine.calls.queries import bind_query
+from clusterconsensus.machine.methods.queries import bind_query
 from clusterconsensus.runtime import watchdog
 from clusterconsensus.runtime.watchdog import Watchdog
 from tests.machine.deploys import LOG_ONLY, reopen

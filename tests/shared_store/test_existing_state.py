@@ -9,7 +9,7 @@ import stat
 import pytest
 
 from clusterconsensus import Settings, StorageError, sync
-from clusterconsensus.store.caller.remote import line_dialer
+from clusterconsensus.store.client import line_dialer
 from clusterconsensus.store.shared.endpoint import Endpoint
 from clusterconsensus.transport.unix_paths import call_with_path
 from tests.participant.helpers import Ports

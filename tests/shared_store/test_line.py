@@ -32,7 +32,7 @@ from clusterconsensus.errors import ConsensusError
 from clusterconsensus.participant.change_encoder import ChangeEncoder, LevelTooLowError
 from clusterconsensus.store import LeaseNotFoundError, Store, line
 from clusterconsensus.store.caller.fallback import Fallback
-from clusterconsensus.store.caller.remote import line_client, line_connections, line_dialer
+from clusterconsensus.store.client import line_client, line_connections, line_dialer
 from clusterconsensus.store.member import line_server
 from clusterconsensus.store.member.line_server import LineServer
 from clusterconsensus.store.model.errors import BatchLimitError

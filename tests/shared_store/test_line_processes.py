@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from clusterconsensus import ConsensusError, Outcome, OutcomeUnknownError, Settings, sync
-from clusterconsensus.store.caller.remote import line_dialer
+from clusterconsensus.store.client import line_dialer
 from tests.cluster_lifecycle.children import SOURCE
 from tests.cluster_lifecycle.releases import RELEASES, releases_from, unpacked
 from tests.harness.commands import process_output

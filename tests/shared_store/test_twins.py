@@ -22,8 +22,8 @@ from clusterconsensus.store import (
     Store,
     StoreError,
 )
-from clusterconsensus.store.caller.remote import line_dialer
-from clusterconsensus.store.caller.remote.line_client import LineClient
+from clusterconsensus.store.client import line_dialer
+from clusterconsensus.store.client.line_client import LineClient
 from clusterconsensus.store.model import operations as op
 from tests.participant.helpers import Ports
 from tests.patience import BUSY, PATIENCE, eventually

@@ -85,7 +85,7 @@ BUGS = {
     ),
     "timeout is reported as a refusal": bug(
         "refused, but applied",
-        "store/caller/remote/requests.py",
+        "store/client/requests.py",
         "Requests._finish",
         "raise error",
         "raise NotAppliedError(str(error))",

@@ -16,7 +16,7 @@ from clusterconsensus.simulation.runner.runner import run_seeds
 from clusterconsensus.simulation.runner.subprocesses import answer
 from clusterconsensus.simulation.runner.worker_pool import MAX_SEED_SECONDS
 from clusterconsensus.store import line
-from clusterconsensus.store.caller.remote.line_client import LineClient
+from clusterconsensus.store.client.line_client import LineClient
 from clusterconsensus.store.member.line_server import LineServer
 from tests.patience import PATIENCE
 from tests.searches import combined, how_many

@@ -1,6 +1,6 @@
 """Members that time their leases on a manual clock."""
 
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.state import Context
 from clusterconsensus.store import StoreState
 from clusterconsensus.store.member.lease_expiry import LeaseExpiry

@@ -3,7 +3,7 @@
 import asyncio
 
 from clusterconsensus.state import Context
-from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.base_store import BaseStore
 from clusterconsensus.store.member.housekeeping import HistoryRetention, Housekeeping
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.validation import check, check_question, end_of

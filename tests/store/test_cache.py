@@ -7,7 +7,7 @@ import pytest
 
 from clusterconsensus import ConsensusError
 from clusterconsensus.calls import Permission
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.state import Context
 from clusterconsensus.store import (
     InvalidOperationError,

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.state import Context
 from clusterconsensus.store import Delete, Put, Range, StoreState, Transaction
 from clusterconsensus.store.model.atomic_operations import CacheAction, CacheWrite

@@ -4,7 +4,7 @@ from itertools import count
 
 import pytest
 
-from clusterconsensus.levels import EVICTION_LEVEL, FEATURE_LEVEL
+from clusterconsensus.feature_levels import EVICTION_LEVEL, FEATURE_LEVEL
 from clusterconsensus.state import Context
 from clusterconsensus.store import QuotaExceededError, StoreState
 from clusterconsensus.store.model.atomic_operations import CacheAction, CacheWrite

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from clusterconsensus import ConsensusError, sync
-from clusterconsensus.levels import FEATURE_LEVEL, OLDEST_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
 from clusterconsensus.store import BaseStore
 from clusterconsensus.store.lazy import LazyStore
 from clusterconsensus.store.model import operations as op

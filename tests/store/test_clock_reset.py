@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.state import Context, hooks_of
 from clusterconsensus.store import Store, Transaction, WaitTimeoutError

@@ -30,7 +30,7 @@ def patient(kind, monkeypatch):
     if kind in contract.IMPAIRED:
         return
     monkeypatch.setattr("clusterconsensus.store.caller.waiting.ATTEMPT_SECONDS", PATIENCE)
-    monkeypatch.setattr("clusterconsensus.store.caller.base.CLOSE_SECONDS", PATIENCE)
+    monkeypatch.setattr("clusterconsensus.store.caller.key_store.CLOSE_SECONDS", PATIENCE)
 
 
 async def queued(setup, prefix, work):

@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from clusterconsensus.levels import ISOLATION_LEVEL
+from clusterconsensus.feature_levels import ISOLATION_LEVEL
 from clusterconsensus.state import Context
 from clusterconsensus.store import LeaseLostError, StoreState, WaitTimeoutError
 from clusterconsensus.store.member.inspector import Inspector

@@ -7,7 +7,7 @@ from clusterconsensus.calls import outcomes
 from clusterconsensus.consensus.sessions import encode_groups
 from clusterconsensus.consensus.types import Entry, EntryKind
 from clusterconsensus.errors import ApplyError
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.runtime.dropped_results import MARKER
 from clusterconsensus.state import hooks_of, set_hooks
 from clusterconsensus.store import Put, Range, StoreState, Transaction

@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from clusterconsensus import ConsensusError, OutcomeUnknownError
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.store import UnsupportedOperationError, WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Release, RenewLeases
 from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record

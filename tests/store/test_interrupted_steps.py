@@ -14,7 +14,7 @@ from clusterconsensus import (
     ParticipantClosedError,
     ReadFailedError,
 )
-from clusterconsensus.levels import OLDEST_LEVEL, SINGLE_TRY_LEVEL
+from clusterconsensus.feature_levels import OLDEST_LEVEL, SINGLE_TRY_LEVEL
 from clusterconsensus.store import LeaseLostError, WaitTimeoutError, lazy, wire
 from clusterconsensus.store.caller import waiting
 from clusterconsensus.store.model import atomic_operations as atomic

@@ -10,11 +10,12 @@ import pytest
 from clusterconsensus.consensus.tokens import encode_floor
 from clusterconsensus.consensus.types import Entry, EntryKind
 from clusterconsensus.state import whole
+from clusterconsensus.store import sharded
 from clusterconsensus.store.member import lease_expiry
 from clusterconsensus.store.model.layout import expiry_lease
 from clusterconsensus.store.model.operations import GrantLease, RenewLease
 from clusterconsensus.store.replicated.leases import STEP_LEASES
-from clusterconsensus.util import memory, sharded
+from clusterconsensus.util import memory
 from tests.runtime.helpers import BALLOT, Member
 from tests.store.lease_cluster import Cluster
 from tests.store.random_changes import legacy_digest, level_4_digest, level_5_digest, level_6_digest

@@ -6,10 +6,10 @@ from unittest.mock import Mock
 import pytest
 
 from clusterconsensus import NoMasterError, OutcomeUnknownError
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.store import CompactedError, Event, KeyValue, Put, Range
 from clusterconsensus.store.caller.lag import LAG_SECONDS, LagDetector
-from clusterconsensus.store.caller.remote.watches import Cursor, Subscriptions
+from clusterconsensus.store.client.watches import Cursor, Subscriptions
 from clusterconsensus.store.member import housekeeping
 from clusterconsensus.store.model.atomic_operations import RenewLeases
 from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record

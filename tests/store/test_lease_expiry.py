@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.state import Context, whole
 from clusterconsensus.store import StoreState
 from clusterconsensus.store.member import lease_expiry

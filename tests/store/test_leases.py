@@ -7,7 +7,7 @@ import pytest
 from clusterconsensus import NoMasterError, NotAppliedError
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store import InvalidOperationError, LeaseLostError, LeaseNotFoundError
-from clusterconsensus.store.caller.base import CLOSE_SECONDS
+from clusterconsensus.store.caller.key_store import CLOSE_SECONDS
 from clusterconsensus.store.model.operations import RevokeLease
 from tests.store.virtual import at_levels, hold, only_at_levels, started
 

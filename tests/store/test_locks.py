@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.store import LeaseLostError
 from tests.store.memory import MemoryStore
 from tests.store.virtual import EPOCH, at_levels, hold, only_at_levels, started, stop

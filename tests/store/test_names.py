@@ -5,8 +5,8 @@ import contextlib
 
 import pytest
 
-from clusterconsensus.levels import ATOMIC_LEVEL, FEATURE_LEVEL
-from clusterconsensus.listings import display
+from clusterconsensus.calls.listings import display
+from clusterconsensus.feature_levels import ATOMIC_LEVEL, FEATURE_LEVEL
 from clusterconsensus.state import Context, hooks_of
 from clusterconsensus.store import InvalidOperationError, WaitTimeoutError
 from clusterconsensus.store.member.evictions import Evictions

@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from clusterconsensus.levels import ATOMIC_LEVEL, FEATURE_LEVEL, OLDEST_LEVEL
+from clusterconsensus.feature_levels import ATOMIC_LEVEL, FEATURE_LEVEL, OLDEST_LEVEL
 from clusterconsensus.store import WaitTimeoutError
 from clusterconsensus.store.model import atomic_operations as atomic
 from clusterconsensus.store.model.operations import RevokeLease

@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from clusterconsensus.errors import DeniedError
-from clusterconsensus.levels import FEATURE_LEVEL, OLDEST_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
 from clusterconsensus.state import hooks_of
 from clusterconsensus.store import StoreCodec, StoreState, line, wire
 from clusterconsensus.store.caller.fallback import Fallback

@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.state import Context
-from clusterconsensus.store import StoreState
+from clusterconsensus.store import StoreState, sharded
 from clusterconsensus.store.model.atomic_operations import (
     Append,
     CacheAction,
@@ -24,7 +24,7 @@ from clusterconsensus.store.model.operations import (
     Transaction,
 )
 from clusterconsensus.store.replicated import history, indexes, keyspace
-from clusterconsensus.util import memory, sharded
+from clusterconsensus.util import memory
 from tests.store.states import reloaded, work
 
 SIZES = (100, 1000)

@@ -10,7 +10,7 @@ from asyncio.subprocess import PIPE
 
 import pytest
 
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.store import StoreClient
 from tests.cluster_lifecycle.children import SOURCE
 from tests.cluster_lifecycle.releases import releases_from, unpacked

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from clusterconsensus.calls import outcomes
-from clusterconsensus.levels import ATOMIC_LEVEL, FEATURE_LEVEL, TOO_LARGE_LEVEL
+from clusterconsensus.feature_levels import ATOMIC_LEVEL, FEATURE_LEVEL, TOO_LARGE_LEVEL
 from clusterconsensus.store import InvalidOperationError, Put, RequestTooLargeError
 from clusterconsensus.store.model.layout import DEADLINE_BYTES
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from clusterconsensus import OverloadedError
-from clusterconsensus.store.caller.remote.batching import PENDING, BatchedCall, Batcher
+from clusterconsensus.store.client.batching import PENDING, BatchedCall, Batcher
 from tests.store_client.rig import simulate
 
 

@@ -15,8 +15,8 @@ from clusterconsensus import (
 )
 from clusterconsensus.client.connector import ResponseLostError
 from clusterconsensus.store import wire
-from clusterconsensus.store.caller.remote import batching, key_client, watch_feed, watches
-from clusterconsensus.store.caller.remote.batching import BatchedCall, Batcher
+from clusterconsensus.store.client import batching, key_client, watch_feed, watches
+from clusterconsensus.store.client.batching import BatchedCall, Batcher
 from clusterconsensus.store.model import errors
 from clusterconsensus.store.model.operations import Event, Follow, KeyValue, Put, Range
 from clusterconsensus.store.recipes import map_replica

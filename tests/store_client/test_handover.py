@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from clusterconsensus import OutcomeUnknownError
-from clusterconsensus.store.caller.remote.watch_feed import MAX_FIRST_WAITERS
+from clusterconsensus.store.client.watch_feed import MAX_FIRST_WAITERS
 from clusterconsensus.store.replicated.indexes import WORTH_INDEXING
 from tests.store_client.rig import simulate
 

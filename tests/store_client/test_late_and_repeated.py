@@ -9,7 +9,7 @@ import pytest
 
 from clusterconsensus.client.connector import ResponseLostError
 from clusterconsensus.etcd.backend import Backend
-from clusterconsensus.levels import FEATURE_LEVEL, OLDEST_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
 from clusterconsensus.store import wire
 from clusterconsensus.store.member.watch_server import _Budget, _Stream
 from clusterconsensus.transport.paths import INFO_HEADER, ClusterInfo

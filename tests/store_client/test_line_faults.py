@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from clusterconsensus.store import line
-from clusterconsensus.store.caller.remote.line_connections import (
+from clusterconsensus.store.client.line_connections import (
     IDLE_SECONDS,
     LoopConnection,
     ThreadConnection,

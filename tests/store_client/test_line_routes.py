@@ -7,7 +7,7 @@ import pytest
 from clusterconsensus import DeniedError, OutcomeUnknownError
 from clusterconsensus.calls import Permission
 from clusterconsensus.store import LeaseNotFoundError, line
-from clusterconsensus.store.caller.remote import line_dialer
+from clusterconsensus.store.client import line_dialer
 from clusterconsensus.store.model.operations import Put, Range, SetQuota
 from tests.store.virtual import started
 from tests.store_client.line_rig import line_client

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from tests.store_client.rig import simulate
 
 REPORTED = "clusterconsensus.consensus.acceptor.FEATURE_LEVEL"

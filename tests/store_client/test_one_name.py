@@ -14,7 +14,7 @@ from clusterconsensus.client.admin import AdminClient
 from clusterconsensus.client.names import resolved_addresses, split_resolved
 from clusterconsensus.errors import NotAppliedError
 from clusterconsensus.store import StoreClient
-from clusterconsensus.store.caller.remote import requests
+from clusterconsensus.store.client import requests
 from clusterconsensus.transport import address as dialing
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.cluster_lifecycle.served import Served

@@ -16,9 +16,9 @@ from clusterconsensus import (
     ReadFailedError,
 )
 from clusterconsensus.store import line
-from clusterconsensus.store.caller.remote import line_client, watch_feed, watches
-from clusterconsensus.store.caller.remote.batching import BatchedCall, Batcher
-from clusterconsensus.store.caller.remote.line_connections import LoopConnection
+from clusterconsensus.store.client import line_client, watch_feed, watches
+from clusterconsensus.store.client.batching import BatchedCall, Batcher
+from clusterconsensus.store.client.line_connections import LoopConnection
 from clusterconsensus.store.model import limits
 from clusterconsensus.store.model.operations import Put, Range
 from tests.store.virtual import started

@@ -3,7 +3,7 @@
 import msgspec
 
 from clusterconsensus.store import Range, wire
-from clusterconsensus.store.caller.remote.watches import Cursor, Subscriptions
+from clusterconsensus.store.client.watches import Cursor, Subscriptions
 from tests.store.virtual import started, stop
 from tests.store_client.rig import simulate, take
 

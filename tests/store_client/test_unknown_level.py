@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from clusterconsensus import NoMasterError, OutcomeUnknownError, ParticipantClosedError, calls
-from clusterconsensus.levels import FEATURE_LEVEL, OLDEST_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
 from clusterconsensus.store import UnsupportedOperationError
 from clusterconsensus.store.caller.fallback import Fallback
 from clusterconsensus.store.model.operations import SetQuota

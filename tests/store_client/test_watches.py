@@ -11,7 +11,7 @@ from clusterconsensus.errors import (
     ParticipantClosedError,
 )
 from clusterconsensus.store import wire
-from clusterconsensus.store.caller.remote import watches
+from clusterconsensus.store.client import watches
 from clusterconsensus.store.member import watch_server
 from clusterconsensus.store.model.errors import (
     CompactedError,

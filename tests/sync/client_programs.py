@@ -12,11 +12,11 @@ import asyncio
 import time
 
 from clusterconsensus import ParticipantClosedError
-from clusterconsensus.store.caller import base
+from clusterconsensus.store.caller import key_store
 from clusterconsensus.sync import StoreClient, lazy_bridge
 
 # On a busy machine, an exit that gives up its releases would leave leases of ten minutes.
-base.CLOSE_SECONDS = lazy_bridge.EXIT_SECONDS = 120.0
+key_store.CLOSE_SECONDS = lazy_bridge.EXIT_SECONDS = 120.0
 
 store = StoreClient([sys.argv[2]])
 hits, lock = store.counter("hits"), store.lock("job", ttl=600)

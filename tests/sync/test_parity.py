@@ -157,7 +157,7 @@ class CreatedError(Exception):
         (sync.Participant, clusterconsensus.Participant, "participant.Participant"),
         (sync.Client, Client, "client.Client"),
         (sync.StoreClient, store.StoreClient, "store.client.StoreClient"),
-        (sync.Store, store.SharedStore, "store.embedded.Store"),
+        (sync.Store, store.SharedStore, "store.store.Store"),
     ],
 )
 def test_constructor_passes_on_every_argument(blocking, original, place, monkeypatch):

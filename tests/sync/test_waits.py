@@ -9,7 +9,7 @@ import pytest
 
 from clusterconsensus import ParticipantClosedError, sync
 from clusterconsensus.store import LeaseLostError, StaleWatchError, WaitTimeoutError
-from clusterconsensus.store.caller import base
+from clusterconsensus.store.caller import key_store
 from tests.patience import PATIENCE
 from tests.sync.helpers import Background, served, until
 
@@ -165,7 +165,7 @@ def test_close_fails_every_waiting_thread(store):
 
 @pytest.mark.parametrize("kind", ["lock", "queue"])
 def test_close_keeps_the_lease_of_a_thread_that_is_still_working(tmp_path, monkeypatch, kind):
-    monkeypatch.setattr(base, "CLOSE_SECONDS", 0.05)
+    monkeypatch.setattr(key_store, "CLOSE_SECONDS", 0.05)
     held, done = [], threading.Event()
     with served(tmp_path) as (member, address), sync.StoreClient([address]) as client:
         client.queue("x").put("job")

@@ -6,7 +6,7 @@ from urllib.parse import quote
 import msgspec
 
 from clusterconsensus.celery.stores import StoreAccess
-from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.base_store import BaseStore
 
 CONTROL_SUFFIX = ".pidbox"
 """The end of the names of the exchanges for control commands and their replies."""

@@ -11,7 +11,7 @@ from clusterconsensus.celery import broadcasts
 from clusterconsensus.celery.bindings import read_bindings
 from clusterconsensus.celery.stores import StoreAccess
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.base_store import BaseStore
 from clusterconsensus.store.recipes.lease_guard import close_notice
 
 BATCH_BYTES = 256 * 1024

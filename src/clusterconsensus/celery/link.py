@@ -27,7 +27,7 @@ from clusterconsensus.celery.outages import (
 )
 from clusterconsensus.celery.stores import StoreAccess
 from clusterconsensus.errors import OutcomeUnknownError
-from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.base_store import BaseStore
 from clusterconsensus.sync.call_queue import Call
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 

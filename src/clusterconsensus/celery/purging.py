@@ -18,7 +18,7 @@ from clusterconsensus.celery import messages
 from clusterconsensus.celery.link import StoreLink
 from clusterconsensus.celery.revocations import delay_key_prefix, queue_of_delay_key
 from clusterconsensus.celery.stores import StoreAccess
-from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.base_store import BaseStore
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
 from clusterconsensus.store.model.operations import Delete, KeyValue, Range
 from clusterconsensus.store.recipes.held_entries import entries_exist, read_values

@@ -22,7 +22,7 @@ from clusterconsensus.celery.messages import Payload
 from clusterconsensus.celery.outages import logger
 from clusterconsensus.celery.stores import StoreAccess
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.base_store import BaseStore
 from clusterconsensus.store.model.errors import CompactedError, QuotaExceededError
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES, MIB
 from clusterconsensus.store.model.operations import Range

@@ -8,8 +8,7 @@ from typing import Any, NamedTuple
 import msgspec
 from rich.table import Table
 
-from clusterconsensus.cli.tables import plain_table, plain_text
-from clusterconsensus.listings import (
+from clusterconsensus.calls.listings import (
     DeadLetterRow,
     LeaseRow,
     Listing,
@@ -17,6 +16,7 @@ from clusterconsensus.listings import (
     QueueRow,
     ScheduleRow,
 )
+from clusterconsensus.cli.tables import plain_table, plain_text
 from clusterconsensus.runtime.logger import duration
 
 Lines = Iterator[tuple[object, ...]]

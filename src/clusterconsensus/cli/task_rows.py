@@ -8,10 +8,10 @@ import re
 import time
 from urllib.parse import unquote_to_bytes
 
+from clusterconsensus.calls.listings import Listing, display
 from clusterconsensus.cli.store_tables import TaskRow
 from clusterconsensus.errors import DeniedError, SettingsError
 from clusterconsensus.jobs.tasks.listing import TaskPage, queue_names
-from clusterconsensus.listings import Listing, display
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.config.values import items
 from clusterconsensus.store.model.layout import QUEUES

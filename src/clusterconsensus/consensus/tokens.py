@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import msgspec
 
-from clusterconsensus.levels import COUNTER_LEVEL
+from clusterconsensus.feature_levels import COUNTER_LEVEL
 
 INDEX_BITS = 20
 """Bits for the index of a change, in a token that is derived from its position."""

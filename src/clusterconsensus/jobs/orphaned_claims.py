@@ -20,7 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from clusterconsensus.jobs.running_job import RunningJob, logger
-from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.model.atomic_operations import Applied, Reject, Settle, Verdict
 from clusterconsensus.store.model.errors import LeaseNotFoundError
 from clusterconsensus.store.model.operations import RevokeLease

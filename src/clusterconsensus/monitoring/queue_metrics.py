@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from clusterconsensus.listings import Listings, QueueRow
+from clusterconsensus.calls.listings import Listings, QueueRow
 from clusterconsensus.monitoring.metrics import Metric
 
 MAX_NAMED = 50

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from clusterconsensus.listings import Listings, ScheduleRow
+from clusterconsensus.calls.listings import Listings, ScheduleRow
 from clusterconsensus.monitoring.metrics import Metric
 from clusterconsensus.monitoring.queue_metrics import MAX_NAMED, MAX_SCANNED, OTHER
 

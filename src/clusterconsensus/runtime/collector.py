@@ -25,9 +25,9 @@ import time
 from collections.abc import Generator
 from contextlib import suppress
 
-from clusterconsensus.util import footprint
+from clusterconsensus.runtime import footprint
+from clusterconsensus.runtime.short_collections import collect_in_steps, collect_young
 from clusterconsensus.util.memory import is_building
-from clusterconsensus.util.short_collections import collect_in_steps, collect_young
 
 INTERVAL_SECONDS = 0.1
 QUICK_BYTES = 1024 * 1024

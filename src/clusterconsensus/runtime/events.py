@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 from clusterconsensus.calls import outcomes
 from clusterconsensus.errors import ApplyError
 from clusterconsensus.machine import Machine
-from clusterconsensus.machine.calls.commits import as_method_call
+from clusterconsensus.machine.methods.commits import as_method_call
 from clusterconsensus.runtime.callbacks import Callbacks
 from clusterconsensus.runtime.status import (
     BecameMaster,

@@ -8,8 +8,8 @@ from typing import Any
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine import Machine, call, screen
-from clusterconsensus.machine.calls.attachments import detach
-from clusterconsensus.machine.calls.guard import is_call
+from clusterconsensus.machine.defaults.attachments import detach
+from clusterconsensus.machine.methods.guard import is_call
 from clusterconsensus.state import Codec
 
 

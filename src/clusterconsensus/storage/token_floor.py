@@ -15,7 +15,7 @@ import msgspec
 from clusterconsensus.consensus.tokens import MAX_FLOOR, decode_floor
 from clusterconsensus.consensus.types import EntryKind
 from clusterconsensus.errors import DamagedError, SettingsError
-from clusterconsensus.levels import COUNTER_LEVEL
+from clusterconsensus.feature_levels import COUNTER_LEVEL
 from clusterconsensus.storage.offline import ClusterHistory
 
 TOKENS_PER_SECOND = 1_000_000

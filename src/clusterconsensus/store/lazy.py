@@ -13,8 +13,8 @@ from contextvars import Context
 from weakref import WeakSet
 
 from clusterconsensus.errors import OutcomeUnknownError, ParticipantClosedError
-from clusterconsensus.levels import TRY_LEVEL
-from clusterconsensus.store.api import BaseStore
+from clusterconsensus.feature_levels import TRY_LEVEL
+from clusterconsensus.store.base_store import BaseStore
 from clusterconsensus.store.caller.connection import Consistency, WatchStream
 from clusterconsensus.store.closing import AsyncClosing
 from clusterconsensus.store.model.keys import Text

@@ -23,7 +23,7 @@ from clusterconsensus.participant.validation import check_member, listed
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.status import EventHandler
 from clusterconsensus.settings import Settings
-from clusterconsensus.store.api import BaseStore, Consistency, WatchStream
+from clusterconsensus.store.base_store import BaseStore, Consistency, WatchStream
 from clusterconsensus.store.caller.arguments import request_timeout
 from clusterconsensus.store.member.housekeeping import HistoryRetention, Housekeeping
 from clusterconsensus.store.member.inspector import Inspector

@@ -12,13 +12,13 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.base_store import BaseStore
 from clusterconsensus.store.caller.drain import LoopGroup
 from clusterconsensus.store.caller.redirectable import STATEFUL
-from clusterconsensus.store.embedded import Store
 from clusterconsensus.store.model.layout import end_of_directory
 from clusterconsensus.store.recipes.mirror import Mirror, MirrorInternals
 from clusterconsensus.store.running.loops import Loops
+from clusterconsensus.store.store import Store
 from clusterconsensus.sync.bridge import Bridge
 from clusterconsensus.sync.job_loops import stop_loops
 from clusterconsensus.sync.wrapper import any_bridge_of, bridge_of, wrapped

@@ -14,13 +14,13 @@ from datetime import UTC, datetime
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.caller.arguments import Duration, duration, wait_timeout
 from clusterconsensus.store.caller.clock_waits import Pause
-from clusterconsensus.store.embedded import Store
 from clusterconsensus.store.model.atomic_operations import RenewLeases
 from clusterconsensus.store.model.atomic_validation import MAX_RENEWALS
 from clusterconsensus.store.model.errors import LeaseNotFoundError, WaitTimeoutError
 from clusterconsensus.store.model.layout import QueueKeys, end_of_directory
 from clusterconsensus.store.model.operations import KeyValue, RevokeLease
 from clusterconsensus.store.model.schedule_record import RUNNERS, SCHEDULES, parse_record
+from clusterconsensus.store.store import Store
 
 MARGIN_SECONDS = 0.002
 """Due times are rounded up to milliseconds, so a jump goes slightly beyond them."""

@@ -20,7 +20,7 @@ from typing import Literal, NamedTuple, get_args
 
 from msgspec.structs import replace
 
-from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.model.keys import prefix_end
 from clusterconsensus.store.model.layout import QUEUES, Failure, QueueKeys, parse_failure
 from clusterconsensus.store.model.operations import KeyValue, Range

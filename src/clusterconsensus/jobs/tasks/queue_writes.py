@@ -6,7 +6,7 @@ import contextlib
 
 import msgspec
 
-from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.model.atomic_operations import Appended, AppendMany
 from clusterconsensus.store.model.atomic_validation import MAX_ERROR_CHARACTERS
 from clusterconsensus.store.model.errors import UnsupportedOperationError

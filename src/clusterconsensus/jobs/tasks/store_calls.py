@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar, cast
 
 from clusterconsensus.errors import ParticipantClosedError
-from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.base_store import BaseStore
 from clusterconsensus.sync.wrapper import BlockingWrapper, bridge_of, wrapped
 from clusterconsensus.util.affinity import is_in_event_loop
 

@@ -15,9 +15,9 @@ import msgspec
 
 from clusterconsensus.codec.canonical import force_setattr
 from clusterconsensus.codec.records import has_hook, is_model
-from clusterconsensus.machine.default_tables import ATTRIBUTES, Owner, Place, Table
+from clusterconsensus.machine.defaults.saved_values import Adapt, SavedValue, save
+from clusterconsensus.machine.defaults.tables import ATTRIBUTES, Owner, Place, Table
 from clusterconsensus.machine.fields import Field, default_value
-from clusterconsensus.machine.saved_values import Adapt, SavedValue, save
 from clusterconsensus.machine.snapshots.slots import Record
 
 _UNKNOWN = SavedValue(b"")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from clusterconsensus.machine.default_usage import DefaultUsage
+from clusterconsensus.machine.defaults.saved_values import SavedValue
+from clusterconsensus.machine.defaults.usage import DefaultUsage
 from clusterconsensus.machine.fields import record_fields, types_in
-from clusterconsensus.machine.saved_values import SavedValue
 from clusterconsensus.machine.snapshots.slots import Record
 from clusterconsensus.machine.snapshots.writer import Writer
 

@@ -23,7 +23,7 @@ from clusterconsensus.errors import (
     ParticipantClosedError,
     RemovedError,
 )
-from clusterconsensus.levels import OLDEST_LEVEL
+from clusterconsensus.feature_levels import OLDEST_LEVEL
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.requests.membership_requests import JoinRequests, MembershipRequests
 from clusterconsensus.runtime.status import CatchUp, MembershipChanged, Removed

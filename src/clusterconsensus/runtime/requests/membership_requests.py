@@ -20,7 +20,7 @@ from clusterconsensus.errors import (
     NoMasterError,
     RemovedError,
 )
-from clusterconsensus.levels import RESET_LEVEL
+from clusterconsensus.feature_levels import RESET_LEVEL
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.logger import because
 from clusterconsensus.runtime.requests.pending import AwaitedRequest, PendingRequests

@@ -11,7 +11,7 @@ from random import Random
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.recipes.processes import Process
-from clusterconsensus.store.api import BaseStore
+from clusterconsensus.store.base_store import BaseStore
 from clusterconsensus.store.caller.lease import Lease
 from clusterconsensus.store.recipes.lock import BaseLock
 

@@ -11,7 +11,7 @@ from clusterconsensus.errors import ConsensusError
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.recipes.processes import MemberProcess, Process
-from clusterconsensus.store.api import WatchStream
+from clusterconsensus.store.base_store import WatchStream
 from clusterconsensus.store.model.errors import CompactedError
 from clusterconsensus.store.model.operations import Put
 from clusterconsensus.store.replicated.history import Revision

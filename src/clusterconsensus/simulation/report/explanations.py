@@ -267,7 +267,7 @@ RULES = {
     "T3": Explanation(
         "Each addition to a counter is applied exactly once, or reported as failed or unknown.",
         "A counter has the wrong value, or two callers receive the same number.",
-        "Check the addition in atomic_execution, and the retries in caller/remote/requests.",
+        "Check the addition in atomic_execution, and the retries in store/client/requests.",
     ),
     "T4": Explanation(
         "A queue entry has one consumer at a time, and stays queued until it is done.",
@@ -277,7 +277,7 @@ RULES = {
     "T5": Explanation(
         "A watch delivers every revision completely, once and in order.",
         "A cache that follows the watch silently differs from the store.",
-        "Check where a watch resumes, in store/member/watch and store/caller/remote/watches.",
+        "Check where a watch resumes, in store/member/watch and store/client/watches.",
     ),
     "T6": Explanation(
         "A lease survives a short outage, and a holder that loses its lock is interrupted.",
@@ -292,7 +292,7 @@ RULES = {
     "T8": Explanation(
         "A watch stays current while its process can reach a working member.",
         "A program acts on outdated data without noticing.",
-        "Check the heartbeats in store/member/watch_server and caller/remote/watch_feed.",
+        "Check the heartbeats in store/member/watch_server and store/client/watch_feed.",
     ),
     "T9": Explanation(
         "A tick of a schedule is claimed once, when it is due and the previous job has ended.",

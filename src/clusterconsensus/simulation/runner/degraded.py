@@ -11,7 +11,7 @@ import asyncio
 from random import Random
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.simulation.clients import Clients
 from clusterconsensus.simulation.cluster import Cluster, LivenessError
 from clusterconsensus.simulation.external_clients import ExternalClient, operation_asked

@@ -26,6 +26,7 @@ from clusterconsensus.errors import (
 from clusterconsensus.store.caller.background import is_background
 from clusterconsensus.store.caller.connection import Connection, ResultT
 from clusterconsensus.store.caller.keeper import CLOSED, RETRY_AFTER, LeaseState
+from clusterconsensus.store.job_task import acts_for
 from clusterconsensus.store.model.atomic_operations import (
     Applied,
     Claim,
@@ -40,7 +41,6 @@ from clusterconsensus.store.model.atomic_operations import (
 )
 from clusterconsensus.store.model.errors import LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.model.operations import GrantLease, RevokeLease
-from clusterconsensus.util.job_task import acts_for
 
 ValueT = TypeVar("ValueT")
 

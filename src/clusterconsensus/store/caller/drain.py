@@ -7,7 +7,7 @@ import contextlib
 import logging
 from typing import Any, Protocol
 
-from clusterconsensus.util.job_task import acts_for
+from clusterconsensus.store.job_task import acts_for
 
 logger = logging.getLogger("clusterconsensus.store")
 

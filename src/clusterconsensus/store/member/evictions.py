@@ -6,7 +6,7 @@ import logging
 from collections.abc import Sequence
 from urllib.parse import unquote_to_bytes
 
-from clusterconsensus.listings import display
+from clusterconsensus.calls.listings import display
 from clusterconsensus.store.model.layout import cache_of
 
 MAX_WARNINGS = 100

@@ -23,8 +23,8 @@ from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.operations import CheckpointLeases, RevokeLease
 from clusterconsensus.store.model.validation import MAX_CHECKPOINTED_LEASES
 from clusterconsensus.store.replicated.leases import Kind, LeaseRecord, Leases
+from clusterconsensus.store.sharded import Table, with_entry
 from clusterconsensus.util.memory import release_soon
-from clusterconsensus.util.sharded import Table, with_entry
 
 RETRY_SECONDS = 1.0
 """The delay before an expiry is proposed again."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from itertools import takewhile
 
+from clusterconsensus.calls.listings import SHOWN_PROCESSES, display
 from clusterconsensus.errors import SettingsError
-from clusterconsensus.listings import SHOWN_PROCESSES, display
-from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.model.layout import READER, owner_key, parse_owner
 from clusterconsensus.store.model.operations import (
     Compare,

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 
 from msgspec.structs import replace
 
-from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.model.errors import QuotaExceededError, WaitTimeoutError
 from clusterconsensus.store.model.layout import QueueKeys, end_of_directory, parse_timed_name

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from clusterconsensus.store.caller.arguments import positive_count
-from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.model.layout import READER, owner_key, parse_owner
 from clusterconsensus.store.model.operations import Range, RangeResult
 from clusterconsensus.store.recipes.wait_queue import read_queue

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.model.atomic_validation import MAX_ERROR_CHARACTERS
 from clusterconsensus.store.model.errors import WaitTimeoutError

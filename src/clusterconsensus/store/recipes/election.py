@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 
 from clusterconsensus.store.caller.arguments import Duration, lease_ttl
-from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.caller.waiting import next_change
 from clusterconsensus.store.model.keys import Text, encoded
 from clusterconsensus.store.model.layout import end_of_directory

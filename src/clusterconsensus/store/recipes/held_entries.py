@@ -22,8 +22,8 @@ from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError, NotAppliedError, ParticipantClosedError
 from clusterconsensus.store.caller.acquisition import Acquisition
-from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.keeper import CLOSED
+from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.caller.waiting import OUTAGE_RETRY_SECONDS, is_transient, read_at_least
 from clusterconsensus.store.model.atomic_operations import (
     Applied,

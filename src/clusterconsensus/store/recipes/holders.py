@@ -21,8 +21,8 @@ from typing import Any
 from weakref import WeakSet
 
 from clusterconsensus.store.caller.acquisition import Acquisition
+from clusterconsensus.store.job_task import JobTask
 from clusterconsensus.store.recipes.awaiting import awaiting
-from clusterconsensus.util.job_task import JobTask
 
 MAX_INHERITED = 64
 """A context remembers this many of its latest holds."""

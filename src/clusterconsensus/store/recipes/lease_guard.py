@@ -10,17 +10,17 @@ from typing import Any, Self, TypeVar
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.store.caller.acquisition import BRIEF_SECONDS, REFUSAL_SECONDS, Acquisition
-from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.keeper import CLOSED
+from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.caller.waiting import (
     any_deletion,
     next_change_or_lag,
     read_at_least,
     watch_delay,
 )
+from clusterconsensus.store.job_task import acts_for
 from clusterconsensus.store.model.errors import KeyNotFoundError, LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.model.operations import Range
-from clusterconsensus.util.job_task import acts_for
 
 logger = logging.getLogger("clusterconsensus.store")
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.caller.waiting import LEAST_SECONDS, read_at_least
 from clusterconsensus.store.model.layout import QueueKeys, end_of_directory
 from clusterconsensus.store.model.limits import MAX_OPERATIONS

@@ -8,8 +8,8 @@ from functools import partial
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.store.caller.acquisition import Acquisition
-from clusterconsensus.store.caller.base import KeyStore
 from clusterconsensus.store.caller.keeper import CLOSED
+from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.model.atomic_operations import Applied, PutExpiring
 from clusterconsensus.store.recipes.lease_guard import monitor_key, obtain
 

@@ -10,7 +10,7 @@ import contextlib
 import msgspec
 
 from clusterconsensus.store import task_record
-from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.model.errors import QuotaExceededError
 from clusterconsensus.store.model.layout import written_in

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from clusterconsensus.levels import DEADLINES_LEVEL, LIMITS_LEVEL
+from clusterconsensus.feature_levels import DEADLINES_LEVEL, LIMITS_LEVEL
 from clusterconsensus.store.model.atomic_operations import CacheReplace, CacheWrite
 from clusterconsensus.store.model.errors import KeyNotFoundError
 from clusterconsensus.store.model.keys import end_of

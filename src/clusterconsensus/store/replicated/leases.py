@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from clusterconsensus.store.model.layout import expiry_lease
 from clusterconsensus.store.replicated.sorted_map import SortedMap
-from clusterconsensus.util.sharded import Table, with_entry
+from clusterconsensus.store.sharded import Table, with_entry
 
 REBUILD_RATIO = 10
 """Removing one dated lease costs about as much as rebuilding the index for this many."""

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store.caller.acquisition import Acquisition
-from clusterconsensus.store.caller.base import KeyStore
+from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.caller.waiting import read_at_least
 from clusterconsensus.store.model import layout
 from clusterconsensus.store.model.layout import CONSUMER_LOST, Deliveries, Failure, QueueKeys

@@ -18,9 +18,9 @@ import msgspec
 
 from clusterconsensus.errors import ReplayError
 from clusterconsensus.machine.base import Machine, attributes_of, methods_of, track_defaults
-from clusterconsensus.machine.calls.recorded_defaults import constant_of
-from clusterconsensus.machine.calls.sameness import encode_value
-from clusterconsensus.machine.default_tables import (
+from clusterconsensus.machine.defaults.recorded import constant_of
+from clusterconsensus.machine.defaults.sameness import encode_value
+from clusterconsensus.machine.defaults.tables import (
     ATTRIBUTES,
     HELPER,
     Owner,
@@ -30,7 +30,7 @@ from clusterconsensus.machine.default_tables import (
     differences,
     names_of,
 )
-from clusterconsensus.machine.default_usage import DefaultUsage
+from clusterconsensus.machine.defaults.usage import DefaultUsage
 from clusterconsensus.machine.fields import (
     Field,
     declared_default,

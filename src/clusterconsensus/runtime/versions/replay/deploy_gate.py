@@ -29,10 +29,10 @@ from clusterconsensus.consensus.sessions import (
 )
 from clusterconsensus.consensus.types import ITSELF, Incarnation, Role, member_id_of
 from clusterconsensus.machine.base import REJECTED, Machine, methods_of
-from clusterconsensus.machine.calls.attachments import call_key, decode_attachment, detach
-from clusterconsensus.machine.calls.guard import MAX_REASON_CHARACTERS, objection
-from clusterconsensus.machine.calls.logged_defaults import TOO_LARGE, logged_defaults_of
-from clusterconsensus.machine.calls.signatures import signatures_of, with_attachments
+from clusterconsensus.machine.defaults.attachments import call_key, decode_attachment, detach
+from clusterconsensus.machine.defaults.logged import TOO_LARGE, logged_defaults_of
+from clusterconsensus.machine.methods.guard import MAX_REASON_CHARACTERS, objection
+from clusterconsensus.machine.methods.signatures import signatures_of, with_attachments
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.util.printable import printable
 

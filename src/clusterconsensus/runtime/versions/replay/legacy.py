@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from clusterconsensus.machine.calls.guard import Description
-from clusterconsensus.machine.calls.methods import Method
-from clusterconsensus.machine.calls.recorded_defaults import default_of
-from clusterconsensus.machine.default_tables import Owner, Table, counterpart
+from clusterconsensus.machine.defaults.recorded import default_of
+from clusterconsensus.machine.defaults.tables import Owner, Table, counterpart
 from clusterconsensus.machine.fields import fields_in, record_fields, record_types_in
 from clusterconsensus.machine.legacy.default_history import DefaultHistory, FieldHistory
+from clusterconsensus.machine.methods.guard import Description
+from clusterconsensus.machine.methods.method import Method
 from clusterconsensus.runtime.versions.replay import records
 from clusterconsensus.storage.files import Files
 from clusterconsensus.storage.identity import DEFAULTS

@@ -19,7 +19,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, get_args, get_origin
 
 from clusterconsensus.machine.base import attributes_of
-from clusterconsensus.machine.default_tables import Owner
+from clusterconsensus.machine.defaults.tables import Owner
 from clusterconsensus.machine.fields import record_fields, record_types_in
 from clusterconsensus.machine.protection.interception import unwrapped
 from clusterconsensus.runtime.versions.replay.fingerprint import (

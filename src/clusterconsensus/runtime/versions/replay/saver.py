@@ -6,7 +6,7 @@ import asyncio
 import math
 
 from clusterconsensus.consensus.messages import Condition
-from clusterconsensus.machine.default_usage import DefaultUsage
+from clusterconsensus.machine.defaults.usage import DefaultUsage
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.snapshots.snapshotter import MACHINE_BYTES_PER_SECOND, Snapshotter
 

@@ -1,0 +1,322 @@
+"""Gives the omitted fields of a call the defaults of the version that received it.
+
+For example, version 1 of a class declares ``Order.count = 1`` and logs a call with ``{"item":
+"tea"}``. Version 2 declares ``count = 5``, but must still apply that call with a count of 1. The
+version that received the call is the *writer*, and its defaults are called *old*. A default is
+*exact* if its encoding restores the very same value, including its type.
+
+A *record* is a value with named fields, such as a dataclass; a *model* is a record of pydantic. A
+*hook* is code that runs when a record is built, such as a validator. *Plain data* is what a codec
+decodes: dicts, lists and scalars. A value is *given* if it is in the call's plain data.
+
+Adding the old default to the data is not always enough: a record converts and validates a given
+value, and a model marks it as set. So such a record is built here and then corrected. If it could
+still differ from the writer's record, the call is refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from copy import deepcopy
+from typing import Any, is_typeddict
+
+import msgspec
+
+from clusterconsensus.codec.canonical import force_setattr
+from clusterconsensus.codec.models import convert
+from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.records import has_hook, is_model, omits_defaults
+from clusterconsensus.machine.defaults.recorded import (
+    ABSENT,
+    Default,
+    Defaults,
+    default_of,
+    may_have_moved,
+    rebuild,
+)
+from clusterconsensus.machine.defaults.sameness import (
+    attributes,
+    encode_value,
+    is_close,
+    is_same,
+    parts,
+)
+from clusterconsensus.machine.defaults.usage import DefaultUsage
+from clusterconsensus.machine.fields import Field
+from clusterconsensus.machine.legacy.inexact_defaults import are_same_options
+from clusterconsensus.machine.snapshots.evolution import Adapter, as_array, changed_default
+from clusterconsensus.machine.snapshots.slots import Record, Slot
+from clusterconsensus.machine.snapshots.writer import Writer
+
+_decode = msgspec.msgpack.Decoder().decode
+
+Data = dict[Any, Any]
+"""The plain data of a record."""
+
+
+class CallAdapter(Adapter):
+    """An adapter that builds the records of one call whose omitted fields had other defaults.
+
+    Arguments:
+        writer: The fields and defaults in the writer's signature of the method.
+        written: The defaults that the writer recorded separately, because its signature does not
+            describe them fully.
+        own: All defaults of this version.
+        attached: The records and keys to leave alone, because the call carries their values.
+        usage: Notes the fields that the writer lacks.
+    """
+
+    def __init__(
+        self,
+        writer: Writer,
+        written: Defaults,
+        own: Defaults,
+        *annotations: Any,
+        attached: Collection[tuple[str, str]],
+        usage: DefaultUsage | None,
+    ) -> None:
+        super().__init__(writer, *annotations, usage=usage)
+        self._recorded_defaults = written
+        self._own_defaults = own
+        self._attached = attached
+        self._old_defaults: dict[tuple[type, str], Default | None] = {}
+        """The cached results of ``_old_default``, by record type and field key."""
+        self._apply_defaults: Callable[[Record, Data, dict[str, bytes]], object] = _build
+        """The last step for a record with changed defaults. Only ``is_unnoticed`` replaces it."""
+        self._is_equal = is_same
+        """The comparison with which ``is_unnoticed`` judges its two trials."""
+        self.refusal: TypeError | None = None
+        """An error that names a changed default, if the call relies on one. It is set even if the
+        old value was restored, so that a later check can raise it."""
+
+    def adapt_part(self, data: Any, slot: Slot) -> Any:
+        """Adapt one value. Refuse a named tuple that omits a field whose default has changed."""
+        for record in slot.named_tuples if isinstance(data, list) else ():
+            for key in list(record.fields)[len(data) :]:
+                if self._old_default(record, key):
+                    raise changed_default(record.name, key)
+        return super().adapt_part(data, slot)
+
+    def omitted(self, record: Record, key: str) -> Data:
+        """Add nothing for an omitted field, because ``adapt_record`` handles them all together."""
+        return {}
+
+    def adapt_record(self, data: Data, records: list[Record], slot: Slot) -> Any:
+        """Adapt a record's data, and give its omitted fields the writer's defaults.
+
+        The record's type is the first of ``records``. The result is plain data if that can carry
+        the old defaults, and otherwise the built record. Any changed default sets ``refusal``.
+
+        Raises:
+            TypeError: an omitted field had another default, which cannot be reproduced.
+        """
+        data = super().adapt_record(data, records, slot)
+        record = records[0]
+        to_restore: dict[str, bytes] = {}
+        for key in record.fields:
+            old = None if key in data else self._old_default(record, key)
+            if old is None:
+                continue  # the field is given, or its default is unchanged
+            self.refusal = changed_default(record.name, key)
+            # A Struct with ``omit_defaults`` is encoded without the values that equal its defaults,
+            # so the caller may have given this one. Data cannot carry options, such as ``maxlen``.
+            may_have_been_given = omits_defaults(record.kind) and not old.options
+            is_known = old.is_exact or key in self._recorded_defaults
+            if may_have_been_given and old.data:
+                data = data | {key: _decode(old.data)}
+            elif is_typeddict(record.kind) and is_known:
+                # A ``TypedDict`` has no defaults, so the old one, if any, becomes an ordinary item.
+                if old.data:
+                    data = data | {key: _decode(old.data)}
+            elif old.is_exact:
+                to_restore[key] = old.data
+            else:
+                raise self.refusal
+        if not to_restore:
+            return data
+        try:
+            return self._apply_defaults(record, data, to_restore)
+        except (TypeError, ValueError, msgspec.ValidationError) as error:
+            raise changed_default(record.name, min(to_restore)) from error
+
+    def is_unnoticed(self, bind: Callable[[], object]) -> bool:
+        """Return whether validators treat the built records like plain data that omits the fields.
+
+        The writer's validators saw a dict without the fields, whereas here they get a record that
+        is already built. The writer's code is not available, so the call is converted in both ways
+        with this version's defaults, and the results are compared. Two failures count as equal.
+        ``bind`` must convert the call with this adapter.
+
+        This changes how the adapter builds records, so it must not adapt a real call afterwards.
+        """
+        built = None
+        omitted = None
+        self._apply_defaults = self._with_own_defaults
+        with suppress(Exception):  # the call may be invalid with these defaults
+            built = bind()
+        self._apply_defaults = self._without_own_defaults
+        with suppress(Exception):
+            omitted = bind()
+        return self._is_equal(built, omitted)
+
+    def check_models(self, arguments: Data) -> None:
+        """Raise ``TypeError`` if a model in the converted arguments has got a changed default.
+
+        Plain data does not always show which model a union chooses, or what a validator builds.
+        """
+        pending = list(arguments.values())
+        seen = set()
+        for value in pending:  # the list grows
+            if type(value) in SIMPLE or id(value) in seen:
+                continue
+            seen.add(id(value))
+            if not is_model(type(value)):
+                pending += parts(value)
+                continue
+            record = Record(type(value), {})
+            for key in record.fields:
+                part = vars(value).get(key)
+                if key in value.model_fields_set:
+                    pending.append(part)
+                    continue
+                default = self._old_default(record, key)
+                if default and encode_value(part) != default.data:
+                    raise changed_default(record.name, key)
+
+    def _with_own_defaults(self, record: Record, data: Data, changed: dict[str, bytes]) -> object:
+        """Build a record for the first trial of ``is_unnoticed``.
+
+        Each old default in ``changed`` is replaced with this version's, if that one is exact.
+        """
+        own = {key: default_of(record.fields[key]) for key in changed}
+        exact = {key: each.data for key, each in own.items() if each.is_exact}
+        return _build(record, data, changed | exact)
+
+    def _without_own_defaults(self, record: Record, data: Data, changed: dict[str, bytes]) -> Data:
+        """Return a record's plain data for the second trial of ``is_unnoticed``.
+
+        A field of ``changed`` stays omitted if this version's default is exact. Otherwise it gets
+        the old default, as in the first trial. The record may convert that given value, so this
+        also relaxes the comparison of the trials to ``is_close``.
+        """
+        for key, default in changed.items():
+            if not default_of(record.fields[key]).is_exact:
+                data = data | {key: _decode(default)}
+                self._is_equal = is_close
+        return data
+
+    def _old_default(self, record: Record, key: str) -> Default | None:
+        """Return the writer's default of a field if it has changed, and otherwise None.
+
+        An empty ``Default`` means that the old value is unknown. The result is also None if the
+        call carries the value, or if the writer's record lacks the field.
+        """
+        if (record.name, key) in self._attached:
+            return None
+        if key not in self._writer.records.get(record.name, [key]):
+            return None  # the writer describes this record, and the field is not in it
+        if (record.kind, key) not in self._old_defaults:
+            find = (
+                self._old_default_from_recorded
+                if key in self._recorded_defaults
+                else self._old_default_from_signature
+            )
+            self._old_defaults[record.kind, key] = find(record, record.fields[key])
+        return self._old_defaults[record.kind, key]
+
+    def _old_default_from_recorded(self, record: Record, field: Field) -> Default | None:
+        """Look up a field among the defaults that the writer recorded with their records' names.
+
+        Several record types may have a field with this key. They are matched by name. A record
+        without a match may have been renamed, so all unmatched records are candidates.
+
+        Return the old default, None if it is unchanged, or an empty ``Default`` if it is ambiguous.
+        """
+        before = self._recorded_defaults[field.key]
+        now = self._own_defaults.get(field.key, [])
+        own_names = {name for defaults in self._own_defaults.values() for name, _ in defaults}
+        names_in_both = {name for name, _ in before if name in own_names}
+
+        def candidates(defaults: list[tuple[str, Default]]) -> list[Default]:
+            """Return those defaults of the field's name that may belong to this record."""
+            if record.name in names_in_both:
+                return [each for name, each in defaults if name == record.name]
+            return [each for name, each in defaults if name not in names_in_both]
+
+        old = candidates(before)
+        if old == candidates(now):
+            return None
+        # ``ABSENT`` marks a key of a ``TypedDict``, which had no default to preserve.
+        if all(each == ABSENT or self._is_current(each, field) for each in old):
+            return None
+        may_be_moved = may_have_moved(
+            record.name, field.key, self._writer.fields, self._own_defaults
+        )
+        if may_be_moved and record.name not in names_in_both:
+            # The candidates may belong to an unrelated record, rather than a renamed one.
+            return self._old_default_from_signature(record, field)
+        return old[0] if len(set(old)) == 1 else Default()
+
+    def _is_current(self, old: Default, field: Field) -> bool:
+        """Return whether an old default equals this version's default of a field.
+
+        Both the encoded values and the *options* must agree, which are the ``maxlen`` of deques and
+        the factories of defaultdicts. A default with options may hold records that have since
+        gained or lost fields. That is not a change, so it is adapted to this version first.
+        """
+        own = default_of(field, is_constant=bool(old.options))
+        data = old.data
+        if old.options and data != own.data:
+            with suppress(Exception):  # validators may raise anything
+                adapter = Adapter(self._writer, field.annotation)
+                adapted = adapter.adapt(_decode(data), field.annotation)
+                data = encode_value(convert(adapted, field.annotation))
+            with suppress(msgspec.DecodeError):  # the order of keys may come from a set
+                data = own.data if _decode(data) == _decode(own.data) else data
+        # The empty key stands for the default itself, and the others for fields within it.
+        common_keys = {"", *self._writer.fields} & {"", *self._own_defaults}
+        return are_same_options(old.options, own.options, common_keys) and data == own.data
+
+    def _old_default_from_signature(self, record: Record, field: Field) -> Default | None:
+        """Look up a field's default in the writer's signature.
+
+        Return the old default, None if it is unchanged, or an empty ``Default`` if it is ambiguous.
+        A signature may list fields without their records, so the old default is exact only if it
+        certainly belongs to this record.
+        """
+        writer = self._writer
+        candidates = writer.changed_defaults(record, field)
+        if not candidates:
+            return None
+        # Only one of the writer's records has this key, and this version has not dropped it.
+        has_one_owner = len(writer.fields.get(field.key, ())) == 1 and not writer.surplus(field.key)
+        may_be_moved = may_have_moved(record.name, field.key, writer.fields, self._own_defaults)
+        is_of_this_record = (has_one_owner and not may_be_moved) or record.name in writer.records
+        # Releases up to 0.9.0 did not record whether a default is exact, so judge by the new one.
+        own = default_of(field)
+        is_exact = is_of_this_record and (own.is_exact or not own.data)
+        return Default(candidates[0], is_exact) if len(candidates) == 1 else Default()
+
+
+def _build(record: Record, data: Data, defaults: dict[str, bytes]) -> object:
+    """Build a record as if it had other defaults, or raise ``TypeError``.
+
+    The defaults are passed as given values. If the conversion turns one into an equal value of
+    another type, such as 0 into 0.0, it is set back, unless a hook may have read it.
+    """
+    given = deepcopy(data) | {key: _decode(each) for key, each in defaults.items()}
+    built = convert(as_array(record, given) if record.is_array else given, record.full_type)
+    for key, default in defaults.items():
+        field = record.fields[key]
+        if is_model(record.kind):
+            arrived = attributes(built)[field.name]
+            built.model_fields_set.discard(field.name)
+        else:
+            arrived = convert(_decode(default), field.annotation)  # as ``__post_init__`` got it
+        wanted = rebuild(field, default)
+        if not is_same(arrived, wanted):
+            if arrived != wanted or has_hook(record.kind):
+                raise TypeError(f"{field.name} would not arrive unchanged")
+            force_setattr(built, field.name, wanted)
+    return built

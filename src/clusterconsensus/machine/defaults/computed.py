@@ -1,0 +1,443 @@
+"""Adds the omitted fields of a call's records, so that only one member computes their defaults.
+
+For example, a client sends ``{"item": "tea"}`` for an ``Order`` whose ``id`` comes from ``uuid4``.
+Each member would compute another id, so the member that receives the call writes ``{"item": "tea",
+"id": ...}`` to the replicated log.
+
+A *record* is a value with named fields, such as a dataclass; a *model* is a record of pydantic. A
+*hook* is code that runs when a record is built, such as a validator. *Plain data* is what a codec
+decodes: dicts, lists and scalars. A value is *given* if it is in the call's plain data. A function
+*varies* if its result can differ between members. ``is_same`` compares types and values, whereas
+``is_close`` also takes 1 for 1.0.
+
+A record cannot tell an added value from one that the caller gave, and may convert, change or refuse
+it. So a value is added only if the record stays exactly as it was without it. The exception is a
+random value or one from a clock, which no member could compute again.
+
+``logged`` attaches the values that stay omitted here, unless they are plain constants.
+
+The defaults of a method's own parameters are logged in its ``Signature`` instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import is_dataclass
+from datetime import datetime
+from enum import IntEnum
+from functools import lru_cache, partial
+from itertools import chain
+from typing import Any, TypeVar
+
+import msgspec
+
+from clusterconsensus.codec import MsgpackCodec
+from clusterconsensus.codec.models import convert, encode
+from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.records import has_hook, is_model
+from clusterconsensus.codec.round_trip import differences
+from clusterconsensus.machine.defaults.recorded import (
+    TIMES_AND_IDS,
+    constant_of,
+    must_log,
+)
+from clusterconsensus.machine.defaults.sameness import (
+    attributes,
+    deviates,
+    encode_value,
+    has_option,
+    is_close,
+    is_same,
+    varies,
+)
+from clusterconsensus.machine.fields import Field, record_fields, types_in
+from clusterconsensus.machine.methods.method import CODEC_ERRORS, Arguments, Method
+from clusterconsensus.machine.snapshots.evolution import Adapter, as_array
+from clusterconsensus.machine.snapshots.slots import Record, Slot
+from clusterconsensus.machine.snapshots.writer import Writer
+from clusterconsensus.state import Codec
+
+_decode = msgspec.msgpack.Decoder().decode
+
+Data = dict[Any, Any]
+"""The plain data of a record."""
+Comparison = Callable[[object, object], bool]
+
+
+class _Change(IntEnum):
+    """The effect of the conversion on plain data, apart from adding constants."""
+
+    NONE = 0
+    GIVEN_VALUES = 1
+    """Only scalars that the caller gave have changed, as when a validator strips a string."""
+    FIELDS = 2
+    """Fields were added or the structure has changed, so a default may have been computed."""
+
+
+def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -> bytes:
+    """Return an encoded call that gives every member the same arguments.
+
+    ``data`` is the call as it was sent. ``bound`` holds the positional arguments, beginning with
+    ``self``, and the named ones, after this member has converted them to their annotated types. The
+    result is one of three forms of the call, in this order of preference:
+
+    1. *As sent*, if the conversion has computed nothing that needs to be logged.
+    2. *Filled*: the caller's own data, plus the values of omitted fields, such as a random id.
+    3. *Complete*: the encoding of ``bound``. Hooks then run again on their own results.
+
+    Raises:
+        TypeError, msgspec.ValidationError: no form gives every member the same arguments.
+    """
+    # Decode the call again, because validators may have modified the data that ``bound`` came from.
+    name, args, named = codec.decode_change(data)
+    complete = []  # stays empty if the converted arguments cannot be encoded
+    change = _Change.FIELDS
+    with suppress(*CODEC_ERRORS):  # the arguments may hold objects that only validators understand
+        complete = _decode(encode([bound[0][1:], bound[1]]))
+        sent = [*args, *named.values()]
+        received = [*complete[0], *complete[1].values()]
+        change = _change_between(sent, received, _constant_defaults_by_key(method))
+    is_as_sent = change is _Change.NONE
+    may_fill = change is _Change.FIELDS or _takes_inherited_defaults(method)
+    if is_as_sent and not may_fill:
+        return data
+
+    filler = _Filler(is_as_sent=is_as_sent)
+    fill = partial(method.adapt_arguments, filler, args, named)
+    filled = fill() if may_fill else [args, named]
+    if is_as_sent and filled == [args, named]:
+        return data
+
+    trial = _Trial(name, method, codec, bound)
+    convert_as_sent = partial(trial.arguments_from, [args, named])
+    # ``deviates`` needs several samples to tell the effects of filling from random differences.
+    # This series is lazy and endless: each further item fills the call again.
+    filled_samples = map(trial.arguments_from, chain([filled], iter(fill, None)))
+    # The filler checks each record alone, but its parent or a custom codec may change its data.
+    is_checked_by_filler = not filler.has_filled_nested and type(codec) is MsgpackCodec
+    filling_keeps_arguments = is_checked_by_filler or not deviates(
+        filled_samples, trial.wanted, convert_as_sent, method
+    )
+    if filling_keeps_arguments:
+        # Two conversions stand for two members, which must get the same arguments.
+        first = trial.arguments_from(filled)
+        second = trial.arguments_from(filled)
+        cannot_compare = not complete
+        if cannot_compare or encode(first) == encode(second) or is_close(first, second):
+            return codec.encode_change([name, *filled])
+    elif not varies(convert_as_sent, method) and not trial.reproduces(complete, is_same):
+        # Both other forms would alter the arguments, and the call is deterministic as it was sent.
+        return data
+
+    # The complete form also covers a record that a validator builds from other data, such as text.
+    if trial.reproduces(complete, is_close):
+        return codec.encode_change([name, *complete])
+    raise TypeError(
+        f"the arguments of {name} would differ on each member: validators and __post_init__ must "
+        "be deterministic for a value that is given; use default_factory for ids and times. "
+        "A custom codec must be able to encode the defaults"
+    )
+
+
+class _Trial:
+    """A dry run that shows which arguments members would get from a logged form of one call.
+
+    A *form* is ``[positional arguments, named arguments]`` as plain data.
+    """
+
+    def __init__(self, name: str, method: Method, codec: Codec, bound: Arguments) -> None:
+        self._name = name
+        self._method = method
+        self._codec = codec
+        self.wanted: Arguments = ((None, *bound[0][1:]), bound[1])
+        """The converted arguments of the call as it was sent, with None in place of ``self``."""
+
+    def arguments_from(self, form: list[object]) -> Arguments:
+        """Return the arguments that a member would get from a logged form."""
+        data = self._codec.encode_change([self._name, *form])
+        _, args, named = self._codec.decode_change(data)
+        positional, by_name = self._method.bind(None, args, named)
+        return tuple(positional), by_name
+
+    def reproduces(self, form: list[object], is_equal: Comparison) -> bool:
+        """Return whether a form is valid, and gives the wanted arguments.
+
+        No form does if they hold a deque's ``maxlen`` or a defaultdict's factory (an *option*),
+        because plain data loses those.
+        """
+        with suppress(Exception):  # validators may raise anything
+            return not has_option(self.wanted) and is_equal(self.arguments_from(form), self.wanted)
+        return False
+
+
+def _change_between(sent: Any, received: Any, constants: dict[str, list[object]]) -> _Change:
+    """Compare plain data with the encoding of the arguments that it has become.
+
+    An added key is no change if its value is among that key's ``constants``.
+    """
+    if sent == received:
+        return _Change.NONE
+    if isinstance(sent, dict) and isinstance(received, dict):
+        for key, value in received.items():
+            if key not in sent and value not in constants.get(key, ()):
+                return _Change.FIELDS
+        pairs = [(value, received.get(key)) for key, value in sent.items()]
+    elif type(sent) is type(received) is list and len(sent) == len(received):
+        pairs = list(zip(sent, received, strict=True))
+    else:
+        has_parts = isinstance(sent, dict | list | tuple) or isinstance(received, dict | list)
+        return _Change.FIELDS if has_parts else _Change.GIVEN_VALUES
+    changes = [_change_between(one, other, constants) for one, other in pairs if one != other]
+    return max(changes, default=_Change.NONE)
+
+
+@lru_cache(maxsize=1024)
+def _constant_defaults_by_key(method: Method) -> dict[str, list[object]]:
+    """Return the constant defaults of the records that a method takes, as plain data by field key.
+
+    ``count: int = 1`` gives ``{"count": [1]}``, with one item for each record type that has such a
+    default. A key is left out if its default may differ between members in any record type.
+    """
+    found: dict[str, list[object]] = {}
+    varying = set()
+    for kind in types_in(*method.annotations.values()):
+        model_fields = kind.model_fields.values() if is_model(kind) else ()
+        if isinstance(kind, TypeVar) or any(each.exclude for each in model_fields):
+            return {}  # some fields are unknown here, or missing from the encoded arguments
+        for field in record_fields(kind) or ():
+            if field.is_required:
+                continue
+            # ``started: float = time()`` looks constant, but each process computes its own at
+            # import. As in ``must_log``, the scalars of models are exempt, and so are empty values.
+            may_be_computed = any(
+                each in TIMES_AND_IDS and not (each in SIMPLE and is_model(kind))
+                for each in types_in(field.annotation)
+            )
+            encoded_default = constant_of(field)
+            if not encoded_default or (may_be_computed and _decode(encoded_default)):
+                varying.add(field.key)
+            else:
+                found.setdefault(field.key, []).append(_decode(encoded_default))
+    return {key: values for key, values in found.items() if key not in varying}
+
+
+@lru_cache(maxsize=1024)
+def _takes_inherited_defaults(method: Method) -> bool:
+    """Return whether a method takes a dataclass with a default like ``started: float = time()``.
+
+    Such a default differs between processes, so it must be logged. But the encoded arguments do not
+    reveal it: a decoded dataclass inherits the value from its class, and msgspec then omits that
+    field.
+    """
+    for kind in filter(is_dataclass, types_in(*method.annotations.values())):
+        for field in record_fields(kind) or ():
+            default = getattr(kind, field.name, None)
+            if type(default) in TIMES_AND_IDS and default:
+                return True
+    return False
+
+
+class _Filler(Adapter):
+    """A walk through the plain data of one call that adds omitted fields to each record.
+
+    It never replaces a given value, so validators still see the caller's own values.
+
+    Arguments:
+        is_as_sent: Whether it is known that no hook changes a record of this call.
+    """
+
+    def __init__(self, *, is_as_sent: bool = False) -> None:
+        super().__init__(Writer(None, {}))  # there is no other version to adapt from
+        self.has_filled_nested = False
+        """Whether fields were added to a record inside another record."""
+        self._is_as_sent = is_as_sent
+        self._constants_by_shape: dict[tuple[object, ...], Data] = {}
+        """By record type and given keys, the values to add if they are the same for all records."""
+        self._factory_varies: dict[tuple[Record, str], bool] = {}
+        """For each field that was checked, whether its factory varies."""
+
+    def drops(self, record: Record, key: Any, value: Any) -> bool:
+        """Keep every given field, even one that the record does not declare."""
+        return False
+
+    def adapt_record(self, data: Data, records: list[Record], slot: Slot) -> Any:
+        """Return a record's data with the omitted values that members might compute differently.
+
+        The record's type is the first of ``records``. The record is built once to learn those
+        values. If passing them all would change it, only two kinds are added: the results of
+        factories that vary, and values that the record accepts unchanged.
+        """
+        adapted = super().adapt_record(data, records, slot)  # fills the nested records
+        self.has_filled_nested |= adapted != data
+        data = dict(adapted)
+        record = records[0]
+        if record.fields.keys() <= data.keys():
+            return data
+        shape = (record, *data)
+        if shape in self._constants_by_shape:
+            return data | self._constants_by_shape[shape]
+        try:
+            built = _build(record, data)
+        except Exception:
+            return data  # it may be valid only within its parent
+        values = _omitted_values(record, data, built)
+        can_add_all = not values or not _changed_keys(record, data | values, built, is_same)
+        if can_add_all:
+            if self._has_only_constants(record, data, built):
+                self._constants_by_shape[shape] = values
+            return data | values
+        self._add_varying(record, data, [record.fields[key] for key in values])
+        has_varying_hook = varies(partial(_build, record, data), record.kind)
+        return _with_unchanged_values(record, data, is_close if has_varying_hook else is_same)
+
+    def _add_varying(self, record: Record, data: Data, fields: list[Field]) -> None:
+        """Add to ``data``, in place, a new result of each factory of ``fields`` that varies."""
+        for field in fields:
+            if not field.factory:
+                continue
+            factory = _factory_of(record, data, field)
+            if (record, field.key) not in self._factory_varies:
+                self._factory_varies[record, field.key] = varies(factory, (record.kind, field.key))
+            if self._factory_varies[record, field.key]:
+                data[field.key] = self._checked_factory_result(record, data, field, factory())
+
+    def _has_only_constants(self, record: Record, data: Data, built: object) -> bool:
+        """Return whether the omitted fields of ``built`` all hold their declared constants.
+
+        If so, the values to add can be reused for other records that omit the same fields. That is
+        unsafe if a hook may derive them from the given values.
+        """
+        if not self._is_as_sent and has_hook(record.kind):
+            return False
+        held = attributes(built)
+        with suppress(*CODEC_ERRORS):  # not encodable
+            return all(
+                constant_of(field) == encode_value(held[field.name])
+                for key, field in record.fields.items()
+                if key not in data
+            )
+        return False
+
+    def _checked_factory_result(
+        self, record: Record, data: Data, field: Field, value: object
+    ) -> object:
+        """Return ``value``, the result of a field's factory, as plain data for the log.
+
+        The record's own hooks may still change that value on each member. Records inside the value
+        have already run their hooks, so they must stay the same when they are built again.
+
+        Raises:
+            TypeError: the record refuses that result, or the records inside it would change.
+        """
+        plain = _plain_value(field, value)
+        try:
+            arrived = attributes(_build(record, data | {field.key: plain}))[field.name]
+            for each in differences(value, arrived):
+                if each.is_in_record or each.is_other_class:
+                    raise TypeError(each.describe(field.name))
+        except CODEC_ERRORS as error:
+            if field.factory is field.annotation:
+                # With ``address: Address = field(default_factory=Address)``, empty data builds the
+                # same default. Log that instead, filled like any other record.
+                return self.adapt({}, field.annotation)
+            raise TypeError(
+                f"the default of {record.name}.{field.name} would differ on each member, and "
+                f"cannot be logged: {error}"
+            ) from None
+        return plain
+
+
+def _with_unchanged_values(record: Record, data: Data, is_equal: Comparison) -> Data:
+    """Return ``data`` plus those omitted values that can be given without changing the record.
+
+    Each value is tried alone, and then all together. If the record still differs, nothing is added.
+    Members compute the fields that stay omitted themselves.
+    """
+    built = _build(record, data)
+
+    def keys_changed_by(added: Data) -> list[str]:
+        return _changed_keys(record, data | added, built, is_equal)
+
+    values = {}
+    for key, final in _omitted_values(record, data, built).items():
+        for value in _values_to_try(record.fields[key], final):
+            if key not in keys_changed_by({key: value}):
+                values[key] = value
+                break
+    # A hook may skip a step once a field is given, as in ``if self.fee is None: self.price -= 1``.
+    # Compensate by also giving the final value of each field that this affects, here ``price``.
+    for key in keys_changed_by(values):
+        field = record.fields[key]
+        with suppress(*CODEC_ERRORS):
+            values[field.key] = _plain_value(field, attributes(built)[field.name])
+    return data if keys_changed_by(values) else data | values
+
+
+def _factory_of(record: Record, data: Data, field: Field) -> Callable[[], object]:
+    """Return a field's default factory as a function without parameters.
+
+    Pydantic lets a factory take the model's other values, so those are bound to it.
+    """
+    model_field = record.kind.model_fields[field.name] if is_model(record.kind) else None
+    takes_data = model_field and model_field.default_factory_takes_validated_data
+    factory: Callable[..., object] = field.factory
+    return partial(factory, vars(_build(record, data))) if takes_data else factory
+
+
+def _values_to_try(field: Field, final: object) -> Iterator[object]:
+    """Yield plain values that, if given, may leave an omitted field with its ``final`` value.
+
+    The first is ``final`` itself. A hook that doubles the field would double that again, so the
+    next is the result of the factory, unless that is a known constant. If the factory is the
+    field's own class, the last is the filled data of such a record without given fields.
+    """
+    yield final
+    if field.factory and not field.full_default:
+        with suppress(Exception):  # it may need arguments
+            yield _plain_value(field, field.factory())
+    if field.factory is field.annotation:
+        yield _Filler().adapt({}, field.annotation)
+
+
+def _omitted_values(record: Record, data: Data, built: object) -> Data:
+    """Return the values of the omitted fields that another member might compute differently."""
+    values = {}
+    held = attributes(built)
+    for key, field in record.fields.items():
+        if key not in data:
+            with suppress(*CODEC_ERRORS):  # not encodable
+                if must_log(record.kind, field, held[field.name]):
+                    values[key] = _plain_value(field, held[field.name])
+    return values
+
+
+def _changed_keys(record: Record, data: Data, built: object, is_equal: Comparison) -> list[str]:
+    """Build a record from ``data``, and return the keys of the fields that differ from ``built``.
+
+    All keys count as changed if ``data`` is invalid. Unless the comparison is the lenient
+    ``is_close``, they also do if an attribute differs that is not a field, since it cannot be
+    logged.
+    """
+    with suppress(Exception):  # validators may raise anything
+        before = attributes(built)
+        after = attributes(_build(record, data))
+        names = {name for name in before | after if not is_equal(before.get(name), after.get(name))}
+        keys = [key for key, field in record.fields.items() if field.name in names]
+        only_fields_differ = len(keys) == len(names)
+        if only_fields_differ or is_equal is is_close:
+            return keys
+    return list(record.fields)
+
+
+def _plain_value(field: Field, value: object) -> object:
+    """Return a field's value as the plain data that is added to the logged call."""
+    if type(value) is datetime and value.utcoffset() and datetime in types_in(field.annotation):
+        return value.isoformat()  # a timestamp would arrive in UTC, perhaps on another day
+    return _decode(encode_value(value))
+
+
+def _build(record: Record, data: Data) -> object:
+    """Build a record from a copy of its data, as a member would from the log."""
+    plain = as_array(record, data) if record.is_array else data
+    return convert(_decode(encode(plain)), record.full_type)

@@ -1,0 +1,179 @@
+"""Records the defaults of the version that received a call, once for each group of calls.
+
+A *group* is the calls that a member submits together. Another version of the class reads these
+defaults to give omitted fields their original values. A *record* is a value with named fields, such
+as a dataclass; a *model* is a record of pydantic.
+
+A default is in the method's ``Signature`` if that describes it fully, and otherwise in its
+``Defaults``, perhaps as unknown. That suffices for plain constants. Other defaults are attached to
+each call (see ``logged``), so their description here serves only calls without an
+attachment, such as those of earlier releases.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import date, datetime, time
+from typing import Any, NotRequired, get_origin, is_typeddict
+from uuid import UUID
+
+import msgspec
+
+from clusterconsensus.codec.containers import COLLECTIONS, any_collection
+from clusterconsensus.codec.models import convert
+from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.records import is_model
+from clusterconsensus.machine.defaults.sameness import encode_value, is_same, stays_omitted
+from clusterconsensus.machine.fields import (
+    NO_DEFAULT,
+    Field,
+    Fields,
+    fields_in,
+    record_fields,
+    types_in,
+)
+from clusterconsensus.machine.legacy.inexact_defaults import (
+    Option,
+    cannot_be_given,
+    is_safe_to_call,
+    options_in,
+)
+
+TIMES_AND_IDS = (float, bytes, UUID, date, datetime, time)
+"""The types of plain defaults that an import may compute, as in ``started: float = time()``."""
+
+_EMPTY_FACTORIES = (bool, list, dict, set, frozenset, tuple, *COLLECTIONS)
+
+
+class Default(msgspec.Struct, frozen=True, array_like=True):
+    """The default of a field in one version of a class."""
+
+    data: bytes = NO_DEFAULT
+    """The encoded value. It is empty if the default is unknown, or if there is none."""
+    is_exact: bool = False
+    """Whether ``rebuild`` returns exactly the default."""
+    options: tuple[Option, ...] = ()
+    """The ``maxlen`` of its deques and the factories of its defaultdicts, which ``data`` lacks."""
+
+
+ABSENT = Default(is_exact=True)
+"""A key of a ``TypedDict`` has no default, so another version may give it any."""
+
+Defaults = dict[str, list[tuple[str, Default]]]
+"""For some field names, the name of each record type that has such a field, and its default."""
+
+decode_defaults = msgspec.msgpack.Decoder(Defaults).decode
+
+
+def must_log(kind: type, field: Field, value: object) -> bool:
+    """Return whether to add ``value``, which an omitted field has got, to the call's data.
+
+    That is needed if another member could compute another value: if it is not the field's declared
+    constant, or if the import may have computed that constant, as in ``started: float = time()``.
+    """
+    if stays_omitted(value):
+        return False  # a collection that the call's data cannot carry, such as a bounded deque
+    if encode_value(value) != constant_of(field):
+        return True
+    if is_model(kind) and type(value) in SIMPLE:
+        return False  # the model would mark the field as set, which breaks partial updates
+    is_time_or_id = type(value) in TIMES_AND_IDS and bool(value)
+    return is_time_or_id and type(value) in types_in(field.annotation)
+
+
+def default_of(field: Field, *, is_constant: bool = False) -> Default:
+    """Describe a field's default, for calls whose logged data omits that field.
+
+    The result is an empty ``Default`` if the value is unknown. This may call the field's factory.
+
+    Arguments:
+        is_constant: Whether to assume that its factory always returns the same value.
+    """
+    is_constant |= not callable(field.factory) or bool(constant_of(field))
+    may_call = is_safe_to_call(field.factory) or any_collection(types_in(field.annotation))
+    if not field.has_default or not (is_constant or may_call):
+        return Default()
+    with suppress(Exception):  # a factory may need arguments, or the value has no encoding
+        value = field.factory() if callable(field.factory) else field.plain_default
+        data = encode_value(value)
+        options = tuple(options_in(value))
+        # A factory's result is normally added to each call, and needs no description. If a call
+        # cannot carry it, describe it here, provided that a second result is equal.
+        if not is_constant and cannot_be_given(field, value):
+            is_constant = data == encode_value(field.factory())
+        if is_constant:
+            is_exact = not options and is_same(rebuild(field, data), value)
+            return Default(data, is_exact, options)
+    return Default()
+
+
+def defaults_in(*annotations: Any) -> tuple[Defaults, Defaults]:
+    """Return the defaults of the records in annotations, as ``(all, those to record)``.
+
+    The second item has only the keys that a call may omit, and that the signature's ``Fields`` do
+    not describe fully: for example, the default is inexact, or several record types have that key.
+    """
+    found: Defaults = {}
+    fields = fields_in(*annotations)
+    incomplete = set()
+    for kind in dict.fromkeys(filter(record_fields, types_in(*annotations, with_bounds=True))):
+        for field in record_fields(kind) or ():
+            default = ABSENT if is_typeddict(kind) else default_of(field)
+            found.setdefault(field.key, []).append((kind.__name__, default))
+            is_described = default.is_exact and fields.get(field.key) == [default.data]
+            if _may_be_omitted(kind, field) and (default is ABSENT or not is_described):
+                incomplete.add(field.key)
+    return found, {key: each for key, each in found.items() if key in incomplete}
+
+
+def rebuild(field: Field, data: bytes) -> object:
+    """Decode a field's encoded default, and convert it to the annotated type if that is lossless.
+
+    Python does not convert defaults, so that of ``price: float = 0`` must remain the integer 0.
+    """
+    with suppress(Exception):  # validators may raise anything
+        value = convert(msgspec.msgpack.decode(data), field.annotation)
+        if encode_value(value) == data:
+            return value
+    return msgspec.msgpack.decode(data)
+
+
+def constant_of(field: Field) -> bytes:
+    """Return the encoded default of a field, or ``b""`` if it is not known to be a constant."""
+    has_empty_factory = (get_origin(field.factory) or field.factory) in _EMPTY_FACTORIES
+    return encode_value(field.factory()) if has_empty_factory else field.full_default
+
+
+def may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
+    """Return whether the field ``key`` of record ``name`` may have been in another record before.
+
+    ``written`` holds the fields in another version's signature, and ``own`` this version's. A
+    signature may not name its records, but it lists their fields record by record, so the preceding
+    key hints at a field's owner. A move is suspected if that key belongs neither to the record
+    ``name``, nor to the record whose key precedes the field in this version.
+    """
+
+    def preceding_record(keys: list[str]) -> str:
+        """Return this version's record for the nearest key before ``key`` that both versions have.
+
+        If there is no such key, return the first record.
+        """
+        common = [each for each in keys[: keys.index(key)] if each in written and each in own]
+        preceding_key = common[-1] if common else next(iter(own))
+        record_name, _ = own[preceding_key][0]
+        return record_name
+
+    if key not in written or key not in own:
+        return False
+    return preceding_record([*written]) not in (name, preceding_record([*own]))
+
+
+def _may_be_omitted(kind: type, field: Field) -> bool:
+    """Return whether the data of a record of type ``kind`` is valid without a field."""
+    # ``...`` marks a key of a ``TypedDict``, or a field of a ``NamedTuple`` without a default.
+    # ``is_required`` is never set for those.
+    if field.plain_default is ...:
+        # ``__optional_keys__`` misses ``NotRequired`` if annotations are postponed.
+        is_marked = get_origin(field.annotation) is NotRequired
+        return is_marked or field.key in getattr(kind, "__optional_keys__", ())
+    return not field.is_required

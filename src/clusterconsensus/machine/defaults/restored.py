@@ -1,0 +1,328 @@
+"""Gives a call the defaults of its ``Attachment``, where this version would compute others.
+
+The attachment is logged beside the call. It holds the values that omitted fields and parameters had
+on the member that received the call, which may have run another version of the class.
+
+The call is converted as usual, and a value that differs is then replaced. If a hook or validator
+may have read that value, the call is converted again with the logged value as a given one. It is
+refused if the hook would notice the difference.
+
+A *record* is a value with named fields, such as a dataclass; a *model* is a record of pydantic. A
+*hook* is code that runs when a record is built, such as a validator. *Plain data* is what a codec
+decodes: dicts, lists and scalars. A value is *given* if it is in the call's plain data. To
+*convert* a call is to build its typed arguments from that data. Two values *resemble* each other if
+they are equal as plain data, apart from added and removed fields.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.codec.canonical import force_setattr
+from clusterconsensus.codec.nesting import SIMPLE, is_flat
+from clusterconsensus.codec.records import is_model, runs_own_code
+from clusterconsensus.machine.defaults.attachments import Attachment, Path, parts_of, value_of
+from clusterconsensus.machine.defaults.logged import logged_defaults_of
+from clusterconsensus.machine.defaults.sameness import is_same
+from clusterconsensus.machine.defaults.saved_values import SavedValue, Saver, save
+from clusterconsensus.machine.fields import Field, record_fields
+from clusterconsensus.machine.methods.method import Arguments, CallerVersion, Method
+from clusterconsensus.machine.snapshots.evolution import changed_default
+
+
+class _Logged(msgspec.Struct, frozen=True):
+    """The logged value of one field of one record."""
+
+    record: str
+    """The name of the record's class."""
+    key: str
+    path: Path
+    """The position of the record: ``(0, "items", 2)`` stands for ``args[0].items[2]``."""
+    saved: SavedValue
+    is_in_data: bool
+    """Whether the path also leads through the plain data. A hook may build or reorder records."""
+
+
+class _Converted:
+    """The result of one conversion of a call, with its records by path."""
+
+    def __init__(self, bound: Arguments, values: Mapping[int | str, object]) -> None:
+        self.bound = bound
+        """The arguments with which to call the method."""
+        self.values = values
+        """The converted arguments that the caller passed, by index or name."""
+        self.records: dict[Path, Any] = {}
+        """All records in those arguments, including nested ones."""
+        # Walk depth first and from left to right, as ``logged`` does. A record that occurs
+        # twice then gets the same path as in the attachment.
+        pending: list[tuple[Path, object]] = [((step,), value) for step, value in values.items()]
+        seen = set()
+        pending.reverse()
+        while pending:
+            path, value = pending.pop()
+            if is_flat(value) or id(value) in seen:
+                continue
+            seen.add(id(value))
+            if record_fields(type(value)):
+                self.records[path] = value
+            for step, part in reversed(list(parts_of(value))):
+                if type(part) not in SIMPLE:
+                    pending.append(((*path, step), part))
+
+    def field(self, logged: _Logged) -> Field | None:
+        """Return the field of a logged value, or None if this version lacks it."""
+        for field in record_fields(type(self.records.get(logged.path))) or ():
+            if field.key == logged.key:
+                return field
+        return None
+
+    def value(self, logged: _Logged, field: Field) -> object:
+        """Return the value that the field has now."""
+        return value_of(self.records[logged.path], field.name)
+
+    def has_hook_for(self, logged: _Logged) -> bool:
+        """Return whether code of a field's record, or of one around it, may have read the field."""
+        paths = (logged.path[:length] for length in range(len(logged.path) + 1))
+        kinds: list[type] = [type(self.records[path]) for path in paths if path in self.records]
+        return any(map(runs_own_code, kinds))
+
+
+Changes = list[tuple[_Logged, Field]]
+"""Logged values that differ from this version's defaults, each with this version's field."""
+
+
+class AttachedCall:
+    """A call with an attachment.
+
+    Arguments:
+        caller: The version that received the call, if it has another signature.
+    """
+
+    def __init__(
+        self,
+        method: Method,
+        caller: CallerVersion | None,
+        machine: object,
+        args: Sequence[object],
+        named: Mapping[str, object],
+        attachment: Attachment,
+    ) -> None:
+        self._method = method
+        self._caller = caller
+        self._machine = machine
+        self._args = args
+        self._named = named
+        self._logged_parameters = attachment.parameters
+        self._logged_fields = [
+            _Logged(omitted.record, key, path, saved, omitted.is_in_data)
+            for omitted in attachment.fields
+            for path in omitted.paths
+            for key, saved in omitted.values.items()
+        ]
+        self._adapt = None if caller is None else partial(method.adapt_default, caller)
+        """Gives the records in a logged value this version's fields; None if that is not needed."""
+        self._saver = Saver()
+        self._in_this_version: dict[tuple[int, SavedValue], SavedValue | None] = {}
+        """A cache of logged values as this version would save them, by ``id(field)`` and value."""
+
+    def bind(self) -> Arguments:
+        """Return the converted arguments, with the logged defaults of fields and parameters.
+
+        If a logged value cannot be restored, this version's default is kept if it resembles it.
+
+        Raises:
+            Exception: the call would fail or change its meaning.
+        """
+        bound = self._bind_fields()
+        if not self._logged_parameters:
+            return bound
+        current = self._method.by_name(bound)
+        for name, saved in self._logged_parameters.items():
+            field = self._method.optional_parameters.get(name)
+            if field is None or self._is_current(saved, field, current.arguments[name]):
+                continue
+            try:
+                current.arguments[name] = saved.load(field.annotation, self._adapt)
+            except MemoryError:
+                raise
+            except Exception as error:
+                if not saved.resembles(current.arguments[name]):
+                    raise TypeError(f"the default of {name!r} has changed") from error
+        return current.args, current.kwargs
+
+    def _bind_fields(self) -> Arguments:
+        """Convert the arguments, and give the omitted fields of records their logged values.
+
+        If that fails, this version's defaults are accepted if they all resemble the logged ones.
+        """
+        try:
+            converted = self._convert()
+        except (TypeError, ValueError, msgspec.ValidationError) as refusal:
+            return self._bind_after_failure(refusal)
+        changes = self._find_changes(converted)
+        if not changes:
+            return converted.bound
+        all_resemble_logged = all(
+            logged.saved.resembles(converted.value(logged, field)) for logged, field in changes
+        )
+        try:
+            return self._restore(converted, changes)
+        except MemoryError:
+            raise
+        except Exception as error:  # validators may raise anything
+            if all_resemble_logged:
+                return self._convert().bound  # ``_restore`` may have modified ``converted``
+            logged, _ = changes[0]
+            raise changed_default(logged.record, logged.key) from error
+
+    def _bind_after_failure(self, refusal: Exception) -> Arguments:
+        """Bind a call whose usual conversion has failed with ``refusal``, or raise that error.
+
+        The attachment can remedy two causes. If the conversion has refused a changed default, it is
+        repeated without that check for the attached fields, which are then restored. If a field has
+        become required, the logged values are passed as given ones, which is safe only if no hook
+        can read them.
+        """
+        if self._caller is not None:
+            attached = frozenset((logged.record, logged.key) for logged in self._logged_fields)
+            self._caller = msgspec.structs.replace(self._caller, attached=attached)
+        with _SuppressRefusal():
+            converted = self._convert()
+            return self._restore(converted, self._find_changes(converted))
+        with _SuppressRefusal():  # a field may have become required
+            known = [
+                each for each in self._logged_fields if each.key in self._method.signature.fields
+            ]
+            converted = self._convert(given=known)
+            is_unnoticed = not any(converted.has_hook_for(logged) for logged in known)
+            if is_unnoticed:
+                self._set_logged_values(converted, self._find_changes(converted))
+                return converted.bound
+        raise refusal
+
+    def _restore(self, converted: _Converted, changes: Changes) -> Arguments:
+        """Set the logged values on ``converted``, and return arguments that are consistent.
+
+        A hook may already have used this version's default, say to compute a total from a fee. Then
+        the call is converted again with the logged values as given ones. That result is accepted if
+        it is the same, or if the hooks do not distinguish given values from defaults.
+
+        Raises:
+            Exception: the values cannot be restored. Validators may raise anything.
+        """
+        self._set_logged_values(converted, changes)
+        if not any(converted.has_hook_for(logged) for logged, _ in changes):
+            return converted.bound
+        given = self._convert_with(changes)
+        if is_same(given.values, converted.values) or self._hooks_treat_given_like_default(changes):
+            return given.bound
+        raise TypeError("a hook treats a given value unlike a default")
+
+    def _hooks_treat_given_like_default(self, changes: Changes) -> bool:
+        """Return whether giving this version's defaults has the same result as omitting them."""
+        omitted = self._convert()
+        own: Changes = []
+        for logged, field in changes:
+            saved = save(omitted.value(logged, field), field.annotation)
+            if saved is None:
+                return False
+            own.append((msgspec.structs.replace(logged, saved=saved), field))
+        return is_same(self._convert_with(own).values, omitted.values)
+
+    def _convert_with(self, changes: Changes) -> _Converted:
+        """Convert the call with the values of ``changes`` as given ones, so that hooks see them.
+
+        The conversion may alter a given value, so each is set again afterwards.
+        """
+        converted = self._convert(given=[logged for logged, _ in changes])
+        self._set_logged_values(converted, changes)
+        return converted
+
+    def _convert(self, given: Collection[_Logged] = ()) -> _Converted:
+        """Convert the call, with the logged values of ``given`` added to a copy of its data.
+
+        Models still report those fields as unset, because the caller omitted them.
+        """
+        method = self._method
+        args = self._args
+        named = self._named
+        if given or logged_defaults_of(method).has_hooks:
+            # Hooks and the loop below may modify the data, which later conversions need intact.
+            args, named = deepcopy((args, named))
+        for logged in given:
+            _data_of(logged, args, named)[logged.key] = msgspec.msgpack.decode(logged.saved.data)
+        if self._caller is None:
+            bound = method.bind(self._machine, args, named)
+        else:
+            bound = method.bind_as(self._caller, self._machine, args, named)
+        converted = _Converted(bound, method.given_values(args, named, bound))
+        for logged in given:
+            if is_model(type(converted.records.get(logged.path))):
+                converted.records[logged.path].model_fields_set.discard(logged.key)
+        return converted
+
+    def _find_changes(self, converted: _Converted) -> Changes:
+        """Return the logged values that differ from those in the converted records."""
+        changes = []
+        for logged in self._logged_fields:
+            field = converted.field(logged)
+            if field and not self._is_current(logged.saved, field, converted.value(logged, field)):
+                changes.append((logged, field))
+        return changes
+
+    def _is_current(self, saved: SavedValue, field: Field, value: object) -> bool:
+        """Return whether a logged default equals the ``value`` that this version has computed.
+
+        They are compared in their saved forms. Records in another version's default may have other
+        fields, so that default is first loaded and saved again by this version, if possible.
+        """
+        own = self._saver.save(field, value)
+        if own is None or self._adapt is None:
+            return own == saved
+        key = (id(field), saved)
+        if key not in self._in_this_version:
+            self._in_this_version[key] = saved
+            with suppress(Exception):  # validators may raise anything
+                loaded = saved.load(field.annotation, self._adapt)
+                self._in_this_version[key] = save(loaded, field.annotation)
+        return own == self._in_this_version[key]
+
+    def _set_logged_values(self, converted: _Converted, changes: Changes) -> None:
+        """Set the logged values on the converted records, even on frozen ones."""
+        for logged, field in changes:
+            value = logged.saved.load(field.annotation, self._adapt)
+            force_setattr(converted.records[logged.path], field.name, value)
+
+
+class _SuppressRefusal:
+    """A block that ignores a failed conversion. Validators may raise any exception.
+
+    A ``MemoryError`` passes: it is a local failure, and no evidence about the call or the class.
+    """
+
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        return isinstance(error, Exception) and not isinstance(error, MemoryError)
+
+
+def _data_of(
+    logged: _Logged, args: Sequence[object], named: Mapping[str, object]
+) -> dict[str, object]:
+    """Return the plain data of a value's record, or raise ``LookupError`` or ``TypeError``."""
+    data: Any = args if isinstance(logged.path[0], int) else named
+    for step in logged.path:
+        # Pydantic's ``RootModel`` has a field ``root``, for which its plain data has no level.
+        is_root_model = step == "root" and step not in data
+        if not is_root_model:
+            data = data[step]
+    if not logged.is_in_data or not isinstance(data, dict):
+        raise TypeError(f"the data of {logged.record} cannot take the field {logged.key!r}")
+    return data

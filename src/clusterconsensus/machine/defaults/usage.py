@@ -1,0 +1,70 @@
+"""The defaults that one member has given to data which is older than a field or parameter.
+
+Such data gets the default of the class that loads it, and reads then show that value. Until a
+snapshot has saved it, a class with another default would change it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+
+from clusterconsensus.machine.defaults.saved_values import SavedValue
+from clusterconsensus.machine.defaults.tables import ATTRIBUTES, Owner, Place, Table, differences
+from clusterconsensus.machine.fields import Field
+from clusterconsensus.machine.legacy.default_history import DefaultHistory
+
+
+@dataclass
+class DefaultUsage:
+    """The defaults of a member's class, and those that its data depends on."""
+
+    table: Table = field(default_factory=dict)
+    names: dict[Owner, str] = field(default_factory=dict)
+    undescribed: Collection[str] = ()
+    """The records that only a type variable names. Their data does not show which fields it has."""
+    position: Callable[[], int] = int
+    """Returns the sequence that the member has applied, or whose snapshot it is installing."""
+    history: DefaultHistory | None = None
+    """The defaults that release 0.11.0 has given, while no later snapshot has saved them."""
+    saved: Table = field(default_factory=dict)
+    """The table of the snapshot that was installed last."""
+    filled: set[Place] = field(default_factory=set)
+    """The defaults of this class that older data has got."""
+    unsaved_seq: int = -1
+    """Only a snapshot after this sequence has all values, and the table of this class."""
+    is_uncompared: bool = False
+    """Whether data has got a default since the copy last matched another."""
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return DefaultUsage, ()  # a copy of a machine does not belong to its member
+
+    def on_snapshot(self, saved: Table, attributes: Collection[str]) -> None:
+        """Note the table and the attributes of a snapshot that is about to be decoded."""
+        self.saved = saved
+        if self.history is not None and self.history.is_superseded_by(saved):
+            self.history = None
+        changed, added = differences(saved, self.table)
+        missing = {(ATTRIBUTES, key) for key in self.table.get(ATTRIBUTES, {}).keys() - attributes}
+        self.filled = missing | {place for place in added if place[0] in self.undescribed}
+        if changed or added or missing:
+            self.on_unsaved()
+
+    def on_unsaved(self) -> None:
+        """Note that the copy depends on this class's defaults in a way that no snapshot records."""
+        self.unsaved_seq, self.is_uncompared = self.position(), True
+
+    def fill(self, owner: Owner, missing: Field) -> SavedValue | None:
+        """Note that some data is older than a field. Return its value, unless that is the default.
+
+        Raises:
+            TypeError: the data had another default, which is unknown or no longer fits.
+        """
+        place = self.names.get(owner, ""), missing.key
+        if self.history is not None and self.history.has(place):
+            self.on_unsaved()
+            return self.history.earlier_default(place, owner, missing)
+        if self.table.get(place[0], {}).get(missing.key):
+            self.filled.add(place)
+            self.on_unsaved()
+        return None

@@ -1,0 +1,106 @@
+"""Describes factories and collections as 0.10.0 records them. Serves its logs and its members.
+
+That release does not log such defaults in full. It compares these descriptions to notice a change,
+so they must stay the same.
+
+An *option* is a setting of a collection that its encoding lacks: the ``maxlen`` of a deque, or the
+factory of a defaultdict.
+"""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from inspect import iscode
+from types import LambdaType
+from typing import get_origin
+
+import msgspec
+
+from clusterconsensus.codec.containers import COLLECTIONS, option_of
+from clusterconsensus.codec.models import convert
+from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.records import is_record, values_of
+from clusterconsensus.machine.defaults.sameness import encode_value, is_same, parts, stays_omitted
+from clusterconsensus.machine.fields import NO_DEFAULT, Field
+
+Option = tuple[str, int | bytes]
+"""The key of a nested field or "", and a ``maxlen`` or the encoded result of a dict's factory."""
+
+_PLAIN_TYPES = (*SIMPLE, list, dict, set, frozenset, tuple, *COLLECTIONS)
+
+_decode = msgspec.msgpack.Decoder().decode
+
+
+def is_safe_to_call(factory: object) -> bool:
+    """Return whether a default factory seems free of side effects, so that it may be sampled.
+
+    That holds for a scalar or collection type, also as ``list[str]`` or in a ``partial``; for a
+    function that mentions ``defaultdict``; and for one that only names such types or their
+    instances, as ``lambda: list(ALL)`` does. It does not hold for ``lambda: next(counter)``.
+    """
+    if not isinstance(factory, LambdaType):  # the type of all Python functions, also with ``def``
+        return (get_origin(factory) or getattr(factory, "func", factory)) in _PLAIN_TYPES
+    code = factory.__code__
+    if "defaultdict" in code.co_names:
+        return True
+    # Unlike a lambda, a ``def`` may assign to the globals that it names.
+    may_assign = code.co_names and factory.__name__ != "<lambda>"
+    # Closures, parameters and nested functions can reach objects that ``co_names`` does not list.
+    may_hide_code = code.co_freevars or code.co_argcount or any(map(iscode, code.co_consts))
+    if may_assign or may_hide_code:
+        return False
+    scope = vars(builtins) | factory.__globals__
+    used = [scope.get(name, ...) for name in code.co_names]  # ``...`` fails the test below
+    return all((each if type(each) is type else type(each)) in _PLAIN_TYPES for each in used)
+
+
+def cannot_be_given(field: Field, value: object) -> bool:
+    """Return whether a default would change if a call passed it, as 1 does in a ``float``."""
+    with suppress(msgspec.ValidationError):
+        plain = _decode(encode_value(value))
+        return stays_omitted(value) or not is_same(convert(plain, field.annotation), value)
+    return True
+
+
+def options_in(value: object, key: str = "") -> Iterator[Option]:
+    """Yield the options of the collections in a value, which its encoding lacks.
+
+    Each comes with the key of the innermost field that holds it, or "" outside any record. So
+    ``deque(maxlen=3)`` yields ``("", 3)``. A factory is described by its encoded result, or by
+    ``NO_DEFAULT`` if it is not safe to call.
+    """
+    option = option_of(value)
+    if is_safe_to_call(option):
+        yield key, encode_value(option())
+    elif option is not None:
+        yield key, NO_DEFAULT if callable(option) else option
+    kind: type = type(value)
+    if is_record(kind):
+        for name, part in values_of(value).items():
+            yield from options_in(part, name)
+    else:
+        for part in parts(value):
+            yield from options_in(part, key)
+
+
+def are_same_options(old: Collection[Option], new: Collection[Option], keys: set[str]) -> bool:
+    """Return whether two versions of a default have the same options in the fields of ``keys``.
+
+    Factories are compared in order. A result that is missing or unknown (empty) in either version
+    counts as unchanged.
+    """
+
+    def results(options: Collection[Option]) -> list[bytes]:
+        """Return the encoded results of the dicts' factories."""
+        return [each for key, each in options if key in keys and isinstance(each, bytes)]
+
+    def lengths(options: Collection[Option]) -> list[int]:
+        """Return the ``maxlen`` of each deque that has one."""
+        return [each for key, each in options if key in keys and isinstance(each, int)]
+
+    for before, now in zip(results(old), results(new), strict=False):
+        if before and now and _decode(before) != _decode(now):
+            return False
+    return lengths(old) == lengths(new)

@@ -1,0 +1,54 @@
+"""Finds the changed defaults that 0.9.0 neither logged nor recorded. Serves only its logs.
+
+That release logged nothing about an empty default from a factory such as ``list[str]``, whereas its
+signatures hold all other constants. So if a signature has no default for a field that now defaults
+to ``["new"]``, a call that omits the field may have meant ``[]``.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from clusterconsensus.codec.models import convert
+from clusterconsensus.machine.defaults.recorded import Default, Defaults, may_have_moved
+from clusterconsensus.machine.defaults.sameness import encode_value
+from clusterconsensus.machine.fields import NO_DEFAULT, Field, Fields, Records, record_fields
+
+_EMPTY = (encode_value([]), encode_value({}), encode_value(False))
+
+
+def lost_defaults(fields: Fields, records: Records, kinds: list[type], own: Defaults) -> Defaults:
+    """Find the fields whose default may have been empty in 0.9.0, and is another constant now.
+
+    Each gets an empty ``Default``, which means unknown, so that a call that omits it is refused.
+
+    Arguments:
+        fields: The encoded defaults in the logged signature, by field key.
+        records: The defaults by record type, if that signature lists them.
+        kinds: The types that this version of the method takes.
+        own: The defaults of these types.
+    """
+    lost: Defaults = {}
+    for kind in kinds:
+        for field in record_fields(kind) or ():
+            key = field.key
+            is_unique_without_default = fields.get(key) == [NO_DEFAULT] and len(own[key]) == 1
+            has_recorded_default = any(defaults.get(key) for defaults in records.values())
+            if has_recorded_default or not is_unique_without_default:
+                continue
+            if _could_be_empty(field) and not may_have_moved(kind.__name__, key, fields, own):
+                lost[key] = [(kind.__name__, Default())]
+    return lost
+
+
+def _could_be_empty(field: Field) -> bool:
+    """Return whether a field accepts an empty value, but has another constant as its default."""
+    if field.full_default in (NO_DEFAULT, *_EMPTY):
+        return False
+    for empty in _EMPTY:
+        with suppress(Exception):  # validators may raise anything
+            if encode_value(convert(msgspec.msgpack.decode(empty), field.annotation)) == empty:
+                return True
+    return False

@@ -1,0 +1,71 @@
+"""Tells invalid calls from a changed class, in logs below the feature level ``CHECKED_LEVEL``.
+
+A call *fits* if the current class has its method and accepts its arguments. Members below that
+level logged the calls of external clients unvalidated, so one that does not fit may always have
+been invalid. It is only a *suspect*, and is excused if another call of the same method fits.
+Otherwise it indicates a changed class if the method still exists, or seems to have been renamed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from clusterconsensus.errors import ReplayError
+from clusterconsensus.machine.base import Machine, methods_of, resolve
+from clusterconsensus.machine.methods.method import Method
+
+
+class Suspect(NamedTuple):
+    """A call that does not fit, and the error to raise if the class has changed."""
+
+    args: Sequence[object]
+    named: Mapping[str, object]
+    error: ReplayError
+
+
+class UnvalidatedCalls:
+    """The calls in one log that do not fit, and the evidence that their methods are unchanged."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self.suspects: dict[str, Suspect] = {}
+        """For each method name, the first call that does not fit. ``check`` clears it."""
+        self.fitting: set[str] = set()
+        """The names of the methods that have a call which fits."""
+
+    @property
+    def needs_evidence(self) -> bool:
+        """Whether some call may either have been invalid or indicate a changed class."""
+        return not self.fitting.issuperset(self.suspects)
+
+    def note_earlier_call(self, change: Sequence[Any]) -> None:
+        """Count a call from before the snapshot as evidence that its method is unchanged.
+
+        ``change`` is ``[method name, arguments, named arguments]``. It counts only if it fits.
+        """
+        with suppress(Exception):
+            resolve(self._machine, change)
+            self.fitting.add(change[0])
+
+    def check(self) -> None:
+        """Raise ``ReplayError`` if a suspect indicates a changed class; else forget the suspects.
+
+        A missing method counts as renamed if a method without fitting calls accepts its arguments.
+        """
+        methods = methods_of(type(self._machine))
+        unused = [method for name, method in methods.items() if name not in self.fitting]
+        for name, suspect in self.suspects.items():
+            if name in self.fitting:
+                continue
+            if name in methods or any(self._fits(method, suspect) for method in unused):
+                raise suspect.error
+        self.suspects.clear()
+
+    def _fits(self, method: Method, suspect: Suspect) -> bool:
+        try:
+            method.bind(self._machine, suspect.args, suspect.named)
+        except Exception:
+            return False
+        return True

@@ -1,0 +1,97 @@
+"""The map that is logged once with each *group*, the calls that a member submits together.
+
+The encoded map is called the group's *signatures*. It describes each called method as the receiving
+member's version of the class declares it, so that another version can give the calls their original
+meaning. It also holds their *attachments*: the values of the defaults that are logged for
+individual calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import NamedTuple
+
+import msgspec
+
+from clusterconsensus.machine.defaults.attachments import call_key
+from clusterconsensus.machine.methods.method import Method
+
+_DEFAULTS = "="
+"""Follows a method's name in the key of its ``Defaults``. They are not part of its signature, which
+a member of 0.9.0 would then take for that of another class."""
+
+_OWNERS = ":"
+"""Follows a method's name in the key of its ``encoded_owners``."""
+
+_ATTACHMENTS = "#"
+"""The key of the group's attachments, each with the ``call_key`` of the calls that have it."""
+
+_decode_items = msgspec.msgpack.Decoder(dict[str, bytes]).decode
+_decode_attachments = msgspec.msgpack.Decoder(dict[bytes, list[bytes]]).decode
+
+
+class LoggedItems(NamedTuple):
+    """The encoded items that were logged with a call. A missing item is empty."""
+
+    signature: bytes = b""
+    defaults: bytes = b""
+    owners: bytes = b""
+    attachment: bytes = b""
+
+
+_NOTHING = LoggedItems()
+
+
+def signatures_of(name: str, method: Method) -> list[tuple[str, bytes]]:
+    """Return the keys and encoded values that describe a method in the log.
+
+    They are its signature, its further defaults, and the record type that owns each field. Calls
+    that are submitted together share one map of such items. Empty values are left out.
+    """
+    items = [
+        (name, method.encoded_signature),
+        (name + _DEFAULTS, method.encoded_defaults),
+        (name + _OWNERS, method.encoded_owners),
+    ]
+    return [(key, data) for key, data in items if data]
+
+
+def with_attachments(signatures: bytes, attachments: Mapping[bytes, bytes]) -> bytes:
+    """Add encoded attachments, given by ``call_key``, to the signatures of a group.
+
+    The map is stored inverted, so that an attachment which several calls share is logged once.
+    """
+    call_keys: dict[bytes, list[bytes]] = {}
+    for key, attachment in attachments.items():
+        call_keys.setdefault(attachment, []).append(key)
+    items = _decode_items(signatures) if signatures else {}
+    return msgspec.msgpack.encode(items | {_ATTACHMENTS: msgspec.msgpack.encode(call_keys)})
+
+
+def logged_with(change: object, signatures: bytes) -> LoggedItems:
+    """Return the items of a group's signatures that belong to one call."""
+    match change:
+        case [str(name), _, _] if signatures:
+            methods, attachments = _decode(signatures)
+            items = methods.get(name, _NOTHING)
+            if attachments:
+                attachment = attachments.get(call_key(change), b"")
+                return LoggedItems(items.signature, items.defaults, items.owners, attachment)
+            return items
+    return _NOTHING
+
+
+@lru_cache(maxsize=32)
+def _decode(signatures: bytes) -> tuple[dict[str, LoggedItems], dict[bytes, bytes]]:
+    """Return the items by method name, and the attachments by ``call_key``."""
+    items = _decode_items(signatures)
+    attachments = {}
+    if _ATTACHMENTS in items:
+        for attachment, keys in _decode_attachments(items.pop(_ATTACHMENTS)).items():
+            attachments.update(dict.fromkeys(keys, attachment))
+    methods = {
+        name: LoggedItems(data, items.get(name + _DEFAULTS, b""), items.get(name + _OWNERS, b""))
+        for name, data in items.items()
+    }
+    return methods, attachments

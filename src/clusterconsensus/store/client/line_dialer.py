@@ -1,0 +1,154 @@
+"""Decides when a client opens lines, and opens them in the background.
+
+No call waits for a line: while it has none, it uses HTTP. Any thread may look for a connection, but
+only the event loop connects, so a signal handler or a fork never interrupts a handshake.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+from clusterconsensus.client.connector import ConnectError
+from clusterconsensus.client.failover import Failover
+from clusterconsensus.client.upgrade import NoUpgradeError, Upgraded, Upgrader
+from clusterconsensus.store.client.line_connections import IDLE_SECONDS, LineConnection
+from clusterconsensus.transport import paths
+from clusterconsensus.util.affinity import is_in_event_loop
+
+ConnectionT = TypeVar("ConnectionT", bound=LineConnection)
+
+MIN_MISSES = 8
+"""How often a client must lack a TCP line before it opens one. A line and its session cost as much
+as they save in several calls, so short programs and rare callers stay with HTTP."""
+RECONNECT_SECONDS = 1.0
+"""The least time between two connections of a slot, and the pause after a first failure."""
+NO_LINE_SECONDS = 60.0
+"""The pause after a server has declined, unless it asks for a longer one. The pause after failures
+doubles up to it."""
+
+
+class Dialer:
+    """Opens the lines of one client in one process."""
+
+    def __init__(self, failover: Failover, now: Callable[[], float]) -> None:
+        self.loop: asyncio.AbstractEventLoop | None = None
+        """The client's event loop, which a calling thread needs."""
+        self.is_closed = False
+        self.now = now
+        self._failover = failover
+        connector = failover.connector
+        self._upgrader = connector if isinstance(connector, Upgrader) else None
+        self._tasks: dict[object, asyncio.Task[None]] = {}
+        self._pauses: dict[str, tuple[float, float]] = {}
+        """The end and the length of the pause, for each address whose latest attempt has failed."""
+        self._misses = 0
+        self._missed_at = -math.inf
+
+    def is_paused(self, address: str) -> bool:
+        """Return whether an attempt at an address has failed recently."""
+        pause = self._pauses.get(address)
+        return pause is not None and self.now() < pause[0]
+
+    def note_miss(self, address: str) -> bool:
+        """Count a request without a line, and return whether opening one would pay off."""
+        now = self.now()
+        self._misses = 1 if now - self._missed_at > IDLE_SECONDS else self._misses + 1
+        self._missed_at = now
+        is_busy = self._misses >= MIN_MISSES or address.startswith(paths.UNIX_PREFIX)
+        return is_busy and self._upgrader is not None and not self.is_paused(address)
+
+    def spawn(self, owner: object, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Start a task in the event loop, from any thread, unless its owner already has one."""
+        if owner in self._tasks:
+            return
+        # The task must not inherit the context of the call that happened to start it.
+        if is_in_event_loop():
+            self._start(owner, work)
+        elif (loop := self.loop) is not None:
+            with suppress(RuntimeError):  # the loop has closed
+                loop.call_soon_threadsafe(self._start, owner, work, context=Context())
+
+    def _start(self, owner: object, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        if not self.is_closed and owner not in self._tasks:
+            task = asyncio.create_task(work(), name="store line", context=Context())
+            self._tasks[owner] = task
+            task.add_done_callback(lambda _: self._tasks.pop(owner))
+
+    async def open(self, address: str) -> Upgraded | None:
+        """Return a new line, or None if the address gives none now."""
+        if self._upgrader is None or self.is_paused(address):
+            return None
+        cluster_id = self._failover.cluster_id
+        headers = {"Upgrade": paths.LINE_PROTOCOL, paths.CLUSTER_ID_HEADER: cluster_id}
+        try:
+            upgraded = await self._upgrader.upgrade(address, paths.LINE_ENDPOINT, headers)
+        except ConnectError as error:
+            self._pause(address, error)
+            return None
+        self._pauses.pop(address, None)
+        return upgraded
+
+    def _pause(self, address: str, error: ConnectError) -> None:
+        if self.is_paused(address):  # several lanes have tried at once
+            return
+        seconds = RECONNECT_SECONDS
+        if isinstance(error, NoUpgradeError):
+            seconds = max(NO_LINE_SECONDS, error.retry_seconds)
+        elif address in self._pauses and not address.startswith(paths.UNIX_PREFIX):
+            seconds = min(2 * self._pauses[address][1], NO_LINE_SECONDS)
+        known = self._failover.addresses  # those of a name can change
+        self._pauses = {each: pause for each, pause in self._pauses.items() if each in known}
+        self._pauses[address] = self.now() + seconds, seconds
+
+    async def aclose(self) -> None:
+        """End the attempts to connect, and start no further ones."""
+        self.is_closed, self.loop = True, None
+        for task in self._tasks.values():
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks.values())
+
+
+class Slot(Generic[ConnectionT]):
+    """Holds at most one connection, to the address that was last requested."""
+
+    def __init__(self, dialer: Dialer, kind: type[ConnectionT]) -> None:
+        self._dialer = dialer
+        self._kind = kind
+        self._connection: ConnectionT | None = None
+        self._connect_at = -math.inf
+
+    def connection_to(self, address: str) -> ConnectionT | None:
+        """Return a usable connection. If there is none, open one for later requests."""
+        connection = self._connection
+        if connection is not None and connection.address == address and connection.is_usable():
+            return connection
+        if self._dialer.note_miss(address) and self._dialer.now() >= self._connect_at:
+            self._dialer.spawn(self, partial(self._connect, address, connection))
+        return None
+
+    async def _connect(self, address: str, previous: ConnectionT | None) -> None:
+        if previous is not self._connection:  # an earlier task has finished since the request
+            return
+        if (upgraded := await self._dialer.open(address)) is None:
+            return
+        self._connect_at = self._dialer.now() + RECONNECT_SECONDS
+        try:
+            self._connection = await self._kind.adopt(address, upgraded)
+        except OSError:
+            upgraded.close()
+            return
+        if previous is not None:
+            previous.retire()
+
+    def close(self) -> None:
+        """Close the connection. The dialer must have been closed."""
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.abort()

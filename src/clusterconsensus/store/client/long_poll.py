@@ -1,0 +1,67 @@
+"""Watches without a stream: at a member below feature level 4, or behind a proxy that buffers.
+
+One long poll covers the smallest range that contains all watches, and the client sorts out the
+events. That may transfer events that no watch wants, but takes one connection for any number of
+watches. The poll is linearizable, so it fails at a partitioned member.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from itertools import groupby
+
+import msgspec
+
+from clusterconsensus import calls
+from clusterconsensus.client.connector import ResponseLostError
+from clusterconsensus.client.failover import Failover
+from clusterconsensus.store.client.watches import Subscriptions
+from clusterconsensus.store.model.codec import follow_result
+from clusterconsensus.store.model.errors import CompactedError
+from clusterconsensus.store.model.operations import Follow
+from clusterconsensus.store.model.validation import end_of
+
+
+async def poll(
+    failover: Failover,
+    address: str,
+    subscriptions: Subscriptions,
+    seconds: float,
+    patience_seconds: float,
+) -> None:
+    """Wait up to ``seconds`` for events, and deliver them. Raises as ``Failover.post``."""
+    subscriptions.remove_abandoned()
+    subscriptions.removed.clear()
+    cursors = dict(subscriptions.active)
+    if not cursors:
+        return
+    bounds = {id: end_of(cursor.keys) for id, cursor in cursors.items()}
+    firsts, ends = zip(*bounds.values(), strict=True)
+    oldest = min(cursor.next for cursor in cursors.values())
+    follow = Follow(min(firsts), b"\0" if None in ends else max(ends), oldest, seconds)
+    request = msgspec.json.encode(calls.Read(question=follow))
+    try:
+        answer = await failover.post(
+            address, "read", {}, request, seconds + patience_seconds, math.inf
+        )
+    except CompactedError as error:
+        for cursor in cursors.values():
+            if cursor.next == oldest:
+                subscriptions.end(cursor, error)
+        return
+    try:
+        result = follow_result(msgspec.json.decode(answer.body))
+    except (msgspec.MsgspecError, LookupError, TypeError, ValueError) as error:
+        raise ResponseLostError(f"the response is not from a member: {error!r}") from None
+    # An older member may report a revision twice.
+    events = [
+        (revision, event) for revision, part in dict(result.revisions).items() for event in part
+    ]
+    by_key = sorted(range(len(events)), key=lambda index: events[index][1].kv.key)
+    keys = [events[index][1].kv.key for index in by_key]
+    for id, (first, end) in bounds.items() if events else ():
+        matches = by_key[bisect_left(keys, first) : None if end is None else bisect_left(keys, end)]
+        for revision, indexes in groupby(sorted(matches), lambda index: events[index][0]):
+            subscriptions.deliver(id, revision, tuple(events[index][1] for index in indexes))
+    subscriptions.advance(result.next - 1, max(cursors))

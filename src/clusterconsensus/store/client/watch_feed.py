@@ -1,0 +1,327 @@
+"""Supplies all watches of a ``StoreClient`` from one member at a time.
+
+One task holds one stream while there are watches. It moves to the next member if the stream fails
+or misses its heartbeats. A member of an earlier version has no streams, and is long-polled instead.
+So is an address that answers polls but no stream, as a proxy that buffers responses does.
+
+Silence may also mean that all members are slow. After a timeout, a ping therefore finds the member
+that responds first, and its response time extends the patience.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import closing, suppress
+from http import HTTPStatus
+from typing import Any
+
+import msgspec
+
+from clusterconsensus import calls
+from clusterconsensus.client.attempts import TIMED_OUT
+from clusterconsensus.client.connector import ConnectError, Response, ResponseLostError
+from clusterconsensus.client.failover import (
+    MAX_ERROR_BYTES,
+    MAX_PAUSE_SECONDS,
+    MEMBER_ERRORS,
+    PATIENCE,
+    PAUSE_SECONDS,
+    UPLOAD_BYTES_PER_SECOND,
+    Failover,
+    is_timeout,
+)
+from clusterconsensus.errors import ConsensusError, ParticipantClosedError
+from clusterconsensus.store import wire
+from clusterconsensus.store.client.long_poll import poll
+from clusterconsensus.store.client.watches import Subscriptions
+from clusterconsensus.store.model.limits import MAX_INTEGER
+from clusterconsensus.store.model.operations import Event
+from clusterconsensus.transport.paths import WATCH_ENDPOINT
+
+MAX_REQUEST_BYTES = 4 * 1024 * 1024
+"""The size of the watches in one request; the rest follow as updates."""
+MAX_UNWANTED_FRAMES = 16
+"""Frames for closed watches after which their removal is worth a request of its own."""
+MAX_FIRST_WAITERS = 64
+"""If more waiters are admitted at once, the others read their positions."""
+RESPONSE_MARGIN = 1.5
+"""The patience begins after this multiple of the latest response time."""
+POLL_SECONDS = 300.0
+"""How long an address without streams is polled before a stream is tried again."""
+CLOCK_SECONDS = 18.0
+"""How often a member that confirms watches gets the client's time. Its estimate falls behind."""
+
+
+class WatchFeed:
+    """The connection of a client's watches.
+
+    Arguments:
+        outage_seconds: Readers get an error each time that no member was current for this long.
+        random_bits: The source of stream names.
+        now: The clock by which watches are confirmed.
+    """
+
+    def __init__(
+        self,
+        failover: Failover,
+        outage_seconds: float,
+        random_bits: Callable[[int], int],
+        now: Callable[[], float],
+    ) -> None:
+        self.subscriptions = Subscriptions(self._on_added)
+        self.first_waiters: deque[tuple[bytes, int]] = deque(maxlen=MAX_FIRST_WAITERS)
+        """The keys and tokens that were recently reported to be first in their wait queues."""
+        self._failover = failover
+        self._outage_seconds = outage_seconds
+        self._random_bits = random_bits
+        self._now = now
+        self._requested_at = 0.0
+        self._task: asyncio.Task[None] | None = None
+        self._has_updates = asyncio.Event()
+        self._failures: dict[str, Exception] = {}
+        """By address, since a member was last current."""
+        self._attempts = 0
+        self._current_at = self._report_at = 0.0
+        self._has_reported = False
+        self._poll_until: dict[str, float] = {}
+        """The addresses whose last stream did not start; each gets at least one poll."""
+        self._polled: str | None = None
+        """The address that answered a poll just before the current attempt."""
+        self._restart = asyncio.Event()
+
+    def restart(self, error: ConsensusError) -> None:
+        """End all watches, and give later ones a new stream."""
+        self.subscriptions.end_all(error)
+        self._failures.clear()
+        self._restart.set()
+
+    async def aclose(self) -> None:
+        """End all watches and the stream."""
+        self.subscriptions.end_all(ParticipantClosedError("the store is closed"))
+        if self._task is not None and self._task.cancel():
+            await asyncio.wait([self._task])
+
+    def _on_added(self) -> None:
+        self._has_updates.set()
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._run(), name="store watch stream")
+
+    def _on_current(self) -> None:
+        self._failures.clear()
+        self._attempts = 0
+        self._current_at = asyncio.get_running_loop().time()
+        self._report_at = self._current_at + self._outage_seconds
+        if self._has_reported:
+            self._has_reported = False
+            self.subscriptions.report_outage(None)
+
+    @property
+    def _patience_seconds(self) -> float:
+        """How long a member may be silent; twice as long once all members have failed twice."""
+        failover = self._failover
+        factor = 2 if self._attempts >= 2 * len(failover.addresses) else 1
+        usual = RESPONSE_MARGIN * failover.response_seconds
+        return usual + factor * PATIENCE * failover.election_seconds
+
+    async def _run(self) -> None:
+        self._on_current()
+        try:
+            while self.subscriptions.active:
+                await self._failover.find_members(self._report_at)
+                address = self._failover.address
+                try:
+                    self._restart.clear()
+                    await _race(self._follow(address), self._restart.wait())
+                except TimeoutError:
+                    await self._on_failure(address, ResponseLostError(TIMED_OUT))
+                except (ConnectError, ResponseLostError, ConsensusError) as failure:
+                    await self._on_failure(address, failure)
+                self.subscriptions.remove_abandoned()
+        finally:  # no reader may be left waiting, whatever ended this task
+            self.subscriptions.end_all(ParticipantClosedError("the watch stream has stopped"))
+
+    async def _on_failure(self, address: str, failure: Exception) -> None:
+        failover, clock = self._failover, asyncio.get_running_loop().time
+        self._failures[address] = failure
+        self._attempts += 1
+        if failover.are_all_foreign(self._failures):  # the addresses may be out of date
+            await failover.names.refresh(self._report_at)
+        failover.note_failure(address, failure)
+        failover.leave(address)
+        failover.follow_restore(self._failures)
+        # A bare ConsensusError comes from an old member that got an update.
+        if isinstance(failure, ConsensusError) and type(failure) is not ConsensusError:
+            may_pass = failure.retryable or isinstance(failure, MEMBER_ERRORS)
+            if not may_pass or failover.are_all_foreign(self._failures):
+                self.subscriptions.end_all(failure)
+                return
+        if is_timeout(failure) and clock() < self._report_at:
+            with suppress(ConsensusError):  # the next stream reports what is wrong
+                await failover.ask(calls.Ping(), self._report_at, patience=PATIENCE)
+        if (now := clock()) >= self._report_at:
+            seconds = now - self._current_at
+            error = failover.summarize(WATCH_ENDPOINT, self._failures, False, seconds)
+            self.subscriptions.report_outage(error)
+            self._report_at, self._has_reported = now + self._outage_seconds, True
+        rounds, rest = divmod(self._attempts, len(failover.addresses))
+        if not rest:
+            await asyncio.sleep(min(rounds * PAUSE_SECONDS, MAX_PAUSE_SECONDS))
+
+    async def _follow(self, address: str) -> None:
+        """Use one stream. Returns if it ends through no fault of the member."""
+        subscriptions, failover = self.subscriptions, self._failover
+        polled, self._polled = self._polled, None
+        if address in self._poll_until:
+            await self._poll(address)
+            return
+        subscriptions.added, subscriptions.removed = dict(subscriptions.active), []
+        name, seconds = f"{self._random_bits(128):032x}", self._patience_seconds
+        request, clock = self._request(name, open=True), asyncio.get_running_loop().time
+        began = clock()
+        async with asyncio.timeout(seconds):
+            response = await failover.send(address, WATCH_ENDPOINT, {}, request, seconds)
+        with closing(response):
+            try:
+                async with asyncio.timeout(seconds + len(request) / UPLOAD_BYTES_PER_SECOND):
+                    chunk = await _first_chunk(response)
+            except TimeoutError:
+                if polled != address:  # it may just be frozen
+                    self._poll_until[address] = 0.0
+                    raise
+                self._poll_until[address] = clock() + POLL_SECONDS
+                return
+            if response.status != HTTPStatus.BAD_REQUEST:
+                failover.check(address, WATCH_ENDPOINT, response, chunk)
+                failover.response_seconds = clock() - began
+                await _race(self._receive(response, chunk), self._send_updates(address, name))
+                return
+        await self._poll(address)
+
+    def _request(self, name: str, *, open: bool = False) -> bytes:
+        """Take the pending changes to the subscriptions, and encode them."""
+        subscriptions, add, size = self.subscriptions, [], 0
+        for id, cursor in subscriptions.added.items():
+            revision = min(max(1, cursor.next), MAX_INTEGER)
+            add.append((id, cursor.keys.key, cursor.keys.range_end, revision))
+            size += 32 + len(cursor.keys.key) + len(cursor.keys.range_end)
+            if size >= MAX_REQUEST_BYTES:
+                break
+        for id, *_ in add:
+            del subscriptions.added[id]
+        remove, subscriptions.removed = subscriptions.removed, []
+        self._requested_at = self._now()
+        return msgspec.json.encode(wire.WatchRequest(name, open, add, remove, self._requested_at))
+
+    @property
+    def _is_update_due(self) -> bool:
+        subscriptions = self.subscriptions
+        if subscriptions.added or subscriptions.removed:
+            return True
+        return bool(subscriptions.reporting) and self._now() >= self._requested_at + CLOCK_SECONDS
+
+    async def _send_updates(self, address: str, name: str) -> None:
+        """Send updates, one at a time. Returns if a load balancer takes one to another member: a
+        new stream then carries all watches in its first request."""
+        while True:
+            if not self.subscriptions.added:  # removals wait for an addition or a heartbeat
+                await self._has_updates.wait()
+            self._has_updates.clear()
+            if not self._is_update_due:
+                continue
+            request = self._request(name)
+            seconds = self._patience_seconds + len(request) / UPLOAD_BYTES_PER_SECOND
+            answer = await self._failover.post(
+                address, WATCH_ENDPOINT, {}, request, seconds, math.inf
+            )
+            if answer.body != b"true":
+                return
+
+    async def _receive(self, response: Response, chunk: bytes) -> None:
+        """Dispatch frames until the stream ends, or has had no watches for two heartbeats."""
+        subscriptions, reader = self.subscriptions, wire.FrameReader()
+        events: list[Event] = []
+        progress, was_idle, unwanted = None, False, 0
+        while chunk:
+            for frame in reader.feed(chunk):
+                if isinstance(frame, wire.Events):
+                    events += frame.events
+                    if frame.watch not in subscriptions.active:
+                        unwanted += 1
+                        if frame.more or unwanted % MAX_UNWANTED_FRAMES == 0:
+                            self._has_updates.set()  # its removal should not wait for a heartbeat
+                    if frame.first_waiter is not None:
+                        self.first_waiters.appendleft(frame.first_waiter)
+                    if not frame.more:
+                        subscriptions.deliver(frame.watch, frame.revision, tuple(events))
+                        events.clear()
+                elif isinstance(frame, wire.Progress):
+                    position = frame.revision, frame.last_watch
+                    if position != progress:
+                        subscriptions.advance(*position)
+                    if frame.current_at is not None:
+                        subscriptions.confirm(*position, min(frame.current_at, self._now()))
+                    self._on_current()
+                    self._failover.forget_successor()
+                    subscriptions.remove_abandoned()
+                    if was_idle and not subscriptions.active:
+                        return
+                    progress, was_idle = position, not subscriptions.active
+                    if self._is_update_due:
+                        self._has_updates.set()
+                elif isinstance(frame, wire.Failed):
+                    if not frame.watch:
+                        raise calls.error(frame.failure)
+                    if (cursor := subscriptions.active.get(frame.watch)) is not None:
+                        subscriptions.end(cursor, calls.error(frame.failure))
+            async with asyncio.timeout(self._patience_seconds):
+                chunk = await response.read()
+        if progress is None:
+            raise ResponseLostError("the response is not a watch stream")
+
+    async def _poll(self, address: str) -> None:
+        """Long-poll a member, until a stream is worth another attempt."""
+        subscriptions, failover = self.subscriptions, self._failover
+
+        async def once(seconds: float) -> None:
+            await poll(failover, address, subscriptions, seconds, self._patience_seconds)
+            self._on_current()
+
+        while subscriptions.active:
+            # New watches interrupt a poll that waits. This one does not wait and is never
+            # interrupted, so that a flow of new watches cannot starve the others.
+            self._has_updates.clear()
+            await once(0.0)
+            if not self._has_updates.is_set():
+                await _race(once(failover.election_seconds / 2), self._has_updates.wait())
+            is_due = asyncio.get_running_loop().time() >= self._poll_until.get(address, 0.0)
+            if is_due and failover.info is not None and failover.info.cluster_id:
+                self._poll_until.pop(address, None)
+                self._polled = address
+                return
+
+
+async def _first_chunk(response: Response) -> bytes:
+    """Return the start of a stream, or the body of an error."""
+    body = bytearray(await response.read())
+    while response.status != HTTPStatus.OK and len(body) < MAX_ERROR_BYTES:
+        if not (rest := await response.read()):
+            break
+        body += rest
+    return bytes(body)
+
+
+async def _race(*work: Coroutine[Any, Any, object]) -> None:
+    """Run coroutines until one ends, cancel the others, and raise the first error."""
+    tasks = [asyncio.create_task(each, name="store watch stream") for each in work]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        results = await asyncio.gather(*tasks, return_exceptions=True)
+    for result in results:
+        if isinstance(result, Exception):
+            raise result
