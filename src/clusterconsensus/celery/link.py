@@ -29,7 +29,7 @@ from clusterconsensus.celery.stores import StoreAccess
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.store.base_store import BaseStore
 from clusterconsensus.sync.call_queue import Call
-from clusterconsensus.sync.wrapper import bridge_of, wrapped
+from clusterconsensus.sync.wrapper import StoreLoop
 
 PROBE_SECONDS = 0.25
 
@@ -207,6 +207,4 @@ class StoreLink:
         on_done: Callable[[], None] | None = None,
     ) -> Call[ResultT]:
         """Start work in the store's event loop, after the work that was begun earlier."""
-        call = Call(partial(function, wrapped(self.store)), on_done)
-        call_store(self.store, partial(bridge_of(self.store).begin, call))
-        return call
+        return call_store(self.store, partial(StoreLoop(self.store).begin, function, on_done))

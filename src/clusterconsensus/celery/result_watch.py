@@ -18,7 +18,7 @@ from clusterconsensus.store.caller.waiting import RETRY_SECONDS, is_transient
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
 from clusterconsensus.store.model.operations import RangeResult
 from clusterconsensus.sync.stream import Stream
-from clusterconsensus.sync.wrapper import any_bridge_of, bridge_of, wrapped
+from clusterconsensus.sync.wrapper import StoreLoop, any_bridge_of, wrapped
 
 MAX_WATCHES = 32
 """More keys share one watch of their range, which also receives the results of other tasks."""
@@ -32,7 +32,7 @@ def read_values(store: BlockingStore, keys: list[bytes]) -> list[bytes | None]:
     distinct_keys = list(dict.fromkeys(keys))
 
     def read() -> list[RangeResult]:
-        return bridge_of(store).call(lambda: read_keys(wrapped(store), distinct_keys))
+        return StoreLoop(store).call(partial(read_keys, keys=distinct_keys))
 
     values = {entry.key: entry.value for result in read_store(store, read) for entry in result.kvs}
     return [values.get(key) for key in keys]

@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store.base_store import BaseStore
-from clusterconsensus.sync.wrapper import BlockingWrapper, bridge_of, wrapped
+from clusterconsensus.sync.wrapper import BlockingWrapper, StoreLoop
 from clusterconsensus.util.affinity import is_in_event_loop
 
 ValueT = TypeVar("ValueT")
@@ -53,7 +53,7 @@ class StoreCalls:
         """Call a coroutine function with the async store, in the event loop of that store."""
         store: Any = self.store
         if self.is_blocking:
-            return bridge_of(store).wait_for(lambda: work(wrapped(store)))
+            return StoreLoop(store).wait_for(work)
         return await self.done(work(store))
 
     async def pause(self, seconds: float) -> None:
