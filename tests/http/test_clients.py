@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from typing import Any
+from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
@@ -14,6 +15,7 @@ from clusterconsensus.calls import Permission
 from clusterconsensus.errors import ConsensusError, NoMasterError, OverloadedError
 from clusterconsensus.store.model.errors import CompactedError
 from clusterconsensus.transport.asgi import listener
+from clusterconsensus.transport.asgi.client_api import ClientApi
 from clusterconsensus.transport.paths import ENDPOINTS
 from tests.http.helpers import Scripted, served
 from tests.transport.helpers import run
@@ -204,6 +206,33 @@ def test_stopping_listener_during_request_logs_no_error(
 
     run(main())
     assert not caplog.records
+
+
+@pytest.mark.parametrize(("endpoint", "outcome"), [("submit", "unknown"), ("ping", "not applied")])
+def test_change_that_a_stopping_server_cancels_has_an_unknown_outcome(
+    endpoint: str, outcome: str
+) -> None:
+    async def cancelled(call: calls.Call) -> object:
+        serving.cancel()  # as uvicorn does after its grace period
+        return await asyncio.Event().wait()
+
+    async def main() -> None:
+        nonlocal serving
+        api = ClientApi({"shop": Scripted(cancelled)}.get)
+        path = f"/_clusterc/shop/{endpoint}"
+        scope = {"type": "http", "method": "POST", "path": path, "headers": []}
+        request = {"type": "http.request", "body": json.dumps(FIELDS.get(endpoint, {})).encode()}
+        serving = asyncio.create_task(api(scope, AsyncMock(return_value=request), send))
+        await serving
+
+    async def send(message: Any) -> None:
+        sent.append(message)
+
+    serving: Any = None
+    sent: list[Any] = []
+    run(main())
+    error = json.loads(sent[-1]["body"])
+    assert (error["detail"], error["outcome"]) == ("the listener is closed", outcome)
 
 
 def test_client_disconnect_during_request_does_not_affect_next_request() -> None:

@@ -289,6 +289,15 @@ def test_record_with_code_of_its_own_is_not_passive(method):
     assert not is_passive_record(type("Record", (Plain,), {method: lambda *_: None}))
 
 
+@pytest.mark.parametrize("stray", [(1,), (1, 2, 3)])
+def test_tuple_of_another_length_is_refused_at_every_position(stray):
+    for position in range(40):
+        points = [(number, number) for number in range(40)]
+        points[position] = stray
+        refusal, _ = encoded(points, list[tuple[int, int]])
+        assert f"length 2, got {len(stray)}" in refusal
+
+
 def test_records_that_would_merge_as_keys_are_refused():
     key = dataclasses.make_dataclass("Key", [("number", int)], unsafe_hash=True)
     tables = [{key(1): 1, key(2): 2} for _ in range(20)]
