@@ -15,8 +15,8 @@ import tempfile
 from pathlib import Path
 
 from tests.harness.commands import LONG_SECONDS, run_process
+from tests.harness.processes import ROOT
 
-ROOT = Path(__file__).resolve().parents[1]
 DIST = ROOT / "dist"
 IS_LINUX = sys.platform == "linux"
 TOOLS = ["hatchling>=1.27", *(["auditwheel>=6", "patchelf"] if IS_LINUX else [])]

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.harness.ports import free_ports as free_ports
+from tests.harness.processes import ROOT
 
-ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"
 PAGES = sorted(DOCS.rglob("*.md"))
 TEXTS = [*PAGES, *sorted(ROOT.glob("*.md"))]

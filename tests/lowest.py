@@ -15,8 +15,7 @@ import venv
 from pathlib import Path
 
 from tests.harness.commands import LONG_SECONDS, run_process
-
-ROOT = Path(__file__).resolve().parents[1]
+from tests.harness.processes import ROOT
 
 TOOLS = [
     "aiohttp",

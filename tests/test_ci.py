@@ -6,8 +6,9 @@ import shutil
 
 import pytest
 
-from tests.documents import ROOT, read
+from tests.documents import read
 from tests.harness.commands import run_process
+from tests.harness.processes import ROOT
 
 pytestmark = pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="needs a checkout")
 

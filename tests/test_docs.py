@@ -23,9 +23,10 @@ import pytest
 import clusterconsensus
 from clusterconsensus import ConsensusError, Settings, errors, store, sync
 from clusterconsensus.cli.main import build_parser
-from tests.documents import DOCS, FENCE, PAGES, ROOT, TEXTS, page, read, states
+from tests.documents import DOCS, FENCE, PAGES, TEXTS, page, read, states
 from tests.harness.async_processes import async_process
 from tests.harness.ports import free_ports
+from tests.harness.processes import ROOT
 from tests.patience import PATIENCE
 
 SIZES = (("GiB", 1024**3), ("MiB", 1024**2), ("KiB", 1024))

@@ -14,6 +14,7 @@ from clusterconsensus.runtime.histograms import Distribution
 from clusterconsensus.util.released_paths import MOVED
 from tests.cluster_lifecycle.served import Served
 from tests.harness.commands import process_output
+from tests.harness.processes import ROOT
 
 MEMBER_ONLY = {
     f"clusterconsensus.{name}"
@@ -108,7 +109,7 @@ def test_measures_of_a_pickled_status_of_the_previous_release_load():
 
 
 def test_no_import_contract_has_an_exemption():
-    project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     for contract in project["tool"]["importlinter"]["contracts"]:
         assert not contract.keys() & {"ignored_imports", "ignore_imports", "exhaustive_ignores"}
 
@@ -131,7 +132,7 @@ def test_only_the_hooks_know_the_libraries_around_a_job():
 
 def test_no_test_module_is_imported_by_another_file():
     """Shared helpers belong in helper modules, so that a test module can be changed freely."""
-    tests = Path(__file__).parent
+    tests = ROOT / "tests"
     imports = re.compile(r"^\s*(?:from|import) (?:tests|\.)\S*(?:\.|\b| import .*\b)test_\w+", re.M)
     assert not [
         f"{path.relative_to(tests)}: {found.strip()}"

@@ -5,8 +5,9 @@ import re
 
 import pytest
 
-from tests.documents import ROOT, passage, read
+from tests.documents import passage, read
 from tests.harness.commands import process_output
+from tests.harness.processes import ROOT
 
 
 @pytest.mark.needs("git")

@@ -12,8 +12,8 @@ import pytest
 
 from tests.description import check_description
 from tests.harness.commands import run_process
+from tests.harness.processes import ROOT
 
-ROOT = Path(__file__).parents[1]
 LIBRARY = "clusterconsensus/storage/libdisk_thread.so"
 
 

@@ -7,8 +7,9 @@ import sys
 
 import pytest
 
-from tests.documents import ROOT, read
+from tests.documents import read
 from tests.harness.commands import run_process
+from tests.harness.processes import ROOT
 from tests.network_faults.required import require_hosts
 from tests.patience import PATIENCE
 from tests.programs import require, require_compiled

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus import simulation
-from tests.documents import ROOT, example, passage
+from tests.documents import example, passage
 from tests.harness.commands import run_process
+from tests.harness.processes import ROOT
 from tests.patience import PATIENCE
 
 WRONG = example("simulation/wrong")

@@ -13,7 +13,8 @@ from clusterconsensus.transport.address import parse_address
 from clusterconsensus.util.clock import is_uvloop
 from tests.cluster_lifecycle.served import Served
 from tests.harness.commands import run_process
-from tests.lowest import ROOT, lowest
+from tests.harness.processes import ROOT
+from tests.lowest import lowest
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 

@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from clusterconsensus.feature_levels import FEATURE_LEVEL
-from tests.cluster_lifecycle.children import ROOT, SOURCE, Child, Group
+from tests.cluster_lifecycle.children import SOURCE, Child, Group
 from tests.harness.commands import run_process
+from tests.harness.processes import ROOT
 from tests.patience import PATIENCE
 from tests.programs import unavailable
 from tests.searches import IS_FULL

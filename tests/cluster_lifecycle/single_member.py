@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 
 from tests.harness.commands import run_process
+from tests.harness.processes import ROOT
 from tests.patience import PATIENCE
-
-ROOT = Path(__file__).resolve().parents[2]
 
 BEGINNING = """
 import asyncio, logging, os, sys, threading, time

@@ -14,7 +14,7 @@ from clusterconsensus import DirectoryInUseError
 from clusterconsensus.cli import main
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.identity import open_directory
-from tests.harness.processes import PIPES, Process
+from tests.harness.processes import PIPES, ROOT, Process
 from tests.namespaces import has_namespaces
 
 pytestmark = pytest.mark.skipif(not has_namespaces(), reason="needs Linux and root")
@@ -35,8 +35,7 @@ sys.stdin.read()
 def held_in_a_container(path: str) -> Iterator[None]:
     """A directory is held by process 1 of another process namespace."""
     command = ["unshare", "--pid", "--fork", "--mount-proc", sys.executable, "-c", HOLDER, path]
-    root = Path(__file__).resolve().parents[2]
-    with Process(command, is_group=True, text=True, cwd=root, **PIPES) as holder:
+    with Process(command, is_group=True, text=True, cwd=ROOT, **PIPES) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == "1\n"
         yield

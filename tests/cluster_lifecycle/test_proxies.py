@@ -13,8 +13,7 @@ from clusterconsensus import Tls
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.sync import StoreClient
 from tests.cluster_lifecycle.served import Served
-from tests.documents import ROOT
-from tests.harness.processes import Process
+from tests.harness.processes import ROOT, Process
 from tests.harness.web import fetch
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE

@@ -9,8 +9,9 @@ import sys
 
 import pytest
 
-from tests.cluster_lifecycle.children import ROOT, with_source
+from tests.cluster_lifecycle.children import with_source
 from tests.harness.commands import run_process
+from tests.harness.processes import ROOT
 from tests.patience import PATIENCE
 from tests.searches import IS_FULL, how_many
 

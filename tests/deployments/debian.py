@@ -7,8 +7,7 @@ import os
 import shutil
 
 from tests.deployments.commands import run
-from tests.documents import ROOT
-from tests.harness.processes import read_text
+from tests.harness.processes import ROOT, read_text
 
 CACHE = ROOT / ".venv/hosts"
 DEBIAN = CACHE / "debian"

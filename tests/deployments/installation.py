@@ -10,7 +10,8 @@ from tests.deployments import shipped
 from tests.deployments.commands import run
 from tests.deployments.debian import CACHE, DEBIAN, built
 from tests.deployments.machine import Machine
-from tests.documents import ROOT, read
+from tests.documents import read
+from tests.harness.processes import ROOT
 
 INSTALLED = CACHE / "installed"
 """Holds ``files``, to be laid over a host's root, and a ``.tar`` file of each image."""

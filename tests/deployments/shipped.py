@@ -2,7 +2,8 @@
 
 import re
 
-from tests.documents import ROOT, example, examples, read
+from tests.documents import example, examples, read
+from tests.harness.processes import ROOT
 
 NAMES = re.compile(r"^[A-Z_]+=.*\n", re.MULTILINE)
 """The lines of a block that the reader adapts."""

@@ -2,16 +2,16 @@
 
 import os
 import sys
-from pathlib import Path
 
 from tests.harness.commands import run_process
+from tests.harness.processes import ROOT
 from tests.patience import PATIENCE
 
 
 def test_tasks_follow_their_transactions():
     done = run_process(
         [sys.executable, "-m", "django", "test", f"{__package__}.committing_cases"],
-        cwd=Path(__file__).parents[2],
+        cwd=ROOT,
         env=os.environ | {"DJANGO_SETTINGS_MODULE": f"{__package__}.committing"},
         capture_output=True,
         text=True,

@@ -20,8 +20,7 @@ import pytest
 import trustme
 
 from tests.cluster_lifecycle.served import Served
-from tests.documents import ROOT
-from tests.harness.processes import Process
+from tests.harness.processes import ROOT, Process
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 

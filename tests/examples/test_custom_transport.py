@@ -14,8 +14,9 @@ import pytest
 
 from clusterconsensus.testing import TransportSuite
 from clusterconsensus.testing.proxies import CorruptingProxy
+from tests.harness.processes import ROOT
 
-EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+EXAMPLES = ROOT / "examples"
 sys.path.append(str(EXAMPLES))
 
 from custom_transport import UnixTransport  # noqa: E402

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.documents import ROOT
 from tests.harness.members import stop_member
 from tests.harness.ports import Ports, is_listening
+from tests.harness.processes import ROOT
 from tests.jobs.processes import Site, request
 from tests.sync.helpers import until
 

@@ -7,7 +7,6 @@ import io
 import json
 import random
 import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,9 +14,10 @@ import pytest
 from clusterconsensus import Context, Readable
 from clusterconsensus.state import whole
 from clusterconsensus.testing import StateSuite
+from tests.harness.processes import ROOT
 from tests.searches import IS_FULL, how_many
 
-EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+EXAMPLES = ROOT / "examples"
 sys.path += [str(EXAMPLES), str(EXAMPLES / "state_machines")]
 
 NAMES = ("turns", "map", "store", *(("counters", "flags") if IS_FULL else ()))

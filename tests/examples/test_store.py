@@ -20,9 +20,9 @@ import pytest
 
 from tests.harness.async_processes import async_process
 from tests.harness.ports import free_ports
+from tests.harness.processes import ROOT
 from tests.patience import PATIENCE
 
-ROOT = Path(__file__).resolve().parents[2]
 STORE = ROOT / "examples" / "state_machines" / "store.py"
 
 

@@ -18,7 +18,7 @@ import pytest
 from tests.harness import waiting
 from tests.harness.members import member_pid, stop_member
 from tests.harness.ports import Ports
-from tests.harness.processes import Process, at_home
+from tests.harness.processes import ROOT, Process, at_home
 from tests.patience import BUSY, PATIENCE
 
 HERE = Path(__file__).parent
@@ -44,7 +44,7 @@ class Host:
 
     def start(self):
         command = [sys.executable, "-m", "gunicorn", "-w", str(self.workers), "-b", self.address]
-        command += ["--pythonpath", f"{HERE},{HERE.parents[1] / 'examples'}", "--timeout", "0"]
+        command += ["--pythonpath", f"{HERE},{ROOT / 'examples'}", "--timeout", "0"]
         command += ["--max-requests", "30", "--max-requests-jitter", "30", "observed_shop:app"]
         self.server = Process(command, self.log, is_group=True, cwd=self.home, env=self.environment)
 

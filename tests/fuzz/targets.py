@@ -47,10 +47,11 @@ from clusterconsensus.transport.peer import Peer
 from clusterconsensus.transport.tcp.incoming import IncomingConnection, TcpServer
 from clusterconsensus.transport.tcp.outgoing import OutgoingConnection
 from tests.fuzz import machine
+from tests.harness.processes import ROOT
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import SMALL
 
-TESTS = Path(__file__).parent.parent
+TESTS = ROOT / "tests"
 MEMBER = Member("b", "10.0.0.2:4000")
 DIALER = Member("raw", "127.0.0.1:9")
 CONTROLS = (

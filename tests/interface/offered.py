@@ -29,6 +29,7 @@ from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.transport.grpc import clients_pb2
 from clusterconsensus.transport.paths import ENDPOINTS, PREFIX
 from tests.django_backends.project import project
+from tests.harness.processes import ROOT
 
 RELEASED = Path(__file__).with_name("released.txt")
 
@@ -112,7 +113,7 @@ def python(names: Iterable[str] = ()) -> Iterator[str]:
 
 def documented() -> list[str]:
     """Return the names in the API reference."""
-    pages = sorted((Path(__file__).parents[2] / "docs").rglob("*.md"))
+    pages = sorted((ROOT / "docs").rglob("*.md"))
     return [name for page in pages for name in DOCUMENTED.findall(page.read_text())]
 
 

@@ -17,7 +17,7 @@ from tests.cluster_lifecycle.children import SOURCE
 from tests.cluster_lifecycle.releases import ALL_RELEASES, unpacked
 from tests.harness.members import member_pid, stop_member
 from tests.harness.ports import free_ports
-from tests.harness.processes import Process, is_alive
+from tests.harness.processes import ROOT, Process, is_alive
 from tests.jobs.processes import Site
 from tests.patience import BUSY, PATIENCE
 from tests.sync.helpers import served, until
@@ -114,7 +114,7 @@ def site(tmp_path):
         site.store, site.address = store, address
         site.bad, site.held = store.queue("bad", str), store.queue("held")
         site.first, site.second = store.queue("first", str), store.queue("second", str)
-        site.environment["PYTHONPATH"] = str(Path(__file__).parents[2])
+        site.environment["PYTHONPATH"] = str(ROOT)
         yield site
 
 

@@ -34,6 +34,7 @@ from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.machine import call
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.harness.commands import process_output
+from tests.harness.processes import ROOT
 from tests.machine.helpers import holding, restarted
 
 T = TypeVar("T")
@@ -402,7 +403,7 @@ def test_encoding_of_sets_is_independent_of_the_hash_seed():
         process_output(
             [sys.executable, "-c", program],
             env=os.environ | {"PYTHONHASHSEED": seed},
-            cwd=Path(__file__).parents[2],
+            cwd=ROOT,
         )
         for seed in "12"
     }

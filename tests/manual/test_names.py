@@ -5,7 +5,8 @@ from collections import Counter
 from functools import cache
 
 from tests import documents
-from tests.documents import DOCS, PAGES, ROOT, blocks, read, whole_manual
+from tests.documents import DOCS, PAGES, blocks, read, whole_manual
+from tests.harness.processes import ROOT
 
 LOOKUP = re.compile(
     r'(?<![\w.])(examples?|tabs|values?|states|passage|page|Page|examples_of)\(\s*"([\w/-]+)"'

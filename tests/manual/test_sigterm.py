@@ -9,8 +9,8 @@ import sys
 import pytest
 
 from clusterconsensus.sync import Client
-from tests.documents import ROOT, blocks, read, value
-from tests.harness.processes import Process, at_home
+from tests.documents import blocks, read, value
+from tests.harness.processes import ROOT, Process, at_home
 from tests.manual.pages import Page
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE

@@ -9,7 +9,6 @@ from __future__ import annotations
 import operator
 import re
 from collections.abc import Iterable
-from pathlib import Path
 from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -18,8 +17,9 @@ from prometheus_client.samples import Sample
 
 from clusterconsensus.monitoring.job_health import job_findings
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
+from tests.harness.processes import ROOT
 
-FILE = Path(__file__).resolve().parents[2] / "docs" / "alerts.yml"
+FILE = ROOT / "docs" / "alerts.yml"
 RULE = re.compile(r"- alert: (\w+)\n +expr: (.+)\n(?: +for: (\d+)([sm])\n)?")
 COMPARISON = re.compile(r"(?:(max|sum) by \(cluster\) \((\w+)\)|(\w+)) (==|>|<) (-?\d+)")
 COMPARE = {"==": operator.eq, ">": operator.gt, "<": operator.lt}

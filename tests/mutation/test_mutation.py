@@ -3,11 +3,11 @@
 import ast
 import os
 import sys
-from pathlib import Path
 
 import pytest
 
 from tests.harness.commands import run_process
+from tests.harness.processes import ROOT
 from tests.mutation.kinds import KINDS
 from tests.mutation.mutants import mutants_of
 from tests.patience import PATIENCE
@@ -23,11 +23,10 @@ LATE_IMPORT = "def test():\n    import subject as s\n    assert s.is_less(3, s.a
 def test_survivors_and_uncovered_mutants_are_listed(tmp_path, test):
     (tmp_path / "subject.py").write_text(SOURCE + UNUSED)
     (tmp_path / "test_subject.py").write_text(test)
-    root = str(Path(__file__).parents[2])
     done = run_process(
         [sys.executable, "-m", "tests.mutation", "subject.py", "--tests", "test_subject.py"],
         cwd=tmp_path,
-        env=os.environ | {"PYTHONPATH": root, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        env=os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,
         text=True,
         timeout=PATIENCE,

@@ -9,9 +9,8 @@ from collections import Counter
 import pytest
 
 from clusterconsensus import sync
-from tests.documents import ROOT
 from tests.garbage import left_in_cycles
-from tests.harness.processes import PIPES, Process
+from tests.harness.processes import PIPES, ROOT, Process
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.shared_store.lines import record_http, wait_for_line

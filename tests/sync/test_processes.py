@@ -9,12 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.processes import Process
+from tests.harness.processes import ROOT, Process
 from tests.participant.helpers import Ports
 from tests.patience import PATIENCE
 from tests.sync.child import make
-
-ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.fixture

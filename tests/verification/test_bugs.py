@@ -2,15 +2,13 @@
 
 import os
 import sys
-from pathlib import Path
 
 import pytest
 
 from clusterconsensus.simulation.runner.patching import changed
 from tests.harness.commands import LONG_SECONDS, run_process
+from tests.harness.processes import ROOT
 from tests.verification.bugs import BUGS
-
-ROOT = Path(__file__).parents[2]
 
 
 def test_every_bug_fits_the_source_and_names_a_test():
