@@ -17,10 +17,10 @@ import pytest
 
 from clusterconsensus.testing import harness
 from tests.harness.ports import free_ports, port_scope
-from tests.patience import BUSY, PATIENCE
-from tests.programs import require
-from tests.released_ports import BindWatch
-from tests.searches import sample
+from tests.support.patience import BUSY, PATIENCE
+from tests.support.programs import require
+from tests.support.released_ports import BindWatch
+from tests.support.searches import sample
 
 MOST_WORK_SECONDS = 60.0
 """The CPU time limit of one test, including its subprocesses. It is independent of the machine's

@@ -17,7 +17,7 @@ import aiohttp
 import pytest
 
 from tests.harness.async_processes import async_process
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 CHROMIUM = next(
     filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), ""

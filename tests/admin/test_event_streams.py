@@ -14,7 +14,7 @@ from clusterconsensus.client import admin
 from clusterconsensus.client.admin import AdminClient, EventSplitter, NoResponseError
 from clusterconsensus.errors import DeniedError, NotAppliedError
 from tests.participant.helpers import cluster, run
-from tests.patience import PATIENCE, until
+from tests.support.patience import PATIENCE, until
 from tests.transport.certificates import names_of, write
 
 EVENT = b'event: state\ndata: {"member":"a"}\n\n'

@@ -22,7 +22,6 @@ from clusterconsensus.client import Client
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.tls import Tls, names_in
 from tests.admin.helpers import get
-from tests.http.helpers import listening
 from tests.participant.helpers import (
     FAST,
     Cluster,
@@ -32,6 +31,7 @@ from tests.participant.helpers import (
     error_of,
     run,
 )
+from tests.transport.http.helpers import listening
 
 HERE = "127.0.0.1:0"
 

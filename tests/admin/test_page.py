@@ -14,9 +14,9 @@ from clusterconsensus.cli.demo.cluster import Cluster, ClusterMember
 from clusterconsensus.cli.demo.member import CLUSTER
 from clusterconsensus.client import Client
 from tests.admin.browser import CUT_OFF, browser, needs_browser, until_shown
-from tests.cluster_lifecycle.served import Served
 from tests.participant import helpers
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.served import Served
 
 LONG_NAMES = ("orders-consensus-0", "ip-10-0-12-117.eu-central-1.compute.internal", 64 * "x")
 

@@ -14,7 +14,7 @@ from clusterconsensus.store import LeaseLostError, Store
 from tests.admin.browser import CUT_OFF, browser, needs_browser, until_shown
 from tests.admin.helpers import get
 from tests.participant.helpers import Ports, run
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 QUEUE = "jobs-tasks:default"
 MARKUP = "<img src=x>[red]\x1b[2J\u202e"

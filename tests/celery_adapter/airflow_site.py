@@ -14,14 +14,14 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus import sync
-from tests.cluster_lifecycle.served import Served
-from tests.documents import example
 from tests.harness.commands import run_process
 from tests.harness.ports import free_ports
 from tests.harness.processes import Process, read_text
 from tests.harness.waiting import until
 from tests.harness.web import fetch
-from tests.patience import PATIENCE
+from tests.support.documents import example
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.served import Served
 
 SLOTS = 2
 NOTES = ["split", "square-1", "square-2", "square-3", "square-4", "total-30"]

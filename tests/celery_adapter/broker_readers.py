@@ -7,7 +7,7 @@ from kombu import Queue
 from clusterconsensus.celery.outages import call_in_loop
 from clusterconsensus.store.model.operations import RevokeLease
 from tests.harness.waiting import until
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 WEEK = 7 * 86_400
 

@@ -13,11 +13,11 @@ from kombu import pools
 
 from clusterconsensus.celery import stores
 from clusterconsensus.sync import Store
-from tests.cluster_lifecycle.served import Served
 from tests.harness.members import stop_member
 from tests.harness.processes import ROOT, Process, read_text
 from tests.harness.waiting import until
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.served import Served
 
 BROKER = {
     "broker_url": "clusterconsensus://",

@@ -8,7 +8,7 @@ from clusterconsensus.celery.stores import access_for
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.celery_adapter.broker_readers import Reader
 from tests.celery_adapter.broker_site import application
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 @pytest.fixture

@@ -34,8 +34,8 @@ from tests.celery_adapter.beat_project import (
     save,
     update,
 )
-from tests.cluster_lifecycle.releases import unpacked
-from tests.searches import how_many
+from tests.support.searches import how_many
+from tests.system.cluster_lifecycle.releases import unpacked
 
 DAY = 24 * 3600
 MINUTELY = {"a": {"task": "a", "schedule": 60}}

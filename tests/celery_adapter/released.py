@@ -1,6 +1,6 @@
 """The releases of the adapter, for upgrade tests."""
 
-from tests.cluster_lifecycle.releases import unpacked
+from tests.system.cluster_lifecycle.releases import unpacked
 
 COMMITS = {"0.10.0": "0417d319", "0.11.0": "0d2792a5"}
 

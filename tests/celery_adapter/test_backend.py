@@ -20,9 +20,9 @@ from clusterconsensus.store.model.limits import MAX_OPERATIONS
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import TemporaryStore
 from tests.celery_adapter.backend_support import application, fail_next
-from tests.error_table import example
 from tests.harness.waiting import until
-from tests.patience import PATIENCE
+from tests.support.error_table import example
+from tests.support.patience import PATIENCE
 
 new_settings = pytest.mark.skipif(celery.VERSION < (5, 7), reason="the setting is new in 5.7")
 

@@ -11,7 +11,7 @@ from celery.backends.base import KeyValueStoreBackend
 
 from clusterconsensus.celery import Backend
 from tests.celery_adapter.backend_support import application
-from tests.documents import values
+from tests.support.documents import values
 
 METHODS = {
     name: list(inspect.signature(method).parameters.values())[1:]

@@ -8,7 +8,7 @@ from celery import chord
 from tests.celery_adapter.broker_site import Site
 from tests.celery_adapter.released import installation_of
 from tests.harness.processes import Process
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 pytestmark = pytest.mark.slow
 

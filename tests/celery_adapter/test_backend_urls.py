@@ -10,10 +10,10 @@ from celery.app.task import Context
 
 from clusterconsensus.celery import Backend
 from tests.celery_adapter.backend_support import application
-from tests.cluster_lifecycle.served import Served
 from tests.harness.commands import process_output
 from tests.harness.processes import ROOT
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.served import Served
 
 SHOP = "clusterconsensus://?namespace=shop"
 

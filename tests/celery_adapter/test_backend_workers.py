@@ -7,8 +7,8 @@ from celery import chord, exceptions
 
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from tests.celery_adapter.broker_site import Site
-from tests.patience import PATIENCE
-from tests.searches import combined, how_many
+from tests.support.patience import PATIENCE
+from tests.support.searches import combined, how_many
 
 pytestmark = pytest.mark.slow
 

@@ -21,9 +21,9 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.store import RequestTooLargeError
 from tests.celery_adapter.backend_support import application, fail_next
-from tests.error_table import example
 from tests.harness.commands import run_process
 from tests.harness.processes import ROOT
+from tests.support.error_table import example
 
 START = datetime(2030, 1, 1, 23, 57, 30, tzinfo=UTC)
 DAY = 24 * 3600

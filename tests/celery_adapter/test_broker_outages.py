@@ -13,7 +13,7 @@ from clusterconsensus import NoMasterError, OutcomeUnknownError, SessionExpiredE
 from clusterconsensus.celery import link
 from clusterconsensus.sync.wrapper import wrapped
 from tests.celery_adapter.broker_site import Site
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 class Outage:

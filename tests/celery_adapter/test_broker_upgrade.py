@@ -6,10 +6,10 @@ import pytest
 
 from tests.celery_adapter.broker_site import Site
 from tests.celery_adapter.released import COMMITS, installation_of
-from tests.cluster_lifecycle.children import SOURCE
 from tests.harness.commands import run_process
 from tests.harness.processes import Process
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.children import SOURCE
 
 APP = """
 import os

@@ -7,8 +7,8 @@ from kombu import Exchange, Queue
 from clusterconsensus.store.model.atomic_operations import Append
 from clusterconsensus.sync.wrapper import wrapped
 from tests.celery_adapter import backend_support, broker_site
-from tests.options import subsets
 from tests.store.recorded import Requests
+from tests.support.options import subsets
 
 
 @pytest.mark.parametrize("kind", ["direct", "topic", "fanout"])

@@ -10,9 +10,9 @@ from kombu.transport import virtual
 
 from clusterconsensus.celery import purging
 from tests.celery_adapter.broker_readers import WEEK, keys
-from tests.documents import values
 from tests.harness.waiting import until
-from tests.patience import PATIENCE
+from tests.support.documents import values
+from tests.support.patience import PATIENCE
 
 PUBLIC = {
     name: inspect.signature(method)

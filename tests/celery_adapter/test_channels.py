@@ -16,9 +16,9 @@ from clusterconsensus.celery import (
     events,
     messages,
 )
-from tests.error_table import example
 from tests.harness.waiting import until
-from tests.patience import PATIENCE
+from tests.support.error_table import example
+from tests.support.patience import PATIENCE
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from celery import chord
 
 from tests.celery_adapter.broker_site import BACKEND, Site
 from tests.harness.web import fetch
-from tests.searches import how_many
+from tests.support.searches import how_many
 
 pytestmark = pytest.mark.slow
 

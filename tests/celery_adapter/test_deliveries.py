@@ -15,8 +15,8 @@ from tests.celery_adapter.broker_parts import new_prefetch
 from tests.celery_adapter.broker_readers import held, keys
 from tests.celery_adapter.broker_site import application
 from tests.harness.waiting import until
-from tests.patience import PATIENCE
 from tests.store.virtual import at_levels
+from tests.support.patience import PATIENCE
 
 TASK = messages.encode({"body": "", "headers": {"task": "a"}, "properties": {"delivery_info": {}}})
 

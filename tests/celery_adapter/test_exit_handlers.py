@@ -6,10 +6,10 @@ import pytest
 
 from clusterconsensus.sync import Store, StoreClient
 from clusterconsensus.sync.exits import run_after_exit_handlers
-from tests.cluster_lifecycle.served import Served
 from tests.harness.commands import run_process
 from tests.harness.members import stop_member
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.served import Served
 
 pytestmark = pytest.mark.slow
 

@@ -22,7 +22,7 @@ from clusterconsensus import sync
 from tests.celery_adapter.broker_site import BACKEND, Site
 from tests.harness.members import member_pid, stop_member
 from tests.harness.ports import Ports
-from tests.searches import IS_FULL, how_many
+from tests.support.searches import IS_FULL, how_many
 
 LEASE_SECONDS, TICK_SECONDS = 4, 0.5
 SETTINGS = BACKEND | {

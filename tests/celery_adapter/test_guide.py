@@ -11,13 +11,13 @@ from kombu import Exchange, Queue
 
 from tests.celery_adapter.backend_support import application
 from tests.celery_adapter.broker_site import Site
-from tests.deployments import shipped
-from tests.documents import example, examples, value, whole_manual
 from tests.harness.commands import process_output
 from tests.harness.members import stop_member
 from tests.harness.processes import Process
-from tests.patience import PATIENCE
+from tests.support.documents import example, examples, value, whole_manual
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import Background
+from tests.system.deployments import shipped
 
 CONFIG = example("celery/config")
 FLASK = example("celery/flask")

@@ -18,10 +18,10 @@ from clusterconsensus.store.model.limits import MAX_VALUE_BYTES, MIB
 from clusterconsensus.sync.wrapper import wrapped
 from tests.celery_adapter.broker_parts import ACCESS
 from tests.celery_adapter.broker_readers import keys
-from tests.error_table import example
 from tests.harness.waiting import until
-from tests.patience import PATIENCE
 from tests.store.virtual import at_levels
+from tests.support.error_table import example
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import Background
 
 EXCHANGE = "reply.celery.pidbox"

@@ -16,10 +16,10 @@ from clusterconsensus import SettingsError, sync
 from clusterconsensus.celery import stores
 from clusterconsensus.celery.stores import access_for
 from clusterconsensus.celery.urls import parse_url, without_password
-from tests.cluster_lifecycle.served import Served
 from tests.harness.commands import process_output
 from tests.harness.members import stop_member
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.served import Served
 
 URL = "clusterconsensus://"
 

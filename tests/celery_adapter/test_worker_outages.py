@@ -11,7 +11,7 @@ from kombu.exceptions import OperationalError
 from tests.celery_adapter.broker_site import BACKEND, Site
 from tests.celery_adapter.released import installation_of
 from tests.harness.commands import process_output
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 HELD_LEASE_SECONDS = 30
 """After a longer outage, a running task may start again."""

@@ -26,9 +26,9 @@ from clusterconsensus.sync.wrapper import wrapped
 from tests.celery_adapter import backend_support, broker_site
 from tests.celery_adapter.broker_parts import ACCESS
 from tests.harness.waiting import until
-from tests.patience import PATIENCE
 from tests.store.recorded import Requests
 from tests.store.virtual import at_levels
+from tests.support.patience import PATIENCE
 
 
 @pytest.fixture

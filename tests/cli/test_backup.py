@@ -19,7 +19,7 @@ from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.identity import read_identity
 from clusterconsensus.store import Store
 from tests.participant.helpers import FAST, Cluster, Ports, cluster, run
-from tests.patience import until
+from tests.support.patience import until
 
 MEMBER = ["--cluster", "shop2", "--member", "n", "--address", "127.0.0.1:7001"]
 

@@ -14,11 +14,11 @@ import tempfile
 import pytest
 
 from clusterconsensus.cli import main
-from tests.cluster_lifecycle.served import PROGRAM, Served
 from tests.harness.commands import run_process
 from tests.harness.processes import Process
 from tests.participant.helpers import FAST, cluster, run
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.served import PROGRAM, Served
 
 MEMBER = ["--cluster", "store", "--member", "a", "--address", "127.0.0.1:7001"]
 

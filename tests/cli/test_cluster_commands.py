@@ -23,10 +23,10 @@ from clusterconsensus.client import Client
 from clusterconsensus.monitoring import health
 from clusterconsensus.storage import system
 from clusterconsensus.transport.tls import CLIENT_NAME
-from tests.http.helpers import Scripted, served
 from tests.participant.helpers import Cluster, Ports, cluster, error_of, run
-from tests.patience import until
+from tests.support.patience import until
 from tests.transport.certificates import names_of, write
+from tests.transport.http.helpers import Scripted, served
 
 Command = Callable[..., Awaitable[tuple[int, str, str]]]
 

@@ -22,8 +22,8 @@ from clusterconsensus.cli.demo.report import Report
 from clusterconsensus.cli.demo.writer import TransferOutcome, read_journal
 from tests.harness.commands import run_process
 from tests.harness.processes import Process
-from tests.patience import PATIENCE, until
-from tests.searches import how_many
+from tests.support.patience import PATIENCE, until
+from tests.support.searches import how_many
 
 COMMAND = (
     sys.executable,

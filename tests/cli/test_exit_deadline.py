@@ -8,7 +8,7 @@ import pytest
 
 from tests.harness.commands import run_process
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 PROGRAM = """
 import os, signal, sys, threading

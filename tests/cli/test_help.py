@@ -12,7 +12,7 @@ import pytest
 from clusterconsensus.cli.examples import EXAMPLES
 from clusterconsensus.cli.main import build_parser, main
 from tests.harness.commands import process_output
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 def parsers(parser):

@@ -10,7 +10,7 @@ from clusterconsensus.errors import DeniedError
 from clusterconsensus.store import Put
 from clusterconsensus.store.client.key_client import KeyClient
 from clusterconsensus.sync import StoreClient
-from tests.cluster_lifecycle.served import Served
+from tests.system.cluster_lifecycle.served import Served
 
 
 @pytest.mark.slow

@@ -13,11 +13,11 @@ import pytest
 from clusterconsensus.cli import main
 from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.util import process_tree
-from tests.cluster_lifecycle.served import PROGRAM
 from tests.harness.commands import process_output
 from tests.harness.processes import Process, is_alive, send
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import served, until
+from tests.system.cluster_lifecycle.served import PROGRAM
 
 needs_subreaper = pytest.mark.skipif(sys.platform != "linux", reason="only Linux adopts orphans")
 

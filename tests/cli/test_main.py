@@ -11,7 +11,7 @@ import pytest
 from clusterconsensus import __version__
 from clusterconsensus.cli import demo, main
 from tests.harness.commands import run_process
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 @pytest.mark.parametrize(

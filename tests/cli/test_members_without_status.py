@@ -13,7 +13,7 @@ from clusterconsensus.errors import OverloadedError, RemovedError
 from clusterconsensus.store import Store
 from tests.harness.ports import Ports
 from tests.participant.helpers import cluster, run
-from tests.patience import BUSY, PATIENCE, until
+from tests.support.patience import BUSY, PATIENCE, until
 
 
 @pytest.mark.parametrize("options", [[], ["--cluster=store"]])

@@ -17,14 +17,14 @@ from clusterconsensus.cli.main import build_parser
 from clusterconsensus.client import admin as admin_client
 from clusterconsensus.errors import DeniedError, DiskFullError
 from clusterconsensus.storage.files import LargeFile
-from tests import virtual_time
-from tests.cluster_lifecycle.disks import Disks
-from tests.cluster_lifecycle.served import Served
 from tests.harness.ports import Ports
-from tests.interface.offered import participant
 from tests.participant.helpers import cluster, run
-from tests.patience import BUSY
+from tests.project.interface.offered import participant
+from tests.support import virtual_time
+from tests.support.patience import BUSY
 from tests.sync.helpers import until
+from tests.system.cluster_lifecycle.disks import Disks
+from tests.system.cluster_lifecycle.served import Served
 
 
 def connecting_commands():

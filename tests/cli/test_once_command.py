@@ -7,10 +7,10 @@ import pytest
 
 from clusterconsensus.cli import main
 from clusterconsensus.store.model.schedule_record import parse_record
-from tests.cluster_lifecycle.served import PROGRAM
 from tests.harness.processes import Process
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import served
+from tests.system.cluster_lifecycle.served import PROGRAM
 
 PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
 

@@ -8,10 +8,10 @@ import aiohttp
 import pytest
 
 from clusterconsensus.cli import main
-from tests.cluster_lifecycle.served import Served, command
 from tests.etcd.helpers import ours
 from tests.participant.helpers import run
-from tests.patience import until
+from tests.support.patience import until
+from tests.system.cluster_lifecycle.served import Served, command
 from tests.transport.certificates import names_of, write
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.harness.ports import Ports
 from tests.harness.processes import Process
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 PROGRAM = """
 import asyncio, os, re, resource, signal, sys, threading

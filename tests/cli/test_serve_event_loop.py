@@ -11,12 +11,12 @@ import pytest
 from clusterconsensus.runtime import event_loop
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.util.clock import is_uvloop
-from tests.cluster_lifecycle.served import Served
 from tests.harness.commands import run_process
 from tests.harness.processes import ROOT
-from tests.lowest import lowest
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.served import Served
+from tools.lowest import lowest
 
 uvloop = pytest.importorskip("uvloop")
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.harness.commands import process_output
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 PROGRAM = """
 import os, sys

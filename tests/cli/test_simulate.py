@@ -25,7 +25,7 @@ from clusterconsensus.simulation.runner.seeds import Result
 from clusterconsensus.verification.mutants import MUTANTS
 from tests.cli.simulate_helpers import QUICK, child, lines_of, pretend, run
 from tests.harness.commands import run_process
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 # -- options
 

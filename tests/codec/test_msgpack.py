@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.state import Codec
-from tests.searches import how_many
+from tests.support.searches import how_many
 
 plain: st.SearchStrategy[Any] = st.recursive(
     st.none()

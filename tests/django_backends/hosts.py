@@ -11,13 +11,13 @@ from typing import NamedTuple
 
 import django
 
-from tests.documents import example, read, value
 from tests.harness.commands import run_process
 from tests.harness.members import member_pid, stop_member
 from tests.harness.ports import Ports
 from tests.harness.processes import Process, at_home, read_text
 from tests.harness.waiting import until
-from tests.patience import PATIENCE
+from tests.support.documents import example, read, value
+from tests.support.patience import PATIENCE
 
 SETTINGS = example("django/settings")
 MIGRATE = example("django/migrate")

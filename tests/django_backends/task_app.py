@@ -15,7 +15,7 @@ from clusterconsensus.jobs.tasks.store_calls import drive
 from clusterconsensus.store import Entry
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
 MODULE = "tests.django_backends.sample_tasks"

@@ -8,12 +8,12 @@ import django
 import pytest
 
 from tests.django_backends.hosts import SETTINGS
-from tests.documents import free_ports, tabs
 from tests.harness.commands import process_output
 from tests.manual.pages import as_program, stated_output
-from tests.patience import PATIENCE
-from tests.shared_store import servers
-from tests.shared_store.helpers import member_pid, stop_member
+from tests.store.shared import servers
+from tests.store.shared.helpers import member_pid, stop_member
+from tests.support.documents import free_ports, tabs
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
 pytestmark = pytest.mark.slow

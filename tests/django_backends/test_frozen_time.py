@@ -12,7 +12,7 @@ from freezegun import freeze_time
 from clusterconsensus.store import WaitTimeoutError
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.harness.commands import run_process
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 SETTINGS = """
 import django

@@ -12,8 +12,8 @@ from clusterconsensus.jobs.tasks.store_calls import drive
 from tests.django_backends import task_app
 from tests.django_backends.project import BACKEND, project
 from tests.django_backends.task_app import MODULE, backend, refreshed
-from tests.names import SEEDS, names
-from tests.patience import PATIENCE
+from tests.support.names import SEEDS, names
+from tests.support.patience import PATIENCE
 
 pytestmark = [pytest.mark.search, pytest.mark.parametrize("seed", SEEDS[: len(SEEDS) // 2])]
 

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from tests.harness.commands import run_process
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 SETTINGS = """
 import django

@@ -5,7 +5,7 @@ import sys
 
 from tests.harness.commands import run_process
 from tests.harness.processes import ROOT
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 def test_tasks_follow_their_transactions():

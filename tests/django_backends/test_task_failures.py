@@ -17,8 +17,8 @@ from tests.django_backends.task_app import (
     refreshed,
     work,
 )
-from tests.error_table import example
 from tests.monitoring.alerts import problems
+from tests.support.error_table import example
 from tests.sync.helpers import until
 
 app, own_settings, signalled = task_app.app, task_app.own_settings, task_app.signalled

@@ -26,8 +26,8 @@ from tests.django_backends.task_app import (
     refreshed,
     work,
 )
-from tests.error_table import example
-from tests.patience import PATIENCE
+from tests.support.error_table import example
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import Background, until
 
 app, own_settings, signalled = task_app.app, task_app.own_settings, task_app.signalled

@@ -11,12 +11,12 @@ import pytest
 
 from clusterconsensus import ConsensusError, sync
 from clusterconsensus.feature_levels import FEATURE_LEVEL
-from tests.cluster_lifecycle.releases import releases_from, unpacked
 from tests.harness.ports import Ports
 from tests.harness.processes import Process
 from tests.harness.waiting import until
 from tests.jobs.processes import Site
-from tests.patience import BUSY, PATIENCE
+from tests.support.patience import BUSY, PATIENCE
+from tests.system.cluster_lifecycle.releases import releases_from, unpacked
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from clusterconsensus.jobs import time_limit
 from tests.django_backends import task_app
 from tests.django_backends.task_app import MODULE, backend, configured, refreshed, work
 from tests.jobs.blocking_call import BlockingCall
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
 app, own_settings, signalled = task_app.app, task_app.own_settings, task_app.signalled

@@ -11,8 +11,8 @@ from clusterconsensus.store.model.operations import SetQuota
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from tests.django_backends import task_app
 from tests.django_backends.task_app import QUEUE, backend, keys, refreshed, work
-from tests.faults import application_errors
-from tests.patience import PATIENCE
+from tests.support.faults import application_errors
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import Background, until
 
 app, own_settings, signalled = task_app.app, task_app.own_settings, task_app.signalled

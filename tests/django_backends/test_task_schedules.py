@@ -10,7 +10,6 @@ import pytest
 from django.conf import settings
 
 import clusterconsensus
-from tests.cluster_lifecycle.releases import RELEASES, unpacked
 from tests.django_backends import task_app
 from tests.django_backends.hosts import Host
 from tests.django_backends.task_app import (
@@ -26,7 +25,8 @@ from tests.django_backends.task_app import (
 from tests.harness.ports import Ports
 from tests.harness.waiting import until
 from tests.monitoring.alerts import problems
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.releases import RELEASES, unpacked
 
 app, own_settings = task_app.app, task_app.own_settings
 

@@ -10,12 +10,12 @@ import django
 import pytest
 
 from clusterconsensus.store.model.layout import CONSUMER_LOST, Deliveries
-from tests.cluster_lifecycle.releases import RELEASES, releases_from, unpacked
-from tests.documents import example, tabs
 from tests.jobs.processes import Site
 from tests.manual.pages import as_program, stated_output
-from tests.patience import BUSY, PATIENCE
+from tests.support.documents import example, tabs
+from tests.support.patience import BUSY, PATIENCE
 from tests.sync.helpers import served, until
+from tests.system.cluster_lifecycle.releases import RELEASES, releases_from, unpacked
 
 IS_BACKPORT = django.VERSION < (6,)
 FRAMEWORK = "django_tasks" if IS_BACKPORT else "django.tasks"

@@ -9,9 +9,9 @@ import textwrap
 import pytest
 
 from clusterconsensus.django.testing import current_store
-from tests.documents import example, value
 from tests.harness.commands import run_process
-from tests.patience import PATIENCE
+from tests.support.documents import example, value
+from tests.support.patience import PATIENCE
 
 PROJECT = {
     "settings.py": """

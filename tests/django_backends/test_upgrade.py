@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.cluster_lifecycle.releases import RELEASES, unpacked
 from tests.django_backends.hosts import LIMIT, SERVICES, three_hosts
 from tests.harness.waiting import until
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.releases import RELEASES, unpacked
 
 SERVE = "clusterconsensus serve"
 

@@ -16,7 +16,7 @@ from tests.django_backends.hosts import (
 from tests.harness.members import has_process, stop_member
 from tests.harness.ports import Ports
 from tests.harness.waiting import until
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 CLAIM_TTL = 30
 ROUNDS = 20

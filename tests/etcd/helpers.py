@@ -17,7 +17,7 @@ from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
 from tests.harness.async_processes import async_process
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 ETCD = shutil.which("etcd")
 needs_etcd = pytest.mark.needs("etcd", "etcdctl")

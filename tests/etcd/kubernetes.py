@@ -19,10 +19,10 @@ from urllib.parse import quote
 import pytest
 import trustme
 
-from tests.cluster_lifecycle.served import Served
 from tests.harness.processes import ROOT, Process
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.served import Served
 
 NAMESPACE = "/api/v1/namespaces/default"
 MAPS, SECRETS = f"{NAMESPACE}/configmaps", f"{NAMESPACE}/secrets"

@@ -10,7 +10,7 @@ from clusterconsensus.etcd.schema import messages
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.etcd.helpers import caller, ours
 from tests.participant.helpers import run
-from tests.patience import until
+from tests.support.patience import until
 from tests.transport.certificates import names_of, write
 
 KEY = {"key": "YQ=="}

@@ -11,7 +11,7 @@ from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.model import operations as op
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
 from tests.etcd.direct import Port
-from tests.store_client.rig import simulate
+from tests.store.client.rig import simulate
 
 
 @pytest.mark.parametrize("limit", ["SMALL_BYTES", "SLICE_BYTES", "BUFFER_BYTES"])

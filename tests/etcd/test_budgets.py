@@ -9,8 +9,8 @@ from clusterconsensus.etcd import responses
 from clusterconsensus.etcd.budget import Budget
 from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.leader import LeaderMonitor
+from tests.store.client.rig import simulate
 from tests.store.virtual import started
-from tests.store_client.rig import simulate
 
 
 def budgets():

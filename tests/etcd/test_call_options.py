@@ -10,8 +10,8 @@ from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.model.operations import Put
 from tests.etcd.direct import Port
-from tests.options import subsets
-from tests.store_client.rig import simulate
+from tests.store.client.rig import simulate
+from tests.support.options import subsets
 
 LOCAL = {"request_range": {"key": b"key", "serializable": True}}
 CURRENT = {"request_range": {"key": b"key"}}

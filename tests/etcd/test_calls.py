@@ -24,10 +24,10 @@ from clusterconsensus.settings import Settings
 from clusterconsensus.store import Store
 from tests.etcd.differences import text
 from tests.etcd.helpers import caller, channel_to, ours
-from tests.garbage import left_in_cycles
 from tests.participant.helpers import FAST, Ports, run
-from tests.patience import until
-from tests.searches import how_many
+from tests.support.garbage import left_in_cycles
+from tests.support.patience import until
+from tests.support.searches import how_many
 
 
 def grpc_call(stream, path, message, *headers):

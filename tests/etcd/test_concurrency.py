@@ -16,9 +16,9 @@ from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from tests.etcd.helpers import Gateway
 from tests.participant.helpers import Ports
-from tests.patience import until
 from tests.store import contract
 from tests.store.virtual import stop
+from tests.support.patience import until
 
 NAME = base64.b64encode(b"lock/x").decode()
 

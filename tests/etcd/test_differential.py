@@ -9,8 +9,8 @@ import pytest
 from tests.etcd.differences import Drawing, comparable, text
 from tests.etcd.helpers import ours, theirs
 from tests.participant.helpers import run
-from tests.patience import PATIENCE, eventually
-from tests.searches import how_many
+from tests.support.patience import PATIENCE, eventually
+from tests.support.searches import how_many
 
 SEQUENCES = how_many(20, 60, "ETCD_SEQUENCES")
 CALLS = 12

@@ -10,7 +10,7 @@ import pytest
 
 from tests.etcd.differences import plain, text
 from tests.etcd.helpers import ours, theirs
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 pytestmark = pytest.mark.needs("etcd")
 

@@ -7,8 +7,8 @@ from clusterconsensus.etcd import translate
 from clusterconsensus.etcd.errors import translated
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.model import operations as op
-from tests.error_table import ERRORS, example, row_of
-from tests.samples import sample, variations
+from tests.support.error_table import ERRORS, example, row_of
+from tests.support.samples import sample, variations
 
 HEADER = messages.ResponseHeader(revision=1)
 OPERANDS = {"CREATE": "create_revision", "MOD": "mod_revision"}

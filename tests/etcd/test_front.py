@@ -11,8 +11,8 @@ from clusterconsensus.store import Store
 from tests.etcd.differences import text
 from tests.etcd.helpers import Gateway, ours
 from tests.participant.helpers import FAST, Ports
-from tests.patience import BUSY, until
-from tests.store_client.rig import simulate
+from tests.store.client.rig import simulate
+from tests.support.patience import BUSY, until
 
 
 def test_renewal_of_a_revoked_lease_has_no_ttl(tmp_path):

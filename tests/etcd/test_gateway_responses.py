@@ -11,7 +11,7 @@ from clusterconsensus.etcd.errors import NO_LEADER, Code
 from clusterconsensus.etcd.monitoring import Monitoring
 from clusterconsensus.store.model.operations import Put, SetQuota
 from tests.etcd.direct import Port
-from tests.store_client.rig import simulate
+from tests.store.client.rig import simulate
 
 ALL = frozenset({"read", "submit", "admin"})
 KEY = {"key": "aw=="}  # k

@@ -13,7 +13,7 @@ from clusterconsensus.store import Store
 from clusterconsensus.transport.tls import CLIENT_NAME, names_in
 from tests.etcd.helpers import caller, channel_to, ours, theirs
 from tests.participant.helpers import FAST, Ports, run
-from tests.patience import PATIENCE, until
+from tests.support.patience import PATIENCE, until
 from tests.transport.certificates import names_of, write
 
 PUT, RANGE, WATCH = "KV/Put", "KV/Range", "Watch/Watch"

@@ -15,7 +15,7 @@ from clusterconsensus.etcd.dispatch import Dispatcher, Peer
 from clusterconsensus.etcd.errors import Code
 from clusterconsensus.etcd.schema import messages
 from tests.etcd.direct import Port
-from tests.store_client.rig import simulate
+from tests.store.client.rig import simulate
 
 PUT = messages.PutRequest(key=b"key", value=b"value").SerializeToString()
 RANGE = messages.RangeRequest(key=b"key").SerializeToString()

@@ -20,8 +20,8 @@ from h2.settings import SettingCodes
 
 from clusterconsensus.etcd.http2 import PREFACE, Connection, block, frame
 from tests.participant.helpers import run
-from tests.patience import PATIENCE, until
-from tests.searches import combined
+from tests.support.patience import PATIENCE, until
+from tests.support.searches import combined
 
 ASKED = [(":method", "POST"), (":scheme", "http"), (":authority", "here"), (":path", "/echo")]
 

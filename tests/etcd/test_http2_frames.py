@@ -7,8 +7,8 @@ from unittest.mock import Mock
 from clusterconsensus.etcd import http2
 from clusterconsensus.etcd.http2 import ACK, END_HEADERS, END_STREAM, PADDED, Code, Setting, frame
 from clusterconsensus.etcd.http2 import FrameType as Kind
+from tests.store.client.rig import simulate
 from tests.store.virtual import started
-from tests.store_client.rig import simulate
 
 POST = b"\x83"  # an entry of HPACK's static table
 

@@ -9,8 +9,8 @@ from clusterconsensus.etcd import listener
 from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.http2 import PREFACE, Connection
 from clusterconsensus.etcd.monitoring import Monitoring
-from tests.options import subsets
-from tests.store_client.rig import simulate
+from tests.store.client.rig import simulate
+from tests.support.options import subsets
 
 
 def connect(connected, certificate=None):

@@ -16,11 +16,11 @@ from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Store
 from clusterconsensus.store.config.member_options import MemberOptions
 from clusterconsensus.store.model.operations import Range
-from tests.documents import example
 from tests.etcd.differences import text
 from tests.etcd.helpers import caller, channel_to, etcdctl, needs_etcd, ours, theirs
 from tests.participant.helpers import Ports, flip, run
-from tests.patience import eventually, until
+from tests.support.documents import example
+from tests.support.patience import eventually, until
 
 
 @needs_etcd

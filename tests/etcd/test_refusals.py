@@ -12,7 +12,7 @@ from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.model.limits import MAX_TTL_SECONDS
 from tests.etcd.direct import Port
-from tests.store_client.rig import simulate
+from tests.store.client.rig import simulate
 
 KEY = {"key": b"k"}
 INVALID = Code.INVALID_ARGUMENT

@@ -16,8 +16,8 @@ from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.model.operations import SetQuota
 from tests.etcd.direct import Port
+from tests.store.client.rig import simulate
 from tests.store.virtual import started, stop
-from tests.store_client.rig import simulate
 
 
 def with_port(test):

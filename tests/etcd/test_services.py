@@ -12,9 +12,9 @@ from clusterconsensus.store.model.operations import SetQuota
 from clusterconsensus.testing import TemporaryStore
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.etcd.direct import Port
+from tests.store.client.rig import simulate
 from tests.store.recorded import Requests
 from tests.store.virtual import started, stop
-from tests.store_client.rig import simulate
 from tests.transport.certificates import names_of, write
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from clusterconsensus.etcd import grpc
 from clusterconsensus.etcd.responses import SLICE_BYTES
-from tests.store_client.rig import simulate
+from tests.store.client.rig import simulate
 
 ROUNDS = 10
 

@@ -5,7 +5,7 @@ import contextlib
 import signal
 
 from tests.harness.processes import kill_group, send, words
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 @contextlib.asynccontextmanager

@@ -3,7 +3,7 @@
 import subprocess
 
 from tests.harness.processes import Process, kill_tree
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 COMMAND_SECONDS = 5 * PATIENCE
 """The default time limit. It only catches hangs."""

@@ -6,7 +6,7 @@ import traceback
 
 from tests.harness.processes import kill_group
 from tests.harness.waiting import until
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 class Fork:

@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 from tests.harness.waiting import WaitError
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 ROOT = Path(__file__).resolve().parents[2]
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}

@@ -1,4 +1,4 @@
-"""Tests, benchmarks and the rehearsal start processes only through the harness."""
+"""Tests, benchmarks and tools start processes only through the harness."""
 
 import ast
 import re
@@ -8,22 +8,28 @@ import pytest
 from tests.harness.processes import ROOT
 
 EXCEPTIONS = {
-    ("deployments/shop", "subprocess.run"): "a user's job that runs a program",
+    (
+        "django_backends/postgres_site/process_tasks",
+        "subprocess.run",
+    ): "a user's task that detaches a program",
     ("machine/forking", "os.fork"): "a user's program that forks during a snapshot",
-    ("portability/macos/sitecustomize", "subprocess.Popen"): "adapts the library's own calls",
-    ("postgres_site/process_tasks", "subprocess.run"): "a user's task that detaches a program",
-    ("shared_store/forking_worker", "os.fork"): "a user's program that forks with an open store",
-    ("shared_store/line_programs", "os.fork"): "a user's program that forks during a call",
-    ("shared_store/test_member_process", "posix.posix_spawn"): "records the library's own calls",
     ("simulation/test_loop", "asyncio.create_subprocess_exec"): "a call that a simulation refuses",
     ("simulation/test_loop", "subprocess.run"): "a call that a simulation refuses",
+    ("store/shared/forking_worker", "os.fork"): "a user's program that forks with an open store",
+    ("store/shared/line_programs", "os.fork"): "a user's program that forks during a call",
+    ("store/shared/test_member_process", "posix.posix_spawn"): "records the library's own calls",
     ("sync/child", "os.fork"): "a user's program that forks with a running member",
     ("sync/client_programs", "os.fork"): "a user's program that forks with an open client",
     ("sync/early_exits", "os.fork"): "a user's program whose forked children exit at once",
     ("sync/logging_programs", "multiprocessing.get_context"): "a user's child that logs and exits",
+    ("system/deployments/shop", "subprocess.run"): "a user's job that runs a program",
+    (
+        "system/portability/macos/sitecustomize",
+        "subprocess.Popen",
+    ): "adapts the library's own calls",
+    ("tools/blocking", "subprocess.check_output"): "a script that runs without the tests",
 }
-"""Which modules of ``tests`` start processes themselves, how, and why. Programs in strings are not
-checked."""
+"""Which modules start processes themselves, how, and why. Programs in strings are not checked."""
 
 STARTERS = re.compile(
     r"""
@@ -72,7 +78,7 @@ def dotted(node, aliases):
 def test_only_the_listed_modules_start_processes_without_the_harness():
     found = {
         (path.relative_to(ROOT).with_suffix("").as_posix().removeprefix("tests/"), name)
-        for folder in ("tests", "bench", "rehearsal")
+        for folder in ("tests", "bench", "tools")
         for path in (ROOT / folder).rglob("*.py")
         if path.parent != ROOT / "tests/harness"
         for name in starters(path.read_text("utf-8"))

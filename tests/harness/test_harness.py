@@ -16,8 +16,8 @@ from tests.harness.forks import Fork
 from tests.harness.ports import RESERVATIONS, Ports, free_ports, is_listening, port_scope
 from tests.harness.processes import PIPES, ROOT, Process, is_alive, read_text
 from tests.harness.waiting import WaitError, until
-from tests.patience import PATIENCE
-from tests.released_ports import BindWatch
+from tests.support.patience import PATIENCE
+from tests.support.released_ports import BindWatch
 
 
 def test_end_of_a_group_kills_the_children_too():
@@ -162,7 +162,7 @@ def test_port_is_released_when_both_its_scope_and_its_owner_are_closed(order):
 def test_bind_to_a_released_port_is_noticed(bind_watch, monkeypatch):
     [port] = free_ports(1)
     if sys.platform != "linux":
-        monkeypatch.setattr("tests.released_ports.FIRST_EPHEMERAL_PORT", port)
+        monkeypatch.setattr("tests.support.released_ports.FIRST_EPHEMERAL_PORT", port)
     with BindWatch().installed() as unaware:  # the port stays reserved, but it has not seen that
         for _ in range(2):
             socket.create_server(("127.0.0.1", port)).close()

@@ -1,8 +1,8 @@
-"""The blocking wait for a condition. ``tests.patience`` has the async one."""
+"""The blocking wait for a condition. ``tests.support.patience`` has the async one."""
 
 import time
 
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 class WaitError(AssertionError):

@@ -3,7 +3,7 @@
 import urllib.error
 import urllib.request
 
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 def fetch(url):

@@ -5,7 +5,7 @@ import queue
 from functools import partial
 
 from clusterconsensus.jobs import time_limit
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 class BlockingCall:

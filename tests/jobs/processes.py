@@ -6,7 +6,7 @@ import sys
 from http.client import HTTPConnection
 
 from tests.harness.processes import Process, at_home, read_text
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 class Site(contextlib.ExitStack):

@@ -8,11 +8,11 @@ import sys
 import pytest
 
 from tests.admin.browser import browser, needs_browser, until_shown
-from tests.documents import tabs
 from tests.harness.members import stop_member
 from tests.harness.ports import Ports, is_listening
 from tests.harness.processes import Process, at_home
 from tests.harness.waiting import until
+from tests.support.documents import tabs
 
 PAGE = """
 <button>Export</button> <output></output>

@@ -16,10 +16,10 @@ from clusterconsensus.store import BaseStore
 from clusterconsensus.store.model.atomic_operations import Append, AppendMany
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.options import options_of, subsets
 from tests.store.call_table import KEYS, ORDER, done, finish
 from tests.store.recorded import TIMEOUT, Requests
 from tests.store.virtual import Cluster, at_levels, run
+from tests.support.options import options_of, subsets
 
 SOURCES = {
     "queue": {"max_tries": 3, "backoff": 5, "max_backoff": 6, "ttl": 55},

@@ -8,10 +8,10 @@ import pytest
 
 from clusterconsensus.jobs import Jobs, current_task
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.documents import example, passage, tabs, value
 from tests.harness.ports import Ports, is_listening
 from tests.jobs.processes import Site, request
-from tests.patience import PATIENCE
+from tests.support.documents import example, passage, tabs, value
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import served, until
 
 FLASK, FASTAPI = tabs("jobs")

@@ -13,9 +13,9 @@ from http.client import HTTPConnection
 import pytest
 
 from clusterconsensus.jobs import Jobs
-from tests.documents import example, tabs
 from tests.jobs.processes import Site
-from tests.patience import PATIENCE
+from tests.support.documents import example, tabs
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import served, until
 
 pytestmark = pytest.mark.slow

@@ -6,7 +6,7 @@ import pytest
 
 from tests.harness.ports import Ports
 from tests.jobs.processes import Site
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 PROGRAM = """
 import sys, django, sentry_sdk

@@ -17,8 +17,8 @@ from clusterconsensus.store.running.isolation import WAIT_SECONDS, WINDOW_SECOND
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.jobs.suspects import Workers, empty, is_blamed, lose, now, suspect
-from tests.patience import PATIENCE
 from tests.store.virtual import at_levels, hold, only_at_levels, started, stop
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
 

@@ -13,14 +13,14 @@ from clusterconsensus.jobs import Jobs
 from clusterconsensus.jobs.worker.pool_keeper import MEMBER_SCRIPT
 from clusterconsensus.store.shared.process.roster import LINGER_SECONDS
 from clusterconsensus.store.shared.process.spawn import BOOTSTRAP
-from tests.cluster_lifecycle.children import SOURCE
-from tests.cluster_lifecycle.releases import ALL_RELEASES, unpacked
 from tests.harness.members import member_pid, stop_member
 from tests.harness.ports import free_ports
 from tests.harness.processes import ROOT, Process, is_alive
 from tests.jobs.processes import Site
-from tests.patience import BUSY, PATIENCE
+from tests.support.patience import BUSY, PATIENCE
 from tests.sync.helpers import served, until
+from tests.system.cluster_lifecycle.children import SOURCE
+from tests.system.cluster_lifecycle.releases import ALL_RELEASES, unpacked
 
 slow = pytest.mark.slow
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc or prctl")

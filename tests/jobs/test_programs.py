@@ -5,11 +5,11 @@ import textwrap
 
 import pytest
 
-from tests.cluster_lifecycle.releases import RELEASES, unpacked
-from tests.documents import example
 from tests.jobs.processes import Site
-from tests.patience import PATIENCE
+from tests.support.documents import example
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import served, until
+from tests.system.cluster_lifecycle.releases import RELEASES, unpacked
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from clusterconsensus.jobs import Jobs, current_task, functions
 from clusterconsensus.store import Tick
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 DAY = date(2030, 1, 2)
 ItemT = TypeVar("ItemT")

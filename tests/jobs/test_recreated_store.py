@@ -14,7 +14,7 @@ from clusterconsensus.store.caller.waiting import may_pass
 from clusterconsensus.sync import Store as BlockingStore
 from tests.harness.ports import Ports
 from tests.jobs.processes import Site
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import beside, until
 
 PROGRAM = """

@@ -18,7 +18,7 @@ from clusterconsensus.store import Entry
 from clusterconsensus.sync import StoreClient
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
 from tests.harness.commands import run_process
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 @dataclasses.dataclass

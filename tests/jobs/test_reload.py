@@ -3,7 +3,7 @@
 import pytest
 
 from tests.jobs.processes import Site
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import served, until
 
 pytestmark = pytest.mark.slow

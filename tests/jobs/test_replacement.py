@@ -11,7 +11,7 @@ from clusterconsensus.jobs.worker.threads_parent import BEAT_SECONDS, BLOCKED_SE
 from tests.harness.members import member_pid, stop_member
 from tests.harness.processes import Process, is_alive, read_text
 from tests.jobs.processes import Site
-from tests.patience import BUSY, PATIENCE
+from tests.support.patience import BUSY, PATIENCE
 from tests.sync.helpers import served, until
 
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc or prctl")

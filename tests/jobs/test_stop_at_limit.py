@@ -18,7 +18,7 @@ from clusterconsensus.jobs.running_job import current_job
 from clusterconsensus.jobs.thread_stop import JobStopped
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
 from tests.jobs.blocking_call import BlockingCall
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
 STOP = {"time_limit": 0.05, "stop_at_limit": True}

@@ -17,7 +17,7 @@ from clusterconsensus.jobs.stop_points import stop_points
 from clusterconsensus.jobs.time_limit import TimeLimit
 from tests.jobs import stoppable
 from tests.jobs.stop_oracle import faults
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
 pytestmark = pytest.mark.skipif(sys.version_info < (3, 12), reason="needs sys.monitoring")

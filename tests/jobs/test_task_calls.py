@@ -21,10 +21,10 @@ from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.harness.ports import Ports
 from tests.jobs.processes import Site
-from tests.patience import PATIENCE, until
+from tests.store.client.rig import simulate
 from tests.store.contract import cancel_at, run
 from tests.store.virtual import at_levels, started
-from tests.store_client.rig import simulate
+from tests.support.patience import PATIENCE, until
 from tests.sync import helpers
 
 

@@ -25,8 +25,8 @@ from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.harness.waiting import until
 from tests.jobs.virtual_tasks import app, end_of, fail, work
-from tests.patience import PATIENCE
 from tests.store.virtual import at_levels, only_at_levels
+from tests.support.patience import PATIENCE
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ from clusterconsensus.errors import SettingsError
 from clusterconsensus.jobs import Jobs, current_task
 from clusterconsensus.store.model.operations import Delete, Put
 from tests.jobs.virtual_tasks import app, bury, fail, work
-from tests.searches import how_many
 from tests.store.virtual import at_levels
+from tests.support.searches import how_many
 from tests.sync.helpers import served, until
 
 STATUSES = "waiting", "running", "failed"

@@ -9,8 +9,8 @@ from clusterconsensus.jobs import Jobs, PermanentError, RetryLater, TaskFailedEr
 from clusterconsensus.store import UnsupportedOperationError, WaitTimeoutError
 from clusterconsensus.store.model.operations import SetQuota
 from tests.jobs.virtual_tasks import app, end_of, fail, keys, now
+from tests.store.client.rig import simulate
 from tests.store.virtual import at_levels, inspector, only_at_levels, started, stop
-from tests.store_client.rig import simulate
 
 DAY = 86400
 

@@ -28,9 +28,9 @@ from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.store.recipes import consumer
 from clusterconsensus.store.task_record import Record
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.error_table import example
 from tests.jobs.virtual_tasks import app, bury, end_of, fail, keys, now, work
 from tests.store.virtual import at_levels, started
+from tests.support.error_table import example
 
 TIME = datetime(2030, 1, 1, tzinfo=UTC)
 NEW = Record("0" * 32, "t", "default", 0, None, [1], {"key": 2}, TIME, result_ttl=60)

@@ -5,11 +5,11 @@ import sys
 import pytest
 
 from clusterconsensus.jobs import Jobs, TaskFailedError
-from tests.cluster_lifecycle.releases import RELEASES, unpacked
 from tests.harness.processes import is_alive
 from tests.jobs.processes import Site
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import served, until
+from tests.system.cluster_lifecycle.releases import RELEASES, unpacked
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from clusterconsensus.jobs.tasks.records import Records
 from clusterconsensus.store import LeaseLostError, PartlyAddedError, WaitTimeoutError
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
-from tests.patience import BUSY, PATIENCE
+from tests.support.patience import BUSY, PATIENCE
 from tests.sync.helpers import until
 
 

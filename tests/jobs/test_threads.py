@@ -18,8 +18,8 @@ from clusterconsensus.sync import StoreClient, job_thread
 from clusterconsensus.sync.job_thread import JobThread
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
-from tests.faults import application_errors
-from tests.patience import PATIENCE
+from tests.support.faults import application_errors
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import Background, served, until
 
 

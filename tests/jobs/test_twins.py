@@ -15,7 +15,7 @@ from clusterconsensus.store import StoreError
 from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import Background, until
 
 FORMS = [

@@ -11,8 +11,8 @@ import pytest
 from clusterconsensus.cli import main
 from clusterconsensus.cli.commands.worker import _load
 from tests.jobs.processes import Site
-from tests.patience import BUSY, PATIENCE
-from tests.searches import how_many
+from tests.support.patience import BUSY, PATIENCE
+from tests.support.searches import how_many
 from tests.sync.helpers import served, until
 
 PROGRAM = """

@@ -16,7 +16,7 @@ from clusterconsensus import Machine, Settings, sync
 from clusterconsensus.runtime.snapshots import snapshotter
 from clusterconsensus.sync import shared_bridge
 from tests.harness.waiting import until
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 FORKING = Settings(
     snapshot_in_fork=True,

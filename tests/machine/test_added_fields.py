@@ -22,7 +22,7 @@ from tests.machine.declared import treat_as_large
 from tests.machine.helpers import NOW
 from tests.machine.released_shops import CURRENCY, EDITS, ORDER, RETYPED, SELL, added
 from tests.machine.shops import Shops, order, record, shop
-from tests.searches import how_many
+from tests.support.searches import how_many
 
 
 @pytest.fixture(autouse=True)

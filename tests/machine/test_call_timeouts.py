@@ -12,7 +12,7 @@ from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.transport.http import HttpTransport
 from tests.harness.ports import Ports
 from tests.participant.helpers import UNHURRIED, FaultyFiles, run
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 class Till(Machine):

@@ -31,7 +31,7 @@ from clusterconsensus.runtime.monitors import determinism_monitor
 from tests.machine.deploys import LOG_ONLY
 from tests.machine.helpers import holding
 from tests.participant.helpers import STEADY, cluster, run
-from tests.patience import until
+from tests.support.patience import until
 
 LATER = datetime(2999, 1, 1, tzinfo=UTC)
 

@@ -31,7 +31,7 @@ from tests.harness.ports import free_ports
 from tests.machine.declared import DECLARED, OUTDATED, WithoutFirst, charges, in_force
 from tests.machine.random_deploys import Unloadable, start_or_roll_back
 from tests.participant.helpers import Book, cluster, run
-from tests.patience import eventually
+from tests.support.patience import eventually
 
 WITHOUT_FIRST = deployed(WithoutFirst)
 

@@ -31,7 +31,7 @@ from tests.machine.deploys import (
 )
 from tests.machine.versions import TRADED, summary, trade, version
 from tests.participant.helpers import STEADY, Book, Told, cluster
-from tests.patience import until
+from tests.support.patience import until
 
 
 @pytest.fixture(scope="module")

@@ -34,7 +34,7 @@ from tests.harness.ports import Ports
 from tests.harness.processes import Process
 from tests.machine import mistakes
 from tests.machine.mistakes import Careful, Careless
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 YEAR = 365 * 24 * 3600
 

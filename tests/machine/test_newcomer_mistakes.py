@@ -12,10 +12,10 @@ import pytest
 from clusterconsensus import ApplyError, InvalidChangeError, SettingsError
 from clusterconsensus.errors import SnapshotError
 from clusterconsensus.runtime.monitors import determinism_monitor
-from tests.documents import states
 from tests.machine.newcomer import deployment, source
 from tests.participant.helpers import run
-from tests.patience import PATIENCE, until
+from tests.support.documents import states
+from tests.support.patience import PATIENCE, until
 
 # -- what the newcomer does with a running cluster
 

@@ -29,11 +29,11 @@ from clusterconsensus import InvalidChangeError, Machine, SettingsError
 from clusterconsensus.machine import call
 from clusterconsensus.machine.protection import ownership, shallow_copy, time_budget, write_access
 from clusterconsensus.machine.protection.ownership import Ownership
-from tests.cluster_lifecycle.releases import releases_from, unpacked
 from tests.harness.commands import process_output, run_process
 from tests.harness.forks import Fork
 from tests.machine.helpers import NOW, exact, holding, untyped
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.releases import releases_from, unpacked
 
 
 @dataclass

@@ -17,7 +17,7 @@ from clusterconsensus.machine.protection.time_budget import TimeBudget
 from clusterconsensus.transport.http import HttpTransport
 from tests.harness.ports import Ports
 from tests.participant.helpers import STEADY, run
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 @dataclass

@@ -32,7 +32,7 @@ from clusterconsensus.feature_levels import REFUSAL_LEVEL
 from clusterconsensus.transport.http import HttpTransport
 from tests.harness.ports import Ports
 from tests.participant.helpers import STEADY, Book, cluster, error_of, run
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 class SoldOut(Refusal):

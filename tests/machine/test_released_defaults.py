@@ -12,14 +12,14 @@ from clusterconsensus import Member, Participant, ReplayError
 from clusterconsensus.runtime.versions.replay import records
 from clusterconsensus.storage.disaster_recovery import recover
 from clusterconsensus.storage.identity import DEFAULTS
-from tests.cluster_lifecycle.releases import unpacked
 from tests.harness.commands import process_output
 from tests.harness.ports import free_ports
 from tests.harness.processes import PIPES, ROOT, Process
 from tests.harness.waiting import until
 from tests.machine.released_shops import EDITS, ORDER, RETYPED, SELL
 from tests.machine.shops import Shops, shop
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.releases import unpacked
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("git")]
 

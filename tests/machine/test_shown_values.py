@@ -19,7 +19,7 @@ from clusterconsensus.runtime.versions.replay import recorder, records
 from clusterconsensus.verification.deploys import process
 from tests.machine.declared import treat_as_large
 from tests.machine.shops import Shops, leaves, record, shop
-from tests.searches import how_many
+from tests.support.searches import how_many
 
 DECLARATIONS = [
     "int = {}",

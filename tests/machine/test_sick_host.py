@@ -11,7 +11,7 @@ from clusterconsensus.consensus.suspicion import PROBATION_TIMEOUTS
 from clusterconsensus.verification.deploys import process
 from clusterconsensus.verification.deploys.deployment import Deployment
 from clusterconsensus.verification.deploys.versions import SETTINGS
-from tests.searches import how_many
+from tests.support.searches import how_many
 
 TIMEOUT = SETTINGS.election_timeout_seconds
 FULL = OSError(errno.ENOSPC, "No space left on device")

@@ -25,8 +25,8 @@ from clusterconsensus.verification.mutants import apply
 from tests.machine.declared import Rollouts, treat_as_large
 from tests.machine.documented import run_documented_deploys
 from tests.machine.random_deploys import Renamed, Unloadable, random_deploys
-from tests.patience import until
-from tests.searches import how_many
+from tests.support.patience import until
+from tests.support.searches import how_many
 
 FIRST_SEED = how_many(0, 0, "DEPLOY_SEED")
 SEEDS = range(FIRST_SEED, FIRST_SEED + how_many(1, 100, "DEPLOY_SEEDS"))

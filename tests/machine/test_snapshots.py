@@ -17,7 +17,7 @@ from clusterconsensus.machine.base import snapshot_steps
 from clusterconsensus.machine.snapshots import encoder
 from tests.machine.helpers import Account, Bank, Colour, exact, holding, restarted, untyped
 from tests.participant.helpers import STEADY, Book, cluster, run
-from tests.patience import until
+from tests.support.patience import until
 
 
 class Point(TypedDict):

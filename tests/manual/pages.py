@@ -6,8 +6,8 @@ import re
 import textwrap
 from pathlib import Path
 
-from tests.documents import examples, read
 from tests.harness.processes import ROOT
+from tests.support.documents import examples, read
 
 ADDRESS = re.compile(r"\b\d+\.\d+\.\d+\.(\d+):(\d+)")
 OTHER_MEMBERS = re.compile(r', "[bc]": "[\d.:]+"')

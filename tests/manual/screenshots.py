@@ -12,7 +12,7 @@ from clusterconsensus.admin import Admin
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import Store
 from tests.admin.browser import browser, until_shown
-from tests.documents import DOCS, free_ports
+from tests.support.documents import DOCS, free_ports
 
 WIDTH, HEIGHT = 1280, 800
 HISTORY_SECONDS = 40

@@ -28,14 +28,14 @@ from clusterconsensus.client import Client
 from clusterconsensus.store import Store
 from clusterconsensus.transport.grpc import GrpcTransport, clients_pb2, clients_pb2_grpc
 from clusterconsensus.transport.http import HttpTransport
-from tests.documents import FENCE, TEXTS, example, read
 from tests.harness.commands import process_output
-from tests.http.helpers import running
 from tests.manual.pages import ADDRESS, Page, stated_output
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE
-from tests.shared_store.helpers import stop_member
+from tests.store.shared.helpers import stop_member
+from tests.support.documents import FENCE, TEXTS, example, read
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
+from tests.transport.http.helpers import running
 
 
 def examples_of(group):
@@ -368,7 +368,7 @@ def test_worker_setups_start_and_stop_their_member(page, monkeypatch, capsys):
 
 @examples_of("http")
 async def test_http_client_uses_the_member(page, tls):
-    """tests/http/test_docs.py runs the curl commands."""
+    """tests/transport/http/test_docs.py runs the curl commands."""
     address = page.localize("127.0.0.1:8001")
     async with background(page.arun("class-stock")), Client([address], "shop") as client:
         await client.submit(["apple", 5], timeout=PATIENCE)
@@ -456,7 +456,7 @@ async def test_collector_reports_the_member(page, monkeypatch):
 @pytest.mark.slow
 @examples_of("extending")
 def test_files_suite_passes_for_real_files(page):
-    """tests/examples runs the two slower suites."""
+    """tests/manual/examples runs the two slower suites."""
     Path("suites.py").write_text(page.take("filessuite"))
     Path("shop.py").write_text("from clusterconsensus.storage.files import RealFiles as MyFiles\n")
     check = "import suites, clusterconsensus.testing as t; print(t.examine(suites.TestMyFiles).ok)"

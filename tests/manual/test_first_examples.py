@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
-from tests.documents import PAGES, read, tabs
 from tests.manual.pages import Page, stated_output
-from tests.patience import PATIENCE
+from tests.support.documents import PAGES, read, tabs
+from tests.support.patience import PATIENCE
 
 FIRST = {
     "keys": tabs("keys"),

@@ -4,9 +4,9 @@ import re
 from collections import Counter
 from functools import cache
 
-from tests import documents
-from tests.documents import DOCS, PAGES, blocks, read, whole_manual
 from tests.harness.processes import ROOT
+from tests.support import documents
+from tests.support.documents import DOCS, PAGES, blocks, read, whole_manual
 
 LOOKUP = re.compile(
     r'(?<![\w.])(examples?|tabs|values?|states|passage|page|Page|examples_of)\(\s*"([\w/-]+)"'
@@ -17,7 +17,9 @@ LOOKUP = re.compile(
 def requests():
     """Return the function and the name of each lookup whose argument is a literal."""
     sources = map(read, (ROOT / "tests").rglob("*.py"))
-    users = [each for each in sources if re.search(r"from tests\.(documents|manual)", each)]
+    users = [
+        each for each in sources if re.search(r"from tests\.(support\.documents|manual)", each)
+    ]
     return {found for source in users for found in LOOKUP.findall(source)}
 
 

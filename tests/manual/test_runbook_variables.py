@@ -5,9 +5,9 @@ import shutil
 
 import pytest
 
-from tests.documents import blocks, example
 from tests.harness.commands import run_process
-from tests.patience import PATIENCE
+from tests.support.documents import blocks, example
+from tests.support.patience import PATIENCE
 
 BASH = shutil.which("bash")
 PROGRAMS = ("as_member", "clusterconsensus", "scp", "sleep", "start_member", "stop_member", "sudo")

@@ -9,11 +9,11 @@ import sys
 import pytest
 
 from clusterconsensus.sync import Client
-from tests.documents import blocks, read, value
 from tests.harness.processes import ROOT, Process, at_home
 from tests.manual.pages import Page
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE
+from tests.support.documents import blocks, read, value
+from tests.support.patience import PATIENCE
 
 HANDLER = re.compile(r"add_signal_handler\(\S+, asyncio\.current_task\(\)\.cancel\)")
 LONG_RUNNING = re.compile(r"while True|wait_closed\(\)|Event\(\)\.wait\(\)")
@@ -40,7 +40,7 @@ PROGRAMS = {
     ),
 }
 """The arguments of each program, and a function that waits until it has applied a change. The
-other examples get SIGTERM in ``tests/examples``."""
+other examples get SIGTERM in ``tests/manual/examples``."""
 
 
 @pytest.fixture

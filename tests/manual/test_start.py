@@ -11,10 +11,10 @@ from unittest.mock import patch
 import pytest
 
 from clusterconsensus.cli import main
-from tests.documents import example, value
 from tests.harness.processes import PIPES, Process, at_home
 from tests.manual.pages import ADDRESS, Page, stated_output
 from tests.participant.helpers import Ports
+from tests.support.documents import example, value
 
 READY = "ready: type a number"
 

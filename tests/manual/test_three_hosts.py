@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus.storage.files import RealFiles
-from tests.documents import examples, read
 from tests.harness.processes import Process
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE
+from tests.support.documents import examples, read
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
 HOSTS = {"a": 1, "b": 2, "c": 3, "d": 4, "laptop": 5}

@@ -20,7 +20,7 @@ from clusterconsensus.monitoring.health import (
 )
 from clusterconsensus.runtime.status import TransferProgress
 from tests.participant.helpers import cluster, run
-from tests.patience import until
+from tests.support.patience import until
 
 
 @pytest.fixture(name="master", scope="module")

@@ -15,9 +15,9 @@ from clusterconsensus.monitoring.metrics import METRICS, PREFIX
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.monitoring.queue_metrics import QUEUE_METRICS
 from clusterconsensus.monitoring.schedule_metrics import SCHEDULE_METRICS
-from tests.documents import DOCS, passage, read
 from tests.participant.helpers import cluster, run
-from tests.patience import until
+from tests.support.documents import DOCS, passage, read
+from tests.support.patience import until
 from tests.sync.helpers import founded
 
 

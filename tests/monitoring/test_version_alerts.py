@@ -10,7 +10,7 @@ from clusterconsensus.monitoring.health import findings
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from tests.monitoring.alerts import Alerts
 from tests.participant.helpers import STEADY, Book, cluster, run
-from tests.patience import until
+from tests.support.patience import until
 
 
 class Second(Book):

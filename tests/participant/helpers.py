@@ -35,7 +35,7 @@ from clusterconsensus.settings import KIB
 from clusterconsensus.state import Readable
 from clusterconsensus.storage.files import Files, RealFiles, WritableFile
 from tests.harness.ports import Ports
-from tests.patience import PATIENCE, until
+from tests.support.patience import PATIENCE, until
 
 T = TypeVar("T")
 

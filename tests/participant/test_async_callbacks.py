@@ -20,7 +20,7 @@ from clusterconsensus import (
 from clusterconsensus.runtime import callbacks
 from clusterconsensus.runtime.callbacks import Callbacks
 from tests.participant.helpers import STEADY, cluster, reader_of, run
-from tests.patience import until
+from tests.support.patience import until
 
 
 class Gated(EventHandler):

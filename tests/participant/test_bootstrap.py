@@ -25,7 +25,7 @@ from clusterconsensus.runtime.monitors import quorum_monitor
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.identity import open_directory
 from tests.participant.helpers import Book, Ports, error_of, make, obstacle, run
-from tests.patience import until
+from tests.support.patience import until
 
 Members = dict[str, str]
 

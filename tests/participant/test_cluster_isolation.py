@@ -18,7 +18,7 @@ from clusterconsensus import (
     TcpTransport,
 )
 from tests.participant.helpers import FAST, STEADY, Cluster, FaultyFiles, Ports, error_of, run
-from tests.patience import until
+from tests.support.patience import until
 
 NAMES = "abc"
 

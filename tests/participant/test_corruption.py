@@ -13,7 +13,7 @@ from clusterconsensus import DamagedError
 from clusterconsensus.monitoring.health import findings
 from clusterconsensus.runtime.status import Recovered
 from tests.participant.helpers import STEADY, Cluster, cluster, error_of, flip, run
-from tests.patience import until
+from tests.support.patience import until
 
 SMALL = msgspec.structs.replace(
     STEADY,

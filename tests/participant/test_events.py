@@ -34,7 +34,7 @@ from tests.participant.helpers import (
     reader_of,
     run,
 )
-from tests.patience import until
+from tests.support.patience import until
 
 
 def test_handler_on_every_member_receives_every_commit(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 from clusterconsensus import ElectionError, NoMasterError, Role
 from clusterconsensus.consensus.types import member_id_of
 from tests.participant.helpers import FAST, Told, cluster, error_of, run
-from tests.patience import until
+from tests.support.patience import until
 
 
 def test_another_master_takes_over_when_one_leaves(tmp_path: Path) -> None:

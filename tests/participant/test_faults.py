@@ -29,7 +29,7 @@ from tests.participant.helpers import (
     reader_of,
     run,
 )
-from tests.patience import until
+from tests.support.patience import until
 
 SMALL = msgspec.structs.replace(
     STEADY,

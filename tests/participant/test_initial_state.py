@@ -32,7 +32,7 @@ from clusterconsensus.storage.segments import HEADER_BYTES
 from clusterconsensus.testing import TemporaryStore
 from tests.harness.ports import Ports
 from tests.participant.helpers import STEADY, Book, FaultyFiles, cluster, flip, make, run
-from tests.patience import PATIENCE, until
+from tests.support.patience import PATIENCE, until
 
 LOG_ONLY = replace(STEADY, snapshot_on_close=False, snapshot_replay_seconds=PATIENCE)
 SIZES = pytest.mark.parametrize("size", [10, MAX_ENTRY_BYTES + 1], ids=["small", "large"])

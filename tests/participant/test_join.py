@@ -16,7 +16,7 @@ from clusterconsensus import (
     Standing,
 )
 from tests.participant.helpers import FAST, cluster, error_of, run
-from tests.patience import until
+from tests.support.patience import until
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from clusterconsensus import ReadFailedError, SettingsError
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.util.clock import boot_seconds
 from tests.participant.helpers import FAST, STEADY, Cluster, cluster, error_of, run
-from tests.patience import until
+from tests.support.patience import until
 
 LEASES = msgspec.structs.replace(STEADY, lease_reads=True)
 SHORT = msgspec.structs.replace(FAST, lease_reads=True)

@@ -37,7 +37,7 @@ from clusterconsensus.storage.identity import open_directory
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.transport.envelope import decode_message
 from tests.participant.helpers import FAST, Book, Ports, cluster, error_of, run
-from tests.patience import until
+from tests.support.patience import until
 
 
 def made(**changed: Any) -> Participant[Book]:

@@ -33,7 +33,7 @@ from tests.participant.helpers import (
     flip,
     run,
 )
-from tests.patience import until
+from tests.support.patience import until
 
 
 def test_add_works_through_any_member_and_is_idempotent(tmp_path: Path) -> None:

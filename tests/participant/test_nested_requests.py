@@ -16,8 +16,8 @@ from clusterconsensus.codec import MAX_NESTING
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.grpc import clients_pb2 as pb
 from clusterconsensus.transport.http import HttpTransport
-from tests.grpc.helpers import client_stub
 from tests.participant.helpers import FAST, Book, Ports, run
+from tests.transport.grpc.helpers import client_stub
 
 Submit = Callable[[str], Awaitable[str]]
 """Sends a change as JSON and returns its outcome."""

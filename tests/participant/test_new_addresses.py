@@ -10,7 +10,7 @@ import pytest
 from clusterconsensus import Participant
 from clusterconsensus.consensus.messages import Accept
 from tests.participant.helpers import Book, Ports, make, run
-from tests.patience import until
+from tests.support.patience import until
 
 
 def addresses(participant: Participant[Book]) -> dict[str, str]:

@@ -20,7 +20,7 @@ from clusterconsensus import (
 from clusterconsensus.monitoring.health import findings
 from clusterconsensus.runtime.monitors import quorum_monitor
 from tests.participant.helpers import FAST, STEADY, Book, Ports, cluster, error_of, run
-from tests.patience import until
+from tests.support.patience import until
 
 
 @pytest.fixture(autouse=True)

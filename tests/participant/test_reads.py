@@ -16,7 +16,7 @@ from clusterconsensus import (
     SettingsError,
 )
 from tests.participant.helpers import FAST, STEADY, Book, cluster, error_of, run
-from tests.patience import until
+from tests.support.patience import until
 
 
 def x_of(book: Book) -> int:

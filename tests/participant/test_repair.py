@@ -35,7 +35,7 @@ from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.tcp import TcpTransport
 from tests.participant.helpers import FAST, STEADY, Book, cluster, run
-from tests.patience import until
+from tests.support.patience import until
 
 
 class Odd(Book):

@@ -15,7 +15,7 @@ from clusterconsensus import DamagedError
 from clusterconsensus.util.chunks import Chunks
 from clusterconsensus.util.streams import MAX_ALLOCATION_BYTES, install_snapshot
 from tests.participant.helpers import STEADY, Book, cluster, run
-from tests.patience import PATIENCE, until
+from tests.support.patience import PATIENCE, until
 
 # -- install
 

@@ -14,7 +14,7 @@ import pytest
 from clusterconsensus import Settings, SnapshotError
 from clusterconsensus.runtime.status import SnapshotInstalled, SnapshotTaken, Trouble
 from tests.participant.helpers import FAST, STEADY, Book, Cluster, cluster, error_of, run
-from tests.patience import until
+from tests.support.patience import until
 
 SMALL = msgspec.structs.replace(
     STEADY,

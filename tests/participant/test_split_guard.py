@@ -9,7 +9,7 @@ from clusterconsensus import ParticipantClosedError, WrongDirectoryError
 from clusterconsensus.cli import main as cli
 from clusterconsensus.runtime.membership import bootstrap, split_guard
 from tests.participant.helpers import FAST, cluster, make, obstacle, run
-from tests.patience import until
+from tests.support.patience import until
 
 
 async def start_alone(held):

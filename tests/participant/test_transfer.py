@@ -10,7 +10,7 @@ import pytest
 
 from clusterconsensus import BecameMaster, LostMaster, MembershipError, Role, SettingsError
 from tests.participant.helpers import FAST, STEADY, Cluster, cluster, error_of, run
-from tests.patience import until
+from tests.support.patience import until
 
 QUICK = msgspec.structs.replace(FAST, election_timeout_seconds=0.25, heartbeat_seconds=0.03)
 """For handovers that come by themselves, after many election timeouts."""

@@ -13,7 +13,7 @@ from clusterconsensus import ConsensusError, NoMasterError, SettingsError, rate_
 from clusterconsensus.rate_limits import STORAGE_URI, AsyncStorage, Storage
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
 

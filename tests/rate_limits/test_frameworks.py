@@ -13,11 +13,11 @@ from flask import Flask
 from clusterconsensus import sync
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.documents import example
 from tests.harness.members import stop_member
 from tests.harness.ports import Ports
-from tests.http.helpers import listening
-from tests.patience import PATIENCE
+from tests.support.documents import example
+from tests.support.patience import PATIENCE
+from tests.transport.http.helpers import listening
 
 # slowapi's own use of it.
 pytestmark = pytest.mark.filterwarnings("ignore:'asyncio.iscoroutinefunction':DeprecationWarning")

@@ -12,7 +12,7 @@ import pytest
 from clusterconsensus import sync
 from tests.harness.commands import process_output
 from tests.harness.processes import Process
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 pytestmark = pytest.mark.skipif(
     bool(sysconfig.get_config_var("Py_GIL_DISABLED")), reason="Python keeps its own schedule"

@@ -5,7 +5,7 @@ from clusterconsensus.admin import history
 from clusterconsensus.consensus import divergence, log
 from clusterconsensus.runtime import client_sessions, collector, replicated_data
 from clusterconsensus.transport import connections, resolver
-from tests.documents import value
+from tests.support.documents import value
 
 
 def test_documented_bounds_match_constants():

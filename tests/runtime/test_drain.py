@@ -6,8 +6,8 @@ from unittest.mock import MagicMock
 import pytest
 
 from clusterconsensus.runtime.versions import drain
-from tests.core.one import B, C, One
-from tests.virtual_time import now, run
+from tests.consensus.one import B, C, One
+from tests.support.virtual_time import now, run
 
 
 @pytest.mark.parametrize(

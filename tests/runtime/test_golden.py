@@ -31,7 +31,7 @@ def golden() -> dict[str, bytes]:
 
 
 def test_header_encoding_matches_golden_bytes() -> None:
-    """The message after it may have new fields (see ``tests/core/golden/messages.txt``)."""
+    """The message after it may have new fields (see ``tests/consensus/golden/messages.txt``)."""
     lines = golden()
     assert set(lines) == set(EXAMPLES)
     for name, (cluster_id, to_id, to_disk, message) in EXAMPLES.items():

@@ -19,10 +19,10 @@ from clusterconsensus.storage.files import RealFile, RealFiles
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.verification.journals.model import ballot, entries, read_all
 from clusterconsensus.verification.mutants.fake_host import FakeHost
-from tests.patience import until
-from tests.programs import require_compiled
-from tests.resources import descriptors
 from tests.runtime.helpers import run
+from tests.support.patience import until
+from tests.support.programs import require_compiled
+from tests.support.resources import descriptors
 
 WAYS = ("compiled", "python")
 

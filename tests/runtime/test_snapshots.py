@@ -30,7 +30,6 @@ from clusterconsensus.storage.files import RealFiles, WritableFile
 from clusterconsensus.storage.snapshot_format import SnapshotHead
 from clusterconsensus.storage.snapshot_store import SnapshotStore
 from clusterconsensus.verification.mutants.fake_host import FakeHost
-from tests import virtual_time
 from tests.machine.helpers import Bank
 from tests.runtime.helpers import (
     CODEC,
@@ -44,6 +43,7 @@ from tests.runtime.helpers import (
     session,
 )
 from tests.runtime.snapshot_helpers import HandWorker, head_of, store_in
+from tests.support import virtual_time
 
 
 class Stand:

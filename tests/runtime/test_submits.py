@@ -28,7 +28,7 @@ from clusterconsensus.simulation.checkers.quiescence import left_over
 from clusterconsensus.verification.mutants.fake_host import FakeHost
 from tests.runtime.helpers import Bench, changes, failure, quiet, request, run, session, unknown
 from tests.runtime.helpers import Member as Machine
-from tests.searches import how_many
+from tests.support.searches import how_many
 
 B = Incarnation("b@1")
 CLOSED = ParticipantClosedError("closed")

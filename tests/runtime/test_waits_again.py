@@ -28,9 +28,9 @@ from clusterconsensus.runtime.versions.repair.digester import Summary
 from clusterconsensus.runtime.versions.replay import recorder
 from clusterconsensus.settings import Settings
 from clusterconsensus.verification.mutants.fake_host import FakeHost
-from tests.core.one import FIRST, A, B, C, D, One, configuration_entry
+from tests.consensus.one import FIRST, A, B, C, D, One, configuration_entry
 from tests.runtime import helpers
-from tests.virtual_time import now, run, seconds_with
+from tests.support.virtual_time import now, run, seconds_with
 
 OWN, PEER = Member("a", "a:1"), Member("b", "b:1")
 

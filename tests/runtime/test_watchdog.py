@@ -12,7 +12,7 @@ from clusterconsensus.runtime import watchdog
 from clusterconsensus.runtime.watchdog import Watchdog
 from tests.machine.deploys import LOG_ONLY, reopen
 from tests.participant.helpers import Book, cluster, error_of, run
-from tests.patience import PATIENCE, until
+from tests.support.patience import PATIENCE, until
 
 
 class Reports(logging.Handler):

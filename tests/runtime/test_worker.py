@@ -9,8 +9,8 @@ from unittest.mock import Mock
 import pytest
 
 from clusterconsensus.runtime.worker import ThreadWorker, Worker, call
-from tests.patience import PATIENCE, until
 from tests.runtime.helpers import run
+from tests.support.patience import PATIENCE, until
 
 
 def test_calls_run_in_order_in_one_other_thread() -> None:

@@ -4,9 +4,9 @@ import pytest
 
 from clusterconsensus.simulation.faults.plan import STORE_FAULTS
 from clusterconsensus.simulation.runner.patching import Hunk
-from tests.searches import combined, how_many
 from tests.simulation.cache_model import RULE
 from tests.simulation.cache_workload import run_cache_seed
+from tests.support.searches import combined, how_many
 
 FIRST_SEED = how_many(0, 0, "CACHE_SEED")
 SEEDS = how_many(1, 10, "CACHE_SEEDS")

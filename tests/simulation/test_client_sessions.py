@@ -16,8 +16,8 @@ from clusterconsensus.simulation.machine import GoneError
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.simulation.world.network import kind_of
 from clusterconsensus.state import Context
-from tests.searches import how_many
 from tests.simulation.client_trials import Tally, Trial, tallies
+from tests.support.searches import how_many
 
 SEEDS = range(how_many(2, 12))
 

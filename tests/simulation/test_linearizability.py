@@ -9,7 +9,6 @@ import pytest
 
 from clusterconsensus.simulation.checkers.history import Operation
 from clusterconsensus.simulation.checkers.linearizability import check
-from tests.searches import how_many
 from tests.simulation.histories import (
     BANK,
     COUNTER,
@@ -25,6 +24,7 @@ from tests.simulation.histories import (
     made,
     map_call,
 )
+from tests.support.searches import how_many
 
 HISTORIES = how_many(1_000, 5_000)
 

@@ -24,7 +24,7 @@ from clusterconsensus.simulation.world.disk import PowerFailure
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.simulation.world.worker import SimulatedWorker
 from clusterconsensus.state import Readable
-from tests.searches import how_many
+from tests.support.searches import how_many
 
 
 def make(seed: int = 1, settings: Settings | None = None) -> Cluster:

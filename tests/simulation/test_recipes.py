@@ -18,8 +18,8 @@ from clusterconsensus.simulation.runner.worker_pool import MAX_SEED_SECONDS
 from clusterconsensus.store import line
 from clusterconsensus.store.client.line_client import LineClient
 from clusterconsensus.store.member.line_server import LineServer
-from tests.patience import PATIENCE
-from tests.searches import combined, how_many
+from tests.support.patience import PATIENCE
+from tests.support.searches import combined, how_many
 
 FAULTS = ("isolate", *(fault.name for fault in STORE_FAULTS))
 SEEDS = how_many(0, 42, "STORE_SEEDS")

@@ -17,9 +17,9 @@ from clusterconsensus.simulation.report.explanations import INVARIANTS, explain
 from clusterconsensus.simulation.report.recording import Finding, Recorder, Recording, Span
 from clusterconsensus.simulation.report.report import render, verdict
 from tests.admin.browser import CHROMIUM, needs_browser
-from tests.documents import page
 from tests.harness.commands import run_process
-from tests.patience import PATIENCE
+from tests.support.documents import page
+from tests.support.patience import PATIENCE
 
 from .synthetic import HOSTILE, long_run, lost_write
 

@@ -24,7 +24,7 @@ from clusterconsensus.simulation.runner.seeds import Result, run
 from clusterconsensus.simulation.workloads import BUILT_IN, OwnWorkload, built_in
 from clusterconsensus.state import Context, Readable
 from clusterconsensus.verification.mutants import apply
-from tests.searches import IS_FULL, how_many
+from tests.support.searches import IS_FULL, how_many
 
 LIKELY = [fault.name for fault in FAULTS if fault.likely]
 

@@ -19,10 +19,10 @@ from clusterconsensus.storage import disk_thread
 from clusterconsensus.storage.disk_thread import DiskThread
 from clusterconsensus.storage.files import RealFile
 from tests.harness.commands import run_process
-from tests.patience import until
-from tests.programs import require_compiled
-from tests.resources import descriptors, thread_ids
 from tests.runtime.helpers import run
+from tests.support.patience import until
+from tests.support.programs import require_compiled
+from tests.support.resources import descriptors, thread_ids
 
 library = disk_thread._load(str(Path(disk_thread.__file__).with_name("libdisk_thread.so")))
 compiled = pytest.mark.usefixtures("compiled_library")

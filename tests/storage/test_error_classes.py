@@ -15,10 +15,10 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage.snapshot_store import SnapshotStore
-from tests.faults import DISK_ERRORS, SHORTAGES, os_error
 from tests.storage import snapshots
 from tests.storage.model import entries, make_directory, open_journal, read_all
 from tests.storage.snapshots import SESSIONS, STATE, head
+from tests.support.faults import DISK_ERRORS, SHORTAGES, os_error
 
 NO_ACCESS = (errno.EACCES, errno.EPERM, errno.ENOENT)
 

@@ -10,7 +10,7 @@ from clusterconsensus.storage.backup import inspect_backup, save
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.identity import make_directories
 from clusterconsensus.sync import Store
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 @pytest.fixture(autouse=True)

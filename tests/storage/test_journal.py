@@ -29,8 +29,6 @@ from clusterconsensus.storage.index import SPACING_BYTES
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.verification.journals.crash_states import crash_states, whole_writes
 from tests.harness.commands import run_process
-from tests.programs import require
-from tests.searches import how_many
 from tests.storage.model import (
     PATH,
     Expected,
@@ -44,6 +42,8 @@ from tests.storage.model import (
     open_journal,
     read_all,
 )
+from tests.support.programs import require
+from tests.support.searches import how_many
 
 KIB = 1024
 

@@ -8,8 +8,8 @@ from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.errors import BrokenInvariantError, DiskFullError, StoragePoisonedError
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage.identity import open_directory
-from tests.faults import os_error
 from tests.storage.model import DISK, PATH, ballot, entries, make_directory, open_journal
+from tests.support.faults import os_error
 
 
 def opened():

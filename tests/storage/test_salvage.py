@@ -18,7 +18,6 @@ from clusterconsensus.storage.records import HEADER_BYTES
 from clusterconsensus.storage.salvage import read_remains
 from clusterconsensus.storage.segments import segment_path
 from clusterconsensus.verification.journals.model import Expected, Salvaged
-from tests.searches import how_many
 from tests.storage.model import (
     DISK,
     PATH,
@@ -30,6 +29,7 @@ from tests.storage.model import (
     make_directory,
     open_journal,
 )
+from tests.support.searches import how_many
 
 UNITS = (
     Persist(1, ballot(1), None, (configuration(1),)),

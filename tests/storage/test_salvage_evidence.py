@@ -14,7 +14,6 @@ from clusterconsensus.storage import salvage
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.storage.records import HEADER_BYTES, RecordKind, file_seed
 from clusterconsensus.storage.segments import segment_path
-from tests.faults import os_error
 from tests.storage.model import (
     DISK,
     PATH,
@@ -26,6 +25,7 @@ from tests.storage.model import (
     make_directory,
     open_journal,
 )
+from tests.support.faults import os_error
 
 LARGE_BYTES = 2000
 """A segment has room for only one entry of this size."""

@@ -15,7 +15,7 @@ import pytest
 from clusterconsensus.storage import system
 from clusterconsensus.storage.files import RealFiles
 from tests.harness.commands import run_process
-from tests.namespaces import has_namespaces
+from tests.support.namespaces import has_namespaces
 
 FREE = """
 import sys

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 from clusterconsensus.store.model import atomic_operations as atomic
 from clusterconsensus.store.model import operations as op
-from tests.options import options_of
 from tests.store.recorded import TIMEOUT
+from tests.support.options import options_of
 
 LEASE = 4711
 """The id of a lease that the test must grant."""

@@ -2,7 +2,7 @@
 
 import re
 
-from tests.documents import example, examples
+from tests.support.documents import example, examples
 
 
 def title(source):

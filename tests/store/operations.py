@@ -3,7 +3,7 @@
 import msgspec
 
 from clusterconsensus.store.model.operations import Announce, CheckpointLeases
-from tests.samples import sample
+from tests.support.samples import sample
 
 OF_MEMBERS = (Announce, CheckpointLeases)
 """The changes that no client may send."""

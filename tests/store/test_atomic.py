@@ -32,8 +32,8 @@ from clusterconsensus.store.model.atomic_operations import (
 from clusterconsensus.store.model.layout import QueueKeys, end_of_directory
 from clusterconsensus.store.model.validation import check
 from clusterconsensus.store.replicated import indexes, keyspace
-from tests.searches import how_many
 from tests.store.states import reloaded
+from tests.support.searches import how_many
 
 
 def random_change(rng, state):

@@ -16,8 +16,8 @@ from clusterconsensus.store.model.atomic_operations import Append, AppendWith
 from clusterconsensus.store.model.operations import SetQuota, Transaction
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE, until
 from tests.store.virtual import at_levels
+from tests.support.patience import PATIENCE, until
 
 
 @at_levels(3, 4, 5, 6)

@@ -20,11 +20,11 @@ from clusterconsensus.store.member import evictions
 from clusterconsensus.store.model import operations as ops
 from clusterconsensus.store.model.atomic_operations import CacheAction, CacheWrite
 from clusterconsensus.store.model.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES, MIB
-from tests.searches import how_many
 from tests.store import contract
+from tests.store.client.rig import simulate
 from tests.store.states import contents, reloaded
 from tests.store.virtual import EPOCH, at_levels, only_at_levels, stop
-from tests.store_client.rig import simulate
+from tests.support.searches import how_many
 
 
 def cache_of(store, name="c", max_entries=10_000, max_bytes=100 * MIB, cull=3):

@@ -15,11 +15,11 @@ from clusterconsensus.store.lazy import LazyStore
 from clusterconsensus.store.model import operations as op
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.options import options_of, subsets
 from tests.store.call_table import LEASE, REQUIRED, ROWS, done, entered, finish
+from tests.store.client.rig import simulate
 from tests.store.recorded import TIMEOUT, Requests
 from tests.store.virtual import Cluster, run
-from tests.store_client.rig import simulate
+from tests.support.options import options_of, subsets
 
 NAMES = map(str, itertools.count())
 ASYNC_ONLY = ("change", "ask", "ask_all")

@@ -9,9 +9,9 @@ import pytest
 from clusterconsensus import ConsensusError, OutcomeUnknownError
 from clusterconsensus.store import StaleWatchError, WaitTimeoutError
 from clusterconsensus.store.lazy import LazyStore
-from tests.options import subsets
+from tests.store.client.rig import simulate
 from tests.store.virtual import EPOCH, at_levels, hold, started, stop
-from tests.store_client.rig import simulate
+from tests.support.options import subsets
 
 
 def combinations(**options):

@@ -11,10 +11,10 @@ from clusterconsensus.store import InvalidOperationError, LeaseLostError, WaitTi
 from clusterconsensus.store.local import StoreOnParticipant
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import RevokeLease
-from tests.patience import PATIENCE, until
 from tests.store import contract
 from tests.store.contract import TTL, at_every_point, on
 from tests.store.virtual import hold, stop
+from tests.support.patience import PATIENCE, until
 
 EXCLUSIVE = {
     b"lock/": lambda store, **more: store.lock("x", ttl=TTL, **more),

@@ -6,10 +6,10 @@ import pydantic
 import pytest
 
 from clusterconsensus import ParticipantClosedError
-from tests.patience import until
 from tests.store import contract
 from tests.store.contract import at_every_point, on
 from tests.store.virtual import hold
+from tests.support.patience import until
 
 
 class Offer(pydantic.BaseModel):

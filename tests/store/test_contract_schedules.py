@@ -6,10 +6,10 @@ import contextlib
 import pytest
 
 from clusterconsensus.store import LeaseLostError, WaitTimeoutError
-from tests.patience import until
 from tests.store import contract
 from tests.store.contract import TTL, at_every_point, on
 from tests.store.virtual import hold
+from tests.support.patience import until
 
 
 def schedule(store, every=0.02):

@@ -10,13 +10,13 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.documents import examples
 from tests.harness.async_processes import async_process
 from tests.manual.pages import stated_output
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE
 from tests.store.documented import RECIPES
 from tests.store.virtual import at_levels
+from tests.support.documents import examples
+from tests.support.patience import PATIENCE
 
 
 @pytest.fixture

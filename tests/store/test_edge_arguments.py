@@ -9,8 +9,8 @@ from clusterconsensus.store import InvalidOperationError, WaitTimeoutError
 from clusterconsensus.store.model.limits import MAX_OPERATIONS, MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import Put
 from clusterconsensus.store.recipes.breaking import break_lock
+from tests.store.client.rig import simulate
 from tests.store.virtual import at_levels, hold
-from tests.store_client.rig import simulate
 
 
 @at_levels(5)

@@ -21,7 +21,7 @@ from clusterconsensus.store.model import errors, limits
 from clusterconsensus.store.model.operations import SetQuota
 from tests.monitoring.alerts import Alerts
 from tests.participant.helpers import Ports, run
-from tests.patience import until
+from tests.support.patience import until
 from tests.transport.certificates import names_of, write
 
 

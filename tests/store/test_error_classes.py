@@ -10,9 +10,9 @@ from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.store import UnsupportedOperationError, WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Release, RenewLeases
 from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
-from tests.error_table import ERRORS, example, row_of
-from tests.faults import application_errors
 from tests.store.virtual import at_levels, started, stop
+from tests.support.error_table import ERRORS, example, row_of
+from tests.support.faults import application_errors
 
 BLOCKS = {
     "lock": lambda store: store.lock("x", timeout=5),

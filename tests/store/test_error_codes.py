@@ -4,7 +4,7 @@ import pytest
 
 from clusterconsensus import ApplyError, calls
 from clusterconsensus.store.model import errors
-from tests.error_table import check_attributes, defined_in, example
+from tests.support.error_table import check_attributes, defined_in, example
 
 
 @pytest.mark.parametrize("kind", defined_in(errors))

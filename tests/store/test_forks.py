@@ -3,7 +3,7 @@
 import sys
 
 from tests.harness.commands import run_process
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import served
 
 PROGRAM = """

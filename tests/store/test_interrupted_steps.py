@@ -22,9 +22,9 @@ from clusterconsensus.store.model import errors
 from clusterconsensus.store.model.operations import Event, KeyValue, Put, Range, RevokeLease
 from clusterconsensus.store.recipes import dead_letters, map_replica
 from clusterconsensus.store.recipes.cache import replace_entry
-from tests.error_table import example
 from tests.store.recorded import Requests
 from tests.store.virtual import at_levels, hold, lagging, run, started, stop
+from tests.support.error_table import example
 
 
 def after_next_read(store, write):

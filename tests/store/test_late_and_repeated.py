@@ -15,8 +15,8 @@ from clusterconsensus.store.model.atomic_operations import RenewLeases
 from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
 from clusterconsensus.store.recipes.map_replica import MapReplica
 from tests.store import states
+from tests.store.client.rig import simulate
 from tests.store.virtual import at_levels, started, stop
-from tests.store_client.rig import simulate
 
 EVENTS = (Event(KeyValue(b"k")),)
 

@@ -15,7 +15,7 @@ from clusterconsensus.store.config import from_env
 from clusterconsensus.store.lazy import LazyStore
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
 from tests.harness.members import stop_member
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import served, until
 
 ROLES = pytest.mark.parametrize("role", ["shared", "own", "client"])

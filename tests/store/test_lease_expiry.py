@@ -22,10 +22,10 @@ from clusterconsensus.store.model.operations import (
     Transaction,
 )
 from clusterconsensus.store.replicated.history import events_bytes
-from tests.levels import and_later
-from tests.searches import how_many
 from tests.store.lease_cluster import Cluster
 from tests.store.states import work
+from tests.support.levels import and_later
+from tests.support.searches import how_many
 
 
 @pytest.mark.sample(2, "seed", "level")

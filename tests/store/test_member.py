@@ -18,7 +18,7 @@ from clusterconsensus.store import Store, StoreClient
 from clusterconsensus.store.model.operations import GrantLease, PutResult
 from clusterconsensus.transport.http import HttpTransport
 from tests.participant.helpers import Ports, run
-from tests.patience import PATIENCE, until
+from tests.support.patience import PATIENCE, until
 
 
 @pytest.fixture

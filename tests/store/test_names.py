@@ -14,9 +14,9 @@ from clusterconsensus.store.model.atomic_operations import Append, CacheAction, 
 from clusterconsensus.store.model.layout import waiter_name
 from clusterconsensus.store.model.schedule_record import runners_prefix
 from clusterconsensus.store.recipes.breaking import break_lock
-from tests.names import LAYOUT_WORDS, SEEDS, byte_names, names
 from tests.store.states import reloaded
 from tests.store.virtual import EPOCH, at_levels, inspector, started, stop
+from tests.support.names import LAYOUT_WORDS, SEEDS, byte_names, names
 
 pytestmark = [pytest.mark.search, pytest.mark.parametrize("seed", SEEDS)]
 

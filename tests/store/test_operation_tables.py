@@ -26,9 +26,9 @@ from clusterconsensus.store.model.errors import InvalidOperationError, Unsupport
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.model.permissions import required_permissions, returns_entries
 from clusterconsensus.store.model.validation import check
-from tests.samples import sample, variations
 from tests.store.operations import OF_MEMBERS, valid
 from tests.store.states import Store
+from tests.support.samples import sample, variations
 
 
 class Row(typing.NamedTuple):

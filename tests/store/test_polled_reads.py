@@ -8,8 +8,8 @@ import pytest
 from clusterconsensus import ReadFailedError
 from clusterconsensus.store.recipes import resumable
 from clusterconsensus.store.recipes.resumable import LINGER_SECONDS, Resumable
+from tests.store.client.rig import simulate
 from tests.store.virtual import stop
-from tests.store_client.rig import simulate
 
 
 async def polled(events):

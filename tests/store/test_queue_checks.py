@@ -8,8 +8,8 @@ from clusterconsensus import DeniedError, ParticipantClosedError
 from clusterconsensus.store.model.layout import QueueKeys
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
 from clusterconsensus.store.recipes.queue_checks import QueueChecks
+from tests.store.client.rig import simulate
 from tests.store.virtual import at_levels, hold, stop
-from tests.store_client.rig import simulate
 
 TAKEOVER_SECONDS = 1.35
 """The documented 1.25 seconds, and the time of the requests."""

@@ -12,14 +12,14 @@ import pytest
 
 from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.store import StoreClient
-from tests.cluster_lifecycle.children import SOURCE
-from tests.cluster_lifecycle.releases import releases_from, unpacked
 from tests.harness.async_processes import async_process
 from tests.participant.helpers import Ports, run
-from tests.patience import PATIENCE
-from tests.searches import how_many
 from tests.store import sharing
 from tests.store.sharing import ROUNDS
+from tests.support.patience import PATIENCE
+from tests.support.searches import how_many
+from tests.system.cluster_lifecycle.children import SOURCE
+from tests.system.cluster_lifecycle.releases import releases_from, unpacked
 
 
 @pytest.fixture(scope="module", params=releases_from(3))

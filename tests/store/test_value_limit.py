@@ -10,12 +10,12 @@ from clusterconsensus.feature_levels import ATOMIC_LEVEL, FEATURE_LEVEL, TOO_LAR
 from clusterconsensus.store import InvalidOperationError, Put, RequestTooLargeError
 from clusterconsensus.store.model.layout import DEADLINE_BYTES
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
-from tests.cluster_lifecycle.releases import RELEASES, unpacked
 from tests.harness.commands import process_output
-from tests.patience import PATIENCE
 from tests.store import oversized
+from tests.store.client.rig import simulate
 from tests.store.oversized import LARGE
-from tests.store_client.rig import simulate
+from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.releases import RELEASES, unpacked
 
 
 async def enter(block):

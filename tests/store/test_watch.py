@@ -16,10 +16,10 @@ from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.member.watch import MAX_WAITING_REVISIONS
 from clusterconsensus.store.model.operations import Compact, Delete, Follow, Range
 from clusterconsensus.store.replicated.history import events_in
-from tests.patience import PATIENCE
-from tests.searches import how_many
 from tests.store.random_changes import KEYS
 from tests.store.states import Store
+from tests.support.patience import PATIENCE
+from tests.support.searches import how_many
 
 
 def test_watch_from_a_past_revision_continues_with_new_events():

@@ -15,7 +15,7 @@ from pathlib import Path
 from clusterconsensus import ConsensusError, Member, TcpTransport
 from clusterconsensus.sync import Participant
 from tests.participant.helpers import STEADY, Book
-from tests.resources import descriptors
+from tests.support.resources import descriptors
 
 
 def make(base: Path, name: str, address: str) -> Participant[Book]:

@@ -13,7 +13,7 @@ from clusterconsensus import TcpTransport
 from clusterconsensus.sync import Participant, Store, beside
 from tests.harness.waiting import until as until
 from tests.participant.helpers import STEADY, Book, Ports
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 def make(base: Path, ports: Ports, name: str = "a", **options: Any) -> Participant[Book]:

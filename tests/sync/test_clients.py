@@ -10,7 +10,7 @@ import pytest
 from clusterconsensus import ParticipantClosedError, sync
 from tests.harness.commands import run_process
 from tests.harness.ports import Ports
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import Background, served, until
 from tests.transport.certificates import names_of, write
 

@@ -7,7 +7,7 @@ import pytest
 
 from clusterconsensus.transport.forking import drop_inherited
 from tests.harness.commands import run_process
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 PROGRAM = """
 import os, selectors, socket

@@ -9,7 +9,7 @@ import pytest
 
 from clusterconsensus import sync
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import served, until
 from tests.sync.interruptions import TimeLimitError, interrupt_everywhere
 

@@ -19,7 +19,7 @@ from fastapi.responses import StreamingResponse
 from clusterconsensus.store import LeaseLostError
 from clusterconsensus.sync import owner
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
 

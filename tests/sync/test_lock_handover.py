@@ -9,7 +9,7 @@ import pytest
 
 from clusterconsensus.sync import block
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 STACK_IS_STATEMENT = sys.version_info >= (3, 15)
 """From that version, an ``ExitStack`` looks up ``__exit__`` as a ``with`` statement does."""

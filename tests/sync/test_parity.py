@@ -13,7 +13,7 @@ import clusterconsensus
 from clusterconsensus import store, sync, testing
 from clusterconsensus.client import Client
 from clusterconsensus.sync.wrapper import BlockingWrapper
-from tests.samples import markers
+from tests.support.samples import markers
 from tests.sync.helpers import parameters, public
 
 

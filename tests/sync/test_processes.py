@@ -11,7 +11,7 @@ import pytest
 
 from tests.harness.processes import ROOT, Process
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.child import make
 
 

@@ -12,7 +12,7 @@ import pytest
 from clusterconsensus import BlockingCallError, ConsensusError, ParticipantClosedError, sync
 from clusterconsensus.store import LeaseLostError, WaitTimeoutError
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 from tests.transport.helpers import free_port
 

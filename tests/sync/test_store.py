@@ -12,7 +12,7 @@ from clusterconsensus import Machine, ParticipantClosedError, sync
 from clusterconsensus.store import LeaseLostError, StoreClient
 from clusterconsensus.store.model.operations import RevokeLease
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import served, until
 
 

@@ -10,7 +10,7 @@ import pytest
 from clusterconsensus import ParticipantClosedError, sync
 from clusterconsensus.store import LeaseLostError, StaleWatchError, WaitTimeoutError
 from clusterconsensus.store.caller import key_store
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import Background, served, until
 
 

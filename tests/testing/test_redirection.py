@@ -14,7 +14,7 @@ from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import Store, StoreClient
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
 from tests.participant.helpers import Ports, run
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
 ALONE = {"a": "127.0.0.1:0"}

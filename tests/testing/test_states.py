@@ -1,4 +1,4 @@
-"""Both checks of the state suite detect a faulty state. ``tests/examples`` has correct ones."""
+"""Both checks of the state suite detect a faulty state. The examples have correct ones."""
 
 from __future__ import annotations
 

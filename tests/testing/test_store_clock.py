@@ -10,9 +10,9 @@ import pytest
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import WaitTimeoutError
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore, store_clock
-from tests.patience import PATIENCE
 from tests.store.contract import cancel_at
 from tests.store.virtual import stop
+from tests.support.patience import PATIENCE
 
 DAY = 86_400
 START = datetime(2100, 1, 1, 12, tzinfo=UTC)

@@ -11,9 +11,9 @@ import pytest
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import LeaseLostError
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
-from tests.documents import examples, tabs, value
 from tests.harness.commands import run_process
-from tests.patience import PATIENCE
+from tests.support.documents import examples, tabs, value
+from tests.support.patience import PATIENCE
 
 SHOP = """
 from clusterconsensus.jobs import Jobs

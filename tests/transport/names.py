@@ -4,7 +4,7 @@ import socket
 import threading
 
 from clusterconsensus.transport.address import parse_address
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 
 
 class NameServer:

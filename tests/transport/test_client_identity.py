@@ -14,8 +14,8 @@ from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.grpc import clients_pb2 as pb
 from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.tls import Tls, caller_in, common_names_in
-from tests.grpc.helpers import client_stub
 from tests.transport.certificates import names_of, write
+from tests.transport.grpc.helpers import client_stub
 from tests.transport.helpers import Recorder, member, run
 
 

@@ -29,11 +29,11 @@ from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.paths import path_of
 from clusterconsensus.transport.tcp import TcpTransport, incoming
 from clusterconsensus.transport.tls import CLIENT_NAME
-from tests.garbage import left_in_cycles
 from tests.participant.helpers import Ports
-from tests.patience import PATIENCE, until
-from tests.resources import open_sockets
-from tests.shared_store.lines import UPGRADE
+from tests.store.shared.lines import UPGRADE
+from tests.support.garbage import left_in_cycles
+from tests.support.patience import PATIENCE, until
+from tests.support.resources import open_sockets
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import attached, member
 

@@ -16,7 +16,7 @@ from clusterconsensus.transport.tcp import TcpTransport, incoming, outgoing
 from clusterconsensus.transport.tcp.incoming import TcpServer
 from tests.harness.async_processes import async_process
 from tests.harness.processes import PIPES
-from tests.patience import until
+from tests.support.patience import until
 from tests.transport.helpers import Recorder, attached, member, raw_peer, run, source_path
 
 CHILD = """

@@ -12,7 +12,7 @@ from clusterconsensus.transport.grpc import client_service as grpc_clients
 from clusterconsensus.transport.grpc import incoming as grpc_incoming
 from clusterconsensus.transport.http import bodies
 from clusterconsensus.transport.tcp import incoming
-from tests.documents import passage
+from tests.support.documents import passage
 
 PARTS = {4: "a quarter"}
 TIMES = {3: "three times"}

@@ -11,8 +11,8 @@ from clusterconsensus.client.connector import ConnectError
 from clusterconsensus.client.http import HttpConnector
 from clusterconsensus.transport import address, sockets
 from clusterconsensus.transport.grpc import probe
-from tests.faults import PROVE_EXIT, PROVE_NOTHING, os_error
-from tests.patience import until
+from tests.support.faults import PROVE_EXIT, PROVE_NOTHING, os_error
+from tests.support.patience import until
 from tests.transport.helpers import attached, member, run
 
 each_error = pytest.mark.parametrize("number", PROVE_EXIT + PROVE_NOTHING, ids=errno.errorcode.get)

@@ -19,11 +19,11 @@ from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.frames import Hello, encode_control, preamble
 from clusterconsensus.transport.tcp import incoming
 from clusterconsensus.util.clock import duration_clock, is_uvloop
-from tests.http.helpers import listening, raw
-from tests.patience import PATIENCE, until
-from tests.resources import open_sockets
+from tests.support.patience import PATIENCE, until
+from tests.support.resources import open_sockets
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import attached, member, run
+from tests.transport.http.helpers import listening, raw
 
 pytestmark = pytest.mark.usefixtures("each_loop")
 

@@ -36,7 +36,7 @@ from clusterconsensus.transport.http import HttpTransport
 from tests.harness.ports import Ports
 from tests.monitoring.alerts import Alerts
 from tests.participant.helpers import cluster, make, run
-from tests.patience import PATIENCE, until
+from tests.support.patience import PATIENCE, until
 from tests.transport.certificates import authority, write
 
 HOUR, DAY = 3600, 86_400

@@ -22,7 +22,7 @@ from clusterconsensus.transport.frames import (
     preamble,
 )
 from clusterconsensus.transport.tcp import incoming
-from tests.patience import until
+from tests.support.patience import until
 from tests.transport.helpers import SMALL, RawPeer, attached, member, raw_peer, run
 
 HELLO = encode_control(Hello("127.0.0.1:9", 7))

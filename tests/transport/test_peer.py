@@ -17,9 +17,9 @@ from clusterconsensus.transport.peer import (
     Connection,
     Peer,
 )
-from tests import virtual_time
-from tests.faults import PROVE_EXIT, PROVE_NOTHING, os_error
-from tests.patience import until
+from tests.support import virtual_time
+from tests.support.faults import PROVE_EXIT, PROVE_NOTHING, os_error
+from tests.support.patience import until
 from tests.transport.helpers import Recorder, run
 
 B = Member("b", "10.0.0.2:1")

@@ -21,7 +21,7 @@ from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.resolver import RESOLVER, NameLookupError
 from tests.harness.commands import run_process
 from tests.harness.ports import Ports
-from tests.patience import PATIENCE, until
+from tests.support.patience import PATIENCE, until
 from tests.transport.helpers import attached, member, run
 from tests.transport.names import NameServer
 

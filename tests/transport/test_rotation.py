@@ -9,9 +9,9 @@ import pytest
 from clusterconsensus import TcpTransport
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http.transport import HttpTransport
-from tests.grpc.helpers import sealed
-from tests.patience import until
+from tests.support.patience import until
 from tests.transport.certificates import names_of, write
+from tests.transport.grpc.helpers import sealed
 from tests.transport.helpers import Recorder, member, run
 
 

@@ -17,8 +17,8 @@ from clusterconsensus.transport import connections, peer
 from clusterconsensus.transport.base import Transport
 from clusterconsensus.transport.send_queue import MESSAGE_BYTES
 from clusterconsensus.transport.tcp import TcpTransport
-from tests.patience import until
-from tests.resources import open_sockets
+from tests.support.patience import until
+from tests.support.resources import open_sockets
 from tests.transport.helpers import SMALL, Recorder, attached, member, run
 
 

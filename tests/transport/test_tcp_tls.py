@@ -21,7 +21,7 @@ from clusterconsensus.transport.frames import Accepted, Open, Welcome, encode_co
 from clusterconsensus.transport.tcp import TcpTransport, incoming, outgoing
 from clusterconsensus.transport.tls import CLIENT_NAME, Tls
 from tests.harness.async_processes import async_process
-from tests.patience import until
+from tests.support.patience import until
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import RawPeer, Recorder, attached, member, raw_peer, run, source_path
 

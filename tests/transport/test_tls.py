@@ -24,7 +24,7 @@ from clusterconsensus.transport import certificate_files
 from clusterconsensus.transport.certificate_files import periods
 from clusterconsensus.transport.tls import Tls, check_protection
 from tests.harness.commands import run_process
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
 from tests.transport.certificates import authority, handshake, names_of, write
 
 

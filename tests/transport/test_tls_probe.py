@@ -6,9 +6,9 @@ import pytest
 
 from clusterconsensus import Member, make_transport
 from clusterconsensus.transport.tls_probe import uses_tls
-from tests.grpc.helpers import sealed
-from tests.patience import until
+from tests.support.patience import until
 from tests.transport.certificates import names_of, write
+from tests.transport.grpc.helpers import sealed
 from tests.transport.helpers import Recorder, free_port, member, run
 
 

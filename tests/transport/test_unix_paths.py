@@ -10,7 +10,7 @@ import pytest
 
 from clusterconsensus.transport.asgi.listener import listen_unix
 from clusterconsensus.transport.unix_paths import MAX_SOCKET_PATH_BYTES, call_with_path
-from tests.resources import descriptors
+from tests.support.resources import descriptors
 
 
 @pytest.fixture(params=["native", "link"])

@@ -16,8 +16,8 @@ from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.resolver import RESOLVER
 from tests.participant.helpers import make
-from tests.patience import PATIENCE, until
-from tests.samples import sample
+from tests.support.patience import PATIENCE, until
+from tests.support.samples import sample
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import Recorder, free_port, member, run
 

@@ -14,8 +14,8 @@ import pytest
 
 from clusterconsensus.verification.mutants.table import read
 from tests.django_backends.project import project
-from tests.mutation.runner import forked, run_tests
-from tests.patience import PATIENCE
+from tests.support.patience import PATIENCE
+from tools.mutation.runner import forked, run_tests
 
 TEXT = Path(__file__).with_suffix(".txt")
 BUGS = read(TEXT.read_text())

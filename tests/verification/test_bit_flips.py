@@ -8,7 +8,7 @@ import pytest
 
 from clusterconsensus.storage import identity, records, segments
 from clusterconsensus.storage.journal_scan import Scan
-from tests.searches import how_many
+from tests.support.searches import how_many
 from tests.verification.journal_checks import check_flips
 
 EVERY = how_many(15, 1)

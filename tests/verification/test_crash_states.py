@@ -24,7 +24,6 @@ from clusterconsensus.verification.journals.crash_states import (
     whole_writes,
 )
 from clusterconsensus.verification.journals.scenarios import DisprovedError, JournalScenario, live
-from tests.searches import IS_FULL, how_many
 from tests.storage.model import (
     DISK,
     PATH,
@@ -37,6 +36,7 @@ from tests.storage.model import (
     open_journal,
     read_all,
 )
+from tests.support.searches import IS_FULL, how_many
 from tests.verification import journal_checks as journals
 from tests.verification.journal_checks import check_crash_states
 from tests.verification.torn_writes import every_cut

@@ -35,7 +35,7 @@ from clusterconsensus.verification.explorer.counterexample import counterexample
 from clusterconsensus.verification.explorer.freezing import PLACES, freeze, thaw
 from clusterconsensus.verification.explorer.space import Act, Move, Played, Space, State
 from clusterconsensus.verification.explorer.transitions import LIMITS, normalise
-from tests.searches import how_many
+from tests.support.searches import how_many
 
 NOTHING = Bounds(ballots=2, changes=0, crashes=0, hangs=0, losses=0, repeats=0, ticks=0)
 TINY = Bounds(ballots=1, changes=0, crashes=0, hangs=1, losses=0, repeats=0, ticks=0)

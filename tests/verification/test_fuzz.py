@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from clusterconsensus.verification.cores.fuzz import Schedule
-from tests.searches import how_many
+from tests.support.searches import how_many
 
 SEEDS = how_many(20, 400, "FUZZ_SEEDS")
 PER_TEST = 50

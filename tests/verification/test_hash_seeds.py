@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from clusterconsensus.simulation.runner.subprocesses import answer
-from tests.searches import how_many
+from tests.support.searches import how_many
 
 PROGRAM = """
 from clusterconsensus.simulation.runner.seeds import run

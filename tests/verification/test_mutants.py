@@ -33,8 +33,8 @@ from clusterconsensus.verification.mutants import (
 )
 from clusterconsensus.verification.mutants.kills import rule_of
 from clusterconsensus.verification.mutants.table import EXPECT, TEXT, read
-from tests.documents import page
-from tests.searches import IS_FULL
+from tests.support.documents import page
+from tests.support.searches import IS_FULL
 from tests.verification import reseed, stale
 
 PROTOCOL = page("internals/protocol")

@@ -19,7 +19,7 @@ from clusterconsensus.simulation.runner.runner import run_seeds
 from clusterconsensus.simulation.runner.worker_pool import MAX_SEED_SECONDS
 from clusterconsensus.simulation.workloads import BUILT_IN
 from clusterconsensus.verification.explorer import Bounds, explore
-from tests.searches import IS_FULL, how_many
+from tests.support.searches import IS_FULL, how_many
 
 pytestmark = pytest.mark.search
 

@@ -1,0 +1,100 @@
+"""The feature level recorded in entries, which selects the rules for applying them (R8)."""
+
+from __future__ import annotations
+
+from clusterconsensus.consensus import effects, events
+from clusterconsensus.consensus.messages import Accepted, Group
+from clusterconsensus.consensus.sessions import decode_groups, encode_groups, encode_requests
+from clusterconsensus.consensus.types import Entry, EntryKind
+from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
+from tests.consensus.one import FIRST, A, B, C, One, noop, of_kind
+
+
+def group(number: int) -> Group:
+    return Group(1, 1, number, 1, encode_requests([b"x"]))
+
+
+def written(one: One, number: int) -> int:
+    """The level of the entry that a new change goes into."""
+    (batch,) = of_kind(one.turn(events.SubmitLocal(number, group(number))), effects.Persist)
+    one.receive(B, Accepted(one.ballot, one.local.log.last_seq, number, 0, 0, one_level(one)))
+    (held,) = decode_groups(batch.entries[0].payload)
+    assert held.first == number
+    return held.level
+
+
+def one_level(one: One) -> int:
+    return one.replica.master.progress[B].level
+
+
+def hear(one: One, *levels: int) -> None:
+    for name, level in zip((B, C), levels, strict=False):
+        one.receive(name, Accepted(one.ballot, 2, 1, 0, 0, level))
+
+
+def test_entries_use_new_feature_level_only_when_all_members_support_it() -> None:
+    one = One()
+    one.lead()
+    assert written(one, 1) == OLDEST_LEVEL, "b is old, and c was not heard"
+    hear(one, FEATURE_LEVEL)
+    assert written(one, 2) == OLDEST_LEVEL, "c was not heard"
+    hear(one, FEATURE_LEVEL, FEATURE_LEVEL + 1)
+    assert written(one, 3) == FEATURE_LEVEL
+    hear(one, FEATURE_LEVEL, 2)
+    assert written(one, 4) == OLDEST_LEVEL, "c is an older program again"
+
+
+def test_new_cluster_uses_newest_feature_level_despite_silent_member() -> None:
+    one = One()
+    one.lead()
+    hear(one, FEATURE_LEVEL)
+    assert written(one, 1) == FEATURE_LEVEL, "nobody has said to be older"
+
+
+def test_silent_member_does_not_lower_feature_level() -> None:
+    """Otherwise an election with a dead member would disable the new features permanently."""
+    one = One()
+    one.lead()
+    hear(one, FEATURE_LEVEL)
+    one.turn(events.Applied(one.local.applied, 0, FEATURE_LEVEL))
+    assert written(one, 1) == FEATURE_LEVEL
+
+
+def test_new_master_takes_feature_level_from_unapplied_entries() -> None:
+    """The master may have just started, and a member that is down may stay down for long."""
+    payload = encode_groups([group(1)], FEATURE_LEVEL)
+    changes = Entry.make(2, FIRST, EntryKind.CHANGES, 1.0, payload)
+    one = One(changes, noop(3, FIRST))
+    one.lead()
+    hear(one, FEATURE_LEVEL)
+    assert written(one, 2) == FEATURE_LEVEL
+    one.turn(events.Applied(one.local.applied, 0, OLDEST_LEVEL))
+    assert written(one, 3) == FEATURE_LEVEL, "an older change is applied late"
+
+
+def test_single_member_uses_newest_feature_level_immediately() -> None:
+    one = One(voters=(A,))
+    one.tick()
+    one.apply()
+    (batch,) = of_kind(one.turn(events.SubmitLocal(1, group(1))), effects.Persist)
+    assert decode_groups(batch.entries[0].payload)[0].level == FEATURE_LEVEL
+
+
+def test_entry_without_feature_level_keeps_earlier_encoding() -> None:
+    assert encode_groups([group(1)], 1) == encode_groups([group(1)])
+    assert decode_groups(encode_groups([group(1)]))[0].level == OLDEST_LEVEL
+    marked = decode_groups(encode_groups([group(1), group(2)], FEATURE_LEVEL))
+    assert [(held.first, held.level) for held in marked] == [(1, FEATURE_LEVEL), (2, FEATURE_LEVEL)]
+    assert marked[1].body == group(2).body
+
+
+def test_a_rise_of_the_feature_level_is_logged_once_without_a_change() -> None:
+    one = One()
+    one.lead()
+    hear(one, FEATURE_LEVEL, FEATURE_LEVEL - 1)
+    last = one.local.log.last_seq
+    for _ in range(2):
+        hear(one, FEATURE_LEVEL, FEATURE_LEVEL)
+        assert one.local.log.last_seq == last + 1
+    (mark,) = decode_groups(one.local.log.entry(last + 1).payload)
+    assert mark.level == FEATURE_LEVEL

@@ -1,0 +1,1 @@
+"""Tests of the repository itself: its interface, imports, layout, packaging, CI and tools."""

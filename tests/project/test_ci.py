@@ -1,0 +1,41 @@
+"""``.ci/run`` stops early at an ordinary mistake, and with ``make weekly`` covers every check."""
+
+import os
+import re
+import shutil
+
+import pytest
+
+from tests.harness.commands import run_process
+from tests.harness.processes import ROOT
+from tests.support.documents import read
+
+pytestmark = pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="needs a checkout")
+
+FIRST = ["check", "budgets", "test"]
+LATER = ["slow", "slow", "celery", "django", "lowest", "dist"]
+NOT_CHECKS = "help demo simulate format protocol diagrams docs bench clean weekly"
+
+
+@pytest.mark.parametrize("failing", ["nothing", *FIRST, "slow", "django", "dist"])
+def test_any_failure_fails_the_run_and_only_an_early_one_stops_it(tmp_path, failing):
+    shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    (tmp_path / ".venv").mkdir()
+    make = f'make() {{ echo "$1" >>targets; echo "7 passed in $1"; [[ $1 != {failing} ]]; }}'
+    (tmp_path / ".ci/prepare").write_text(make)
+    variables = {"PATH": os.environ["PATH"]}
+    done = run_process(
+        ["bash", tmp_path / ".ci/run"], env=variables, capture_output=True, text=True
+    )
+    expected = FIRST[: FIRST.index(failing) + 1] if failing in FIRST else FIRST + LATER
+    made = [each for each in (tmp_path / "targets").read_text().split() if "/" not in each]
+    assert (made[:3], sorted(made)) == (expected[:3], sorted(expected))
+    assert bool(done.returncode) == (failing != "nothing")
+    assert done.returncode or done.stdout.endswith("7 passed in test\n")
+
+
+def test_every_check_runs_before_a_merge_or_weekly():
+    makefile = read(ROOT / "Makefile")
+    weekly = re.search(r"^weekly:.*\n((\t.*\n)+)", makefile, re.MULTILINE)[1]
+    targets = re.findall(r"^([a-z]+):.*## ", makefile, re.MULTILINE)
+    assert set(targets) - {*FIRST, *LATER, *weekly.split()} == set(NOT_CHECKS.split())

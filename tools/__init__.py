@@ -1,0 +1,1 @@
+"""Programs for contributors. The tests of these programs are in ``tests/project``."""
