@@ -35,7 +35,7 @@ def test_any_failure_fails_the_run_and_only_an_early_one_stops_it(tmp_path, fail
 
 
 def test_every_check_runs_before_a_merge_or_weekly():
-    makefile = read(ROOT / "Makefile")
+    makefile = read(ROOT / "Makefile") + read(ROOT / "tools/checks.mk")
     weekly = re.search(r"^weekly:.*\n((\t.*\n)+)", makefile, re.MULTILINE)[1]
     targets = re.findall(r"^([a-z]+):.*## ", makefile, re.MULTILINE)
     assert set(targets) - {*FIRST, *LATER, *weekly.split()} == set(NOT_CHECKS.split())
