@@ -45,7 +45,7 @@ BUGS = {
         DIFFERS,
         EXECUTION,
         "write_cache",
-        "_evict(draft, change, index.total, math.inf, shared_bytes)",
+        "_evict(draft, change, index.total, math.inf, all_caches_max_bytes)",
         "pass",
     ),
     "expired entry is revived": bug(

@@ -16,6 +16,7 @@ class JobTask(asyncio.Task[None]):
 
     def __init__(self, work: Coroutine[Any, Any, None], context: Context | None) -> None:
         caller = asyncio.current_task()
+        """The task that has created this one, and awaits it."""
         assert caller is not None
         if context is None and isinstance(caller, JobTask):
             context = caller.context  # it logs the job's failure, with the job's variables

@@ -48,6 +48,7 @@ class LazyStore(BaseStore):
         self.started: BaseStore | None = None
         """The real store, from the end of its start to the end of its close."""
         self._starting: asyncio.Task[None] | None = None
+        """The task of the latest start."""
         self._affinity: LoopAffinity | None = None
 
     def __repr__(self) -> str:
@@ -68,7 +69,8 @@ class LazyStore(BaseStore):
         try:
             await (self.started.aclose() if self.started else self.settle())
         finally:
-            self.started, self.internals.store = None, self
+            self.started = None
+            self.internals.store = self
             self.internals.keeper.is_closing = True
 
     def _check_loop(self) -> None:
@@ -77,6 +79,7 @@ class LazyStore(BaseStore):
             self._affinity.check()
 
     def _begin_start(self) -> asyncio.Task[None]:
+        """Return the task that is starting the real store, and create it if there is none."""
         self._check_loop()
         if self._is_closed:
             raise ParticipantClosedError("the store is closed")
@@ -87,9 +90,11 @@ class LazyStore(BaseStore):
         return self._starting
 
     async def _start(self) -> None:
+        """Create and start the real store, which takes over this object's ``internals``."""
         store = self._create()
         await store.start()
-        store.internals, self.internals.store = self.internals, store
+        store.internals = self.internals
+        self.internals.store = store
         self.started = store
 
     async def ready(self) -> BaseStore:
@@ -134,6 +139,7 @@ class LazyStore(BaseStore):
         revision: int = 0,
         timeout: float | None = None,
     ) -> WatchStream:
+        """Watch as the real store does. Before its start, the watch opens at its first use."""
         return self._watch(
             lambda store: store.watch(key, prefix=prefix, revision=revision, timeout=timeout)
         )
@@ -155,6 +161,7 @@ class _EarlyWatch(AsyncClosing):
         self._is_closed = False
 
     async def _opened(self) -> WatchStream:
+        """Return the real watch. The first call waits for the store's start, and opens it."""
         if self._watch is None and not self._is_closed:
             await self._store.ready()
         if self._watch is None:

@@ -78,9 +78,8 @@ class StoreOnParticipant(BaseStore):
         *,
         quota_bytes: int | None = None,
     ) -> None:
-        if not (
-            quota_bytes is None or (type(quota_bytes) is int and 0 < quota_bytes <= MAX_INTEGER)
-        ):
+        is_valid_quota = type(quota_bytes) is int and 0 < quota_bytes <= MAX_INTEGER
+        if quota_bytes is not None and not is_valid_quota:
             raise SettingsError(
                 f"quota_bytes must be an integer from 1 to 2**63 - 1, got {quota_bytes!r:.80}"
             )
@@ -93,28 +92,34 @@ class StoreOnParticipant(BaseStore):
         )
         participant.client_access.service = StoreService(participant, state, self._reads)
         self._clock = clock
-        waits = self.internals.clock_waits  # not those of a test store that redirects this one
+        # A test store that redirects this one replaces ``internals``; keep these waits.
+        clock_waits = self.internals.clock_waits
         self._housekeeping = Housekeeping(
             state,
             self.change,
             lambda: participant.is_master,
-            lambda: clock() + waits.skipped,
+            lambda: clock() + clock_waits.skipped,
             window or HistoryRetention(),
             quota_bytes,
         )
         self._running: list[asyncio.Task[None]] = []
+        """The background tasks that ``start`` has created."""
         self._affinity: LoopAffinity | None = None
         self._quarantine: DivergedError | None = None
         """The error of the member's latest quarantine, if it has had one."""
         self._has_formed = True
+        """Whether the cluster is known to exist. Until then, calls without a timeout wait for
+        it."""
         self._quota_bytes = quota_bytes
         self._setting_quota = asyncio.Lock()
         self._acknowledged_revision = 0
+        """The highest revision in the result of a change that this store has submitted."""
         self._client_addresses: tuple[str, ...] = ()
         self._addresses_changed = asyncio.Event()
 
     def __repr__(self) -> str:
-        member, cluster = self.participant.member.id, self.participant.cluster
+        member = self.participant.member.id
+        cluster = self.participant.cluster
         return f"<{type(self).__name__} {member!r} of cluster {cluster!r}>"
 
     async def start(self) -> None:
@@ -151,7 +156,7 @@ class StoreOnParticipant(BaseStore):
             self._affinity.check()
 
     async def _follow_member(self) -> None:
-        """Pass on changes of master, and end all watches when the member stops serving."""
+        """Notify housekeeping of changes of master, and end the watches if the member fails."""
         try:
             async with contextlib.aclosing(self.participant.events()) as events:
                 while True:
@@ -180,13 +185,16 @@ class StoreOnParticipant(BaseStore):
             self._addresses_changed.set()
 
     async def _announce(self) -> None:
-        name = self.participant.member.id
+        """Publish this member's client addresses whenever they change. Runs until cancelled."""
+        member_id = self.participant.member.id
         while await self._addresses_changed.wait():
             self._addresses_changed.clear()
             try:
-                known = await self.participant.read(lambda _: self.state.addresses.get(name, ()))
-                if known != self._client_addresses:
-                    await self.change(Announce(name, self._client_addresses))
+                published = await self.participant.read(
+                    lambda _: self.state.addresses.get(member_id, ())
+                )
+                if published != self._client_addresses:
+                    await self.change(Announce(member_id, self._client_addresses))
             except ConsensusError:
                 self._addresses_changed.set()
                 await asyncio.sleep(ANNOUNCE_RETRY_SECONDS)
@@ -221,18 +229,24 @@ class StoreOnParticipant(BaseStore):
                 if not self._has_formed:
                     with contextlib.suppress(ConsensusError):
                         await self.participant.ping_master()
-                        if self.state.space.revision == 1:
+                        if self.state.space.revision == 1:  # no key has been written yet
                             await self.participant.submit(SetQuota(self._quota_bytes))
         self._has_formed = True
 
     async def change(self, change: Change, *, timeout: float | None = None) -> Result:
+        """Apply a change, at most once. If its batch was too expensive, submit it again.
+
+        Raises:
+            StoreError: the store rejected the change; it had no effect.
+        """
         check(change)
         timeout = request_timeout(timeout)
         if not self._has_formed and timeout is None:
             await self._until_formed()
         started = self._clock()
-        if (wait := wait_for_reader.get()) is not None:
-            await wait(change)
+        # A port can delay the change until its client has read the earlier results.
+        if (wait_until_read := wait_for_reader.get()) is not None:
+            await wait_until_read(change)
         try:
             return self._acknowledged(await self.participant.submit(change, timeout=timeout))
         except ApplyError as error:
@@ -241,16 +255,17 @@ class StoreOnParticipant(BaseStore):
         return await self._resubmit(change, started, timeout)
 
     async def _resubmit(self, change: Change, started: float, timeout: float | None) -> Result:
-        """Submit a change again that was refused without effect, for a reason that passes."""
+        """Repeat a change while its batches exceed their cost limit, until the timeout."""
         if timeout is None:
             timeout = self.participant.settings.submit_timeout_seconds
         while True:
-            if (wait := wait_for_reader.get()) is not None:
-                await wait(change)
-            if (left := started + timeout - self._clock()) <= 0:
+            if (wait_until_read := wait_for_reader.get()) is not None:
+                await wait_until_read(change)
+            if (seconds_left := started + timeout - self._clock()) <= 0:
                 break
             try:
-                return self._acknowledged(await self.participant.submit(change, timeout=left))
+                result = await self.participant.submit(change, timeout=seconds_left)
+                return self._acknowledged(result)
             except ApplyError as error:
                 if not isinstance(refusal(error), BatchLimitError):
                     raise refusal(error) from None
@@ -270,6 +285,7 @@ class StoreOnParticipant(BaseStore):
             raise refusal(failure) from None
 
     def _acknowledged(self, result: Result) -> Result:
+        """Note the revision of a result, check whether this member lags, and return the result."""
         applied = self.state.space.revision
         if result.revision > self._acknowledged_revision:
             self._acknowledged_revision = result.revision
@@ -284,6 +300,7 @@ class StoreOnParticipant(BaseStore):
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
     ) -> list[RangeResult]:
+        """Read several ranges at the same revision, from this member's copy."""
         for query in questions:
             check_question(query)
         timeout = request_timeout(timeout)
@@ -302,6 +319,7 @@ class StoreOnParticipant(BaseStore):
         return self.state.space.first_waiter(key) == (key, token)
 
     def watch_range(self, question: Range) -> Watch:
+        """Watch a range from ``question.revision`` on; 0 means the next revision."""
         self._check_loop()
         check_question(question)
         since = question.revision or self.known_revision + 1
@@ -369,9 +387,9 @@ class LocalStore(StoreOnParticipant):
                 raise SettingsError(
                     "tls and transport must not be given together; pass tls to the transport"
                 )
-            own, _ = listed(member, members)
-            check_member(own, None)
-            transport = TcpTransport(own.address, tls=tls, settings=settings)
+            own_member, _ = listed(member, members)
+            check_member(own_member, None)
+            transport = TcpTransport(own_member.address, tls=tls, settings=settings)
         state = StoreState()
         participant = Participant(
             cluster=cluster,

@@ -153,12 +153,14 @@ def slices(
     items: tuple[ItemT, ...], size_of: Callable[[ItemT], int]
 ) -> Iterator[tuple[ItemT, ...]]:
     """Split items into runs of about ``SLICE_BYTES``."""
-    start = size = 0
+    start = 0
+    size = 0
     for end, item_size in enumerate(map(size_of, items), 1):
         size += item_size
         if size >= SLICE_BYTES:
             yield items[start:end]
-            start, size = end, 0
+            start = end
+            size = 0
     if size:
         yield items[start:]
 
@@ -177,7 +179,7 @@ def encode_events(
 
 
 def encode_results(results: Sequence[Any]) -> Iterator[bytes]:
-    """Yield the frames of a response."""
+    """Yield the frames of a response: the keys of its ranges, and then the other fields."""
     if _WITH_RANGES.isdisjoint(map(type, results)):
         yield encode(Results(list(results)))
         return
@@ -187,23 +189,24 @@ def encode_results(results: Sequence[Any]) -> Iterator[bytes]:
         ranges.append(result.kvs)
         return replace(result, kvs=())
 
-    skeleton = [_map_ranges(result, detach) for result in results]
+    without_keys = [_map_ranges(result, detach) for result in results]
     for number, kvs in enumerate(ranges):
         for part in slices(kvs, entry_bytes):
             yield encode(Keys(number, part))
-    yield encode(Results(skeleton))
+    yield encode(Results(without_keys))
 
 
 async def decode_results(body: bytes) -> list[Any]:
     """Decode a response; raises ``ResponseLostError`` if it is corrupt or incomplete."""
     is_one_frame = int.from_bytes(body[:4], "big") + 4 == len(body) and len(body) <= SLICE_BYTES
-    if is_one_frame and type(only := _decode_frame(body[4:])) is Results:
-        return only.results
-    reader, numbers = FrameReader(), count()
+    if is_one_frame and type(only_frame := _decode_frame(body[4:])) is Results:
+        return only_frame.results
+    reader = FrameReader()
+    range_numbers = count()
     ranges: dict[int, list[KeyValue]] = {}
 
     def attach(result: RangeResult) -> RangeResult:
-        return replace(result, kvs=tuple(ranges.get(next(numbers), ())))
+        return replace(result, kvs=tuple(ranges.get(next(range_numbers), ())))
 
     for start in range(0, len(body), SLICE_BYTES):
         if start:
@@ -217,6 +220,7 @@ async def decode_results(body: bytes) -> list[Any]:
 
 
 def _map_ranges(result: Any, convert: Callable[[RangeResult], RangeResult]) -> Any:
+    """Return a result with ``convert`` applied to each of its ranges, depth first."""
     if type(result) is RangeResult:
         return convert(result)
     if type(result) is TransactionResult:

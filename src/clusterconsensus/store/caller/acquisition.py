@@ -70,7 +70,8 @@ class Acquisition(LeaseState):
         self.undo: Undo | None = None
         """The change that ends the lease. ``request`` sets it, and a holder may replace it."""
         self.shortcut: Callable[[], Awaitable[bool | None]] | None = None
-        """Makes the first attempt at ``undo`` as part of another change; None if it has not."""
+        """Makes the first attempt at ``undo`` as part of another change. Returns whether the key
+        was still held, or None if it has made no attempt."""
         self.on_end: Callable[[asyncio.Task[bool | ConsensusError]], None] | None = None
         """Is called with the task of ``end_soon`` when that is done, before ``end`` returns."""
         self.wrapper: Callable[[], object] = lambda: None
@@ -83,13 +84,14 @@ class Acquisition(LeaseState):
         self._in_flight: asyncio.Task[Any] | None = None
         """The latest request, unless it is known that the lease was never granted."""
         self._ending: asyncio.Task[bool | ConsensusError] | None = None
+        """The task that cleans up, once ``end_soon`` was called."""
         self._blocks: dict[asyncio.Future[None], asyncio.Task[Any]] = {}
         """The blocks that rely on the lease: a future for the end of each, and its task."""
 
     # -- requesting
 
     async def begin(self) -> None:
-        """Choose the lease's id, and let a closing store reach the acquisition.
+        """Choose the lease's id, and register it so that closing the store ends it.
 
         Raises:
             ParticipantClosedError: the store is closing or closed.
@@ -102,10 +104,11 @@ class Acquisition(LeaseState):
 
     async def grant(self, timeout: float | None) -> None:
         """Request the lease without a key, and keep it alive. Raises as ``request``."""
-        self.undo, sent = RevokeLease(self.requested_id), self._store.now()
+        self.undo = RevokeLease(self.requested_id)
+        sent_at = self._store.now()
         grant = GrantLease(self.requested_id, self.ttl)
         await self._send(self._store.change(grant, timeout=timeout))
-        await self._keep(sent, timeout)
+        await self._keep(sent_at, timeout)
 
     async def request(
         self,
@@ -129,16 +132,18 @@ class Acquisition(LeaseState):
             LeaseLostError, LeaseNotFoundError: the response took longer than the TTL.
             ParticipantClosedError: the store was closed meanwhile.
         """
-        self.undo, sent = _undo_of(change), self._store.now()
+        self.undo = _undo_of(change)
+        sent_at = self._store.now()
         result = await self._send(self._store.internals.atomic(change, kind, timeout))
-        if not self.id:
+        if not self.id:  # the lease had not been granted before this request
             if grants(result):
-                await self._keep(sent, timeout)
+                await self._keep(sent_at, timeout)
             else:
-                self._in_flight = None
+                self._in_flight = None  # no lease exists, so there is nothing to undo
         return result
 
     async def _send(self, request: Coroutine[Any, Any, ValueT]) -> ValueT:
+        """Send a request in a task of its own, which continues if the caller is cancelled."""
         context = copy_context()
         task = self._store.internals.start_task(request, context)
         self._in_flight = task
@@ -152,18 +157,22 @@ class Acquisition(LeaseState):
             raise ParticipantClosedError(CLOSED)
         return task.result()
 
-    async def _keep(self, sent: float, timeout: float | None) -> None:
-        """Begin to rely on the lease, whose grant was sent at ``sent``."""
+    async def _keep(self, sent_at: float, timeout: float | None) -> None:
+        """Start to keep a lease alive whose grant was requested at ``sent_at``.
+
+        If half of the TTL has passed since then, renew the lease first.
+        """
         # A response can be late because the cluster was still forming, or electing a master.
         for _ in range(LATE_RENEWALS):
-            if self._store.now() - sent < self.ttl / 2:
+            if self._store.now() - sent_at < self.ttl / 2:
                 break
-            sent, renewal = self._store.now(), RenewLeases((self.requested_id,))
+            sent_at = self._store.now()
+            renewal = RenewLeases((self.requested_id,))
             if (await self._store.internals.atomic(renewal, RenewResult, timeout)).missing:
                 raise LeaseNotFoundError(f"lease {self.requested_id:x} expired before it was used")
         if self.loss == CLOSED:
             raise ParticipantClosedError(CLOSED)
-        self.renewed_at = sent
+        self.renewed_at = sent_at
         if not self.alive:
             raise LeaseLostError(f"the store took too long to grant a lease of {self.ttl} s")
         self.id = self.requested_id
@@ -188,7 +197,7 @@ class Acquisition(LeaseState):
 
     @contextlib.contextmanager
     def in_use(self) -> Iterator[None]:
-        """Mark a block of the running task. A closing store does not release the lease under it."""
+        """Mark a block that relies on the lease, so that a closing store does not release it."""
         task = asyncio.current_task()
         assert task is not None
         ended = task.get_loop().create_future()
@@ -209,24 +218,27 @@ class Acquisition(LeaseState):
     # -- ending
 
     async def fulfil(self, request: Awaitable[bool]) -> bool:
-        """Await a request that returns whether it has finished the work and revoked the lease.
+        """Await a request that finishes the work and revokes the lease; return whether it did.
 
         The lease is renewed meanwhile, so a refusal costs nothing. After a success, the lease stays
         alive locally until it is ended: the rest of the holder's block still counts as running.
         """
-        was_expected, self.expects_revocation = self.expects_revocation, True
+        was_expected = self.expects_revocation
+        self.expects_revocation = True
         try:
             succeeded = await request
         except ConsensusError as error:
             self.expects_revocation = was_expected or error.outcome is Outcome.UNKNOWN
             raise
         if succeeded:
-            self.is_fulfilled, self.undo, self.renewed_at = True, None, math.inf
+            self.is_fulfilled = True
+            self.undo = None
+            self.renewed_at = math.inf  # so it cannot expire locally
         self.expects_revocation = was_expected or self.is_fulfilled
         return succeeded
 
     def end_soon(self) -> asyncio.Task[bool | ConsensusError]:
-        """Stop relying on the lease, and clean up in a task, which returns what ``end`` does."""
+        """Stop relying on the lease, and return the task that releases it. Idempotent."""
         if self._ending is None:
             self._ending = self._store.spawn(self._clean_up(self._in_flight, self.undo))
             if self.on_end is not None:
@@ -254,18 +266,17 @@ class Acquisition(LeaseState):
     async def _clean_up(
         self, request: asyncio.Task[Any] | None, undo: Undo | None
     ) -> bool | ConsensusError:
+        """Undo a request once it has ended; return whether its key was still held, or the error."""
         if request is None or undo is None:
             return False
         if not request.done():
             await asyncio.wait([request])  # or the revocation could overtake the grant
         outcome = await self._send_until_expiry(undo)
         error = None if request.cancelled() else request.exception()
+        was_released = outcome is True
+        has_key = not isinstance(undo, RevokeLease)  # a late grant without a key blocks nothing
         # A frozen member may still forward the request, which would then block others for a TTL.
-        if (
-            isinstance(error, OutcomeUnknownError)
-            and outcome is not True
-            and not isinstance(undo, RevokeLease)  # a late grant without a key blocks nothing
-        ):
+        if isinstance(error, OutcomeUnknownError) and has_key and not was_released:
             await self._resolve(error)
             return await self._send_until_expiry(undo)
         return outcome
@@ -283,23 +294,30 @@ class Acquisition(LeaseState):
             await asyncio.sleep(min(1.0, self.ttl * RETRY_AFTER))
 
     async def _send_until_expiry(self, undo: Undo) -> bool | ConsensusError:
-        store, unknown = self._store, None
+        """Send ``undo``, and retry temporary failures for one TTL, unless the store closes.
+
+        Returns whether the key was still held, or an error if that is not known.
+        """
+        store = self._store
+        first_unknown: ConsensusError | None = None
         expiry = store.now() + self.ttl
         while True:
             try:
                 # After an unknown outcome, "not held" may be the effect of the earlier attempt.
-                return await self._send_undo(undo) or unknown or False
+                return await self._send_undo(undo) or first_unknown or False
             except ConsensusError as error:
-                if error.outcome is Outcome.UNKNOWN:
-                    unknown = unknown or error
-                if not (error.retryable or error.outcome is Outcome.UNKNOWN) or (
-                    store.now() >= expiry or self._store.internals.keeper.is_closing
-                ):
-                    return unknown or error
+                is_unknown = error.outcome is Outcome.UNKNOWN
+                if is_unknown:
+                    first_unknown = first_unknown or error
+                is_temporary = error.retryable or is_unknown
+                if not is_temporary or store.now() >= expiry or store.internals.keeper.is_closing:
+                    return first_unknown or error
             await asyncio.sleep(min(1.0, self.ttl * RETRY_AFTER))
 
     async def _send_undo(self, undo: Undo) -> bool:
-        shortcut, self.shortcut = self.shortcut, None
+        """Make one attempt to end the lease, and return whether it was still held."""
+        shortcut = self.shortcut
+        self.shortcut = None  # it serves only the first attempt
         if shortcut is not None and (was_held := await shortcut()) is not None:
             return was_held
         if not isinstance(undo, RevokeLease):
@@ -312,6 +330,7 @@ class Acquisition(LeaseState):
 
 
 def _undo_of(change: Enqueue | Claim | PutExpiring) -> Undo:
+    """Return the operation that takes back a change, whether or not the change was applied."""
     if isinstance(change, Claim):
         return Settle(change.queue, b"", change.lease, Verdict.UNSEEN)
     key = change.prefix + change.name if isinstance(change, Enqueue) else change.key

@@ -17,6 +17,7 @@ class ClockWaits:
         self.skipped = 0.0
         """Seconds by which a test has advanced the clocks of the member."""
         self._waits: dict[asyncio.Timeout, Pause | None] = {}
+        """The timeout that ends each wait, with the wait's ``Pause`` function if it has one."""
 
     @contextlib.asynccontextmanager
     async def interruptible(self, pause: Pause | None = None) -> AsyncIterator[None]:

@@ -41,6 +41,7 @@ class LoopGroup:
 
     def __init__(self) -> None:
         self.loops: dict[Stoppable, None] = {}
+        """The running loops, as an ordered set."""
         self.is_stopped = False
 
     def stop(self, grace: float | None = None) -> None:

@@ -76,10 +76,7 @@ Mutexes = WeakValueDictionary[bytes, asyncio.Lock]
 
 
 class Fallback:
-    """Performs one operation with the given functions.
-
-    They submit a change, read ranges, perform an operation of level 4, and return the Unix time.
-    """
+    """The substitute for one atomic operation that the cluster does not support."""
 
     def __init__(
         self,
@@ -92,16 +89,22 @@ class Fallback:
         timeout: float | None = None,
     ) -> None:
         self._change = change
+        """Submits a change."""
         self._read = read
+        """Reads ranges at one revision."""
         self._atomic = atomic
+        """Performs an older atomic operation, which the cluster may support."""
         self._clock = clock
+        """Returns the Unix time."""
         self._rng = rng
         self._mutexes = mutexes
+        """A lock for each key that a task of this store is changing."""
         self._timeout = timeout
+        """The longest wait for one of those locks, in seconds."""
 
     async def perform(self, change: AtomicChange) -> AtomicResult:
-        """Perform an operation."""
-        steps: dict[type, Callable[[Any], Awaitable[AtomicResult]]] = {
+        """Perform an atomic operation with the older operations that replace it."""
+        substitutes: dict[type, Callable[[Any], Awaitable[AtomicResult]]] = {
             Add: self._add,
             PutExpiring: self._put_expiring,
             PutIf: self._put_if,
@@ -117,15 +120,16 @@ class Fallback:
             Take: self._take,
             Reject: self._reject,
         }
-        if type(change) not in steps:
+        if type(change) not in substitutes:
             raise UnsupportedOperationError(
                 f"{type(change).__name__} needs feature level {OPERATION_LEVELS[type(change)]}; "
                 "upgrade all members"
             )
-        return await steps[type(change)](change)
+        return await substitutes[type(change)](change)
 
     @contextlib.asynccontextmanager
     async def _exclusive(self, key: bytes) -> AsyncIterator[None]:
+        """Hold this store object's lock for a key, so that its tasks do not compete for the key."""
         mutex = self._mutexes.setdefault(key, asyncio.Lock())
         try:
             async with asyncio.timeout(self._timeout):
@@ -144,6 +148,7 @@ class Fallback:
         return [each.kvs[0] if each.kvs else None for each in found]
 
     async def _grant(self, lease: int, ttl: int) -> int:
+        """Grant a lease and return its id. A ``ttl`` of 0 means that it exists already."""
         try:
             if ttl:
                 await self._change(GrantLease(lease, ttl))
@@ -157,10 +162,12 @@ class Fallback:
             await self._change(RevokeLease(lease))
 
     async def _delay(self, queue: QueueKeys, name: bytes, seconds: float) -> Put:
+        """Return the put that delays an entry: a claim on a new lease that is left to expire."""
         lease = await self._grant(self._rng.randint(1, MAX_INTEGER), math.ceil(seconds))
         return Put(queue.claims + name, b"", lease)
 
     async def _add(self, change: Add) -> AddResult:
+        """Add to a counter in a compare-and-set loop."""
         async with self._exclusive(change.key):
             while True:
                 [current] = await self._get(change.key)
@@ -178,6 +185,7 @@ class Fallback:
         return Applied((await self._change(Put(change.key, change.value, change.lease))).revision)
 
     async def _put_if(self, change: PutIf) -> Applied:
+        """Grant a lease and put a key on it, if the key is unchanged; else revoke the lease."""
         await self._grant(change.lease, change.ttl)
         put = Put(change.key, change.value, change.lease)
         condition = layout.written_in(change.key, change.revision)
@@ -193,11 +201,15 @@ class Fallback:
         return RenewResult(revision, tuple(each.id for each in results if not each.ttl))
 
     async def _enqueue(self, change: Enqueue) -> Position:
-        prefix, key = change.prefix, change.prefix + change.name
+        """Add a waiter to a wait queue unless it is there already, and return its position."""
+        prefix = change.prefix
+        key = change.prefix + change.name
         await self._grant(change.lease, change.ttl)
-        queue = Range(prefix, end_of_directory(prefix), keys_only=not change.shared)
+        read_queue = Range(prefix, end_of_directory(prefix), keys_only=not change.shared)
         put = Put(key, change.value, change.lease)
-        result = await self._change(Transaction((_unchanged(key, None),), (put, queue), (queue,)))
+        is_missing = _unchanged(key, None)
+        join = Transaction((is_missing,), success=(put, read_queue), failure=(read_queue,))
+        result = await self._change(join)
         waiters = sorted(result.responses[-1].kvs, key=lambda kv: kv.create_revision)
         token = next(kv.create_revision for kv in waiters if kv.key == key)
         ahead = (
@@ -213,6 +225,7 @@ class Fallback:
         return await self._end(change.lease, Transaction((is_mine,), (Delete(change.key),)))
 
     async def _end(self, lease: int, release: Transaction) -> Applied:
+        """Run the transaction that releases a lease's key, and then revoke the lease."""
         result = await self._change(release)
         try:
             await self._revoke(lease)
@@ -236,22 +249,25 @@ class Fallback:
         return TakeResult(*astuple(await self._atomic(claim)))
 
     async def _reject(self, change: Reject) -> Applied:
-        queue, name = QueueKeys(change.queue), change.name
-        entry, record = await self._get(queue.entries + name, queue.tries + name)
+        """Make a claimed entry a dead letter, and revoke the claim's lease."""
+        queue = QueueKeys(change.queue)
+        name = change.name
+        entry, tries_record = await self._get(queue.entries + name, queue.tries + name)
         writes: list[Operation] = [Delete(queue.claims + name)]
         if entry is not None:
-            tries = layout.tries_of(record)
+            tries = layout.tries_of(tries_record)
             failure = layout.Failure(tries, change.error, change.owner, self._clock())
-            details = Put(queue.tries + name, msgspec.json.encode(failure))
-            writes += [Delete(entry.key), details, Put(queue.dead + name, entry.value)]
+            save_failure = Put(queue.tries + name, msgspec.json.encode(failure))
+            writes += [Delete(entry.key), save_failure, Put(queue.dead + name, entry.value)]
         is_mine = _attached(queue.claims + name, change.lease)
         return await self._end(change.lease, Transaction((is_mine,), tuple(writes)))
 
     async def _queue_put(self, change: QueuePut) -> Appended:
+        """Append an entry to a work queue, with its delay and any further keys."""
         queue = QueueKeys(change.queue)
         # The revision orders consecutive puts. Concurrent puts have no order.
-        [now] = await self._read([Range(queue.entries, count_only=True)])
-        name = layout.entry_name(change.priority, now.revision, self._rng.getrandbits(64))
+        [current] = await self._read([Range(queue.entries, count_only=True)])
+        name = layout.entry_name(change.priority, current.revision, self._rng.getrandbits(64))
         puts = [Put(queue.entries + name, change.value)]
         if isinstance(change, AppendWith):
             puts += [Put(key, value) for key, value in change.writes(name)]
@@ -260,7 +276,9 @@ class Fallback:
         return Appended((await self._change(Transaction((), tuple(puts)))).revision, name=name)
 
     async def _claim(self, change: Claim) -> ClaimResult:
-        queue, ttl = QueueKeys(change.queue), change.ttl
+        """Claim the first available entry. If there is none, join the waiters if requested."""
+        queue = QueueKeys(change.queue)
+        ttl = change.ttl  # 0 once the lease exists
         async with self._exclusive(queue.top):
             while True:
                 revision, names = await self._available(queue)
@@ -268,7 +286,7 @@ class Fallback:
                     break
                 await self._grant(change.lease, ttl)
                 ttl = 0
-                result = await self._deliver(change, queue, names[0], len(names) > 1)
+                result = await self._deliver(change, queue, names[0], more=len(names) > 1)
                 if result is not None:
                     return result
         if change.wait:
@@ -276,11 +294,13 @@ class Fallback:
                 queue.consumers, layout.waiter_name(change.lease), b"", change.lease, ttl
             )
             return ClaimResult(revision, position=await self._enqueue(join))
-        if ttl != change.ttl:
+        has_granted_lease = ttl != change.ttl
+        if has_granted_lease:
             await self._revoke(change.lease)
         return ClaimResult(revision)
 
     async def _available(self, queue: QueueKeys) -> tuple[int, list[bytes]]:
+        """Return the current revision, and the names of the first entries without a claim."""
         limit = 32
         while True:
             entries, claims = await self._read(
@@ -294,20 +314,21 @@ class Fallback:
             free = [name for name in names if name and name not in taken]
             if free or not entries.more:
                 return entries.revision, free
-            limit = claims.count + 32
+            limit = claims.count + 32  # read past all claimed entries
 
     async def _deliver(
         self, change: Claim, queue: QueueKeys, name: bytes, more: bool
     ) -> ClaimResult | None:
-        entry, record = await self._get(queue.entries + name, queue.tries + name)
+        """Claim one entry. Return None if it is gone or taken, or has used up its tries."""
+        entry, tries_record = await self._get(queue.entries + name, queue.tries + name)
         if entry is None:
             return None
         unchanged = (
             _unchanged(entry.key, entry),
-            _unchanged(queue.tries + name, record),
+            _unchanged(queue.tries + name, tries_record),
             _unchanged(queue.claims + name, None),
         )
-        tries = layout.tries_of(record)
+        tries = layout.tries_of(tries_record)
         if tries >= change.max_tries:
             dead = Put(queue.dead + name, entry.value)
             await self._change(
@@ -316,7 +337,8 @@ class Fallback:
             return None
         writes = (
             Put(queue.claims + name, b"", change.lease),
-            Put(queue.tries + name, record.value if record else b""),
+            # Each put raises the key's version, which counts the tries.
+            Put(queue.tries + name, tries_record.value if tries_record else b""),
             Delete(queue.consumers + layout.waiter_name(change.lease)),
         )
         result = await self._change(Transaction(unchanged, writes))
@@ -325,18 +347,22 @@ class Fallback:
         return ClaimResult(result.revision, name, entry.value, tries + 1, more)
 
     async def _settle(self, change: Settle) -> Applied:
-        queue, name = QueueKeys(change.queue), change.name
-        if not name:
+        """End a claim as its verdict specifies, and revoke the claim's lease."""
+        queue = QueueKeys(change.queue)
+        name = change.name
+        if not name:  # the consumer never learned which entry it has claimed
             [claims] = await self._read([Range(queue.claims, end_of_directory(queue.claims))])
-            own = (kv.key[len(queue.claims) :] for kv in claims.kvs if kv.lease == change.lease)
-            name = next(own, b"")
+            own_names = (
+                kv.key[len(queue.claims) :] for kv in claims.kvs if kv.lease == change.lease
+            )
+            name = next(own_names, b"")
         writes: list[Operation] = [Delete(queue.claims + name)]
         if change.verdict == Verdict.DONE:
             writes += [Delete(queue.entries + name), Delete(queue.tries + name)]
-        elif change.verdict == Verdict.UNSEEN:
-            [record] = await self._get(queue.tries + name)
-            if (tries := layout.tries_of(record)) > 1:
-                writes.append(Put(queue.tries + name, layout.counting(record, tries - 1)))
+        elif change.verdict == Verdict.UNSEEN:  # the try does not count
+            [tries_record] = await self._get(queue.tries + name)
+            if (tries := layout.tries_of(tries_record)) > 1:
+                writes.append(Put(queue.tries + name, layout.counting(tries_record, tries - 1)))
             else:
                 writes.append(Delete(queue.tries + name))
         elif change.delay:
@@ -346,6 +372,7 @@ class Fallback:
 
 
 def _unchanged(key: bytes, seen: KeyValue | None) -> Compare:
+    """Return the condition that a key is still as it was read; None means missing."""
     return layout.written_in(key, seen.mod_revision if seen else 0)
 
 

@@ -21,18 +21,27 @@ class LagDetector:
 
     def __init__(self) -> None:
         self.is_lagging = False
-        self._awaited = 0
+        self._awaited_revision = 0
         """An acknowledged revision that the member should apply."""
         self._awaited_since = 0.0
+        """When that revision was noted, or when the waiters last polled."""
         self._waits: dict[asyncio.Timeout, None] = {}
+        """The timeouts of the waiters. Expiring one makes its waiter poll the master."""
 
     def observe(self, acknowledged: int, applied: int, now: float) -> None:
-        """Compare the highest acknowledged revision with the member's own, after each response."""
-        if applied >= self._awaited:
-            self.is_lagging, self._awaited, self._awaited_since = False, acknowledged, now
+        """Update ``is_lagging`` after a response, and make the waiters poll if the member lags.
+
+        ``acknowledged`` is the highest acknowledged revision, and ``applied`` is the member's own.
+        """
+        if applied >= self._awaited_revision:
+            self.is_lagging = False
+            self._awaited_revision = acknowledged
+            self._awaited_since = now
         elif now - self._awaited_since >= LAG_SECONDS:
-            self.is_lagging, self._awaited_since = True, now
-            waits, self._waits = self._waits, {}
+            self.is_lagging = True
+            self._awaited_since = now
+            waits = self._waits
+            self._waits = {}
             for timeout in waits:
                 timeout.reschedule(asyncio.get_running_loop().time())
 

@@ -147,8 +147,9 @@ def lease_of(store: Connection, acquisition: Acquisition) -> Lease:
 async def wait_for_callback(
     acquisition: Acquisition, register: Callable[[Callable[[], None]], None], timeout: float | None
 ) -> None:
-    """Wait for the event that ``register`` subscribes to: ``on_lost`` or ``on_stop``."""
-    happened, seconds = asyncio.Event(), wait_timeout(timeout)
+    """Wait until a lease calls back. ``register`` is its ``on_lost`` or its ``on_stop``."""
+    happened = asyncio.Event()
+    seconds = wait_timeout(timeout)
     register(happened.set)
     try:
         async with asyncio.timeout(seconds):

@@ -47,10 +47,13 @@ class MemberOptions:
             {"listen": given["listen"]} if given.get("listen") else {"members": members[name]}
         )
         listeners |= {option: given.get(option) for option in ("client", "etcd", "probes")}
-        for (first, address), (second, other) in itertools.combinations(listeners.items(), 2):
-            if address and address == other and not address.endswith(":0"):
+        pairs = itertools.combinations(listeners.items(), 2)
+        for (first_option, first_address), (second_option, second_address) in pairs:
+            is_same_address = first_address and first_address == second_address
+            if is_same_address and not first_address.endswith(":0"):
                 raise SettingsError(
-                    f"{spell(first)} and {spell(second)} both use {address}; each needs a port"
+                    f"{spell(first_option)} and {spell(second_option)} both use {first_address}; "
+                    "each needs a port"
                 )
         # Clients would see an empty store on etcd's data as data loss.
         path = expand_home(given["directory"])
@@ -65,7 +68,10 @@ class MemberOptions:
         return values.tls_of(self._given, self._spell)
 
     def retention(self) -> HistoryRetention:
-        """Return the limits of the history."""
+        """Return the history's limits. One that was not given keeps its default.
+
+        With ``no_auto_compaction``, a limit that was not given is disabled instead.
+        """
         given = {
             "revisions": self._given.get("history_revisions"),
             "seconds": self._given.get("history_age"),

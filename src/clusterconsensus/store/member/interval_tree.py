@@ -23,6 +23,7 @@ class _Node:
         self.right: _Node | None = None
 
     def updated(self) -> _Node:
+        """Recompute ``highest_end`` after a child has changed, and return this node."""
         highest = self.interval[1]
         for child in (self.left, self.right):
             if child is not None and child.highest_end > highest:
@@ -75,6 +76,7 @@ def _split(node: _Node | None, interval: Interval) -> tuple[_Node | None, _Node 
 
 
 def _join(below: _Node | None, above: _Node | None) -> _Node | None:
+    """Merge two trees. Every interval in ``below`` must sort before those in ``above``."""
     if below is None or above is None:
         return below or above
     if below.priority > above.priority:

@@ -28,7 +28,8 @@ def encode_json(value: object) -> Iterator[bytes]:
     elif isinstance(value, tuple) and value and type(value[0]) is KeyValue:
         for index, part in enumerate(slices(value, entry_bytes)):
             yield b"," if index else b"["
-            yield _encode(list(starmap(_NamedKeyValue, map(astuple, part))))[1:-1]
+            named = starmap(_NamedKeyValue, map(astuple, part))
+            yield _encode(list(named))[1:-1]  # without the brackets
         yield b"]"
     elif isinstance(value, list | tuple) and value:
         for index, item in enumerate(value):

@@ -63,6 +63,7 @@ class _Timer(msgspec.Struct, gc=False):
         return max(self.renewed_at + self.lease.ttl, self.grace_until)
 
     def is_for(self, lease: LeaseRecord) -> bool:
+        """Return whether a lease was neither renewed nor granted again since the timer's start."""
         return self.lease.renewals == lease.renewals and self.lease.granted == lease.granted
 
 
@@ -80,32 +81,40 @@ class LeaseExpiry:
         self._leases = Leases()
         """The table that the timers belong to; installing a snapshot replaces it."""
         self._timers: Table[_Timer] = {}
+        """The timer of each lease that has no deadline on the lease clock, by id."""
         self._inherited: Table[LeaseRecord] = {}
-        """The undated leases of the installed snapshot. Each gets its timer on first use."""
+        """The installed snapshot's leases without a deadline. Each gets its timer on first use."""
         self._installed_at = 0.0
-        self._origin = 0.0
+        """When this object noticed that snapshot."""
+        self._clock_origin = 0.0
         """The local time at which the lease clock was 0. A later one only delays expiry."""
         self._due: list[tuple[float, int]] = []
         """On the master, a heap of the earliest time at which each timer can run out."""
         self._unscheduled: list[int] = []
         """The leases that are yet to be added to that heap. Until then, nothing is proposed."""
         self._master_since: float | None = None
+        """When this member became the master; None if it is not the master."""
         self._grace_until = -math.inf
+        """The end of the time in which a new master lets holders renew."""
         self._spare_after_ms = 0
-        """Dated leases up to this deadline have had their grace period under earlier masters."""
-        self._round: list[int] = []
+        """Only leases with a later deadline get that grace period. The others have had theirs."""
+        self._round_ids: list[int] = []
         """The leases that the current round of checkpoints has yet to consider."""
-        self._round_at = self._sweep_at = math.inf
+        self._next_round_at = math.inf
+        """When the next round of checkpoints starts."""
+        self._sweep_at = math.inf
+        """When the earliest deadline on the lease clock is reached."""
         self._pause_until = -math.inf
+        """The earliest time for the next checkpoint."""
 
     @property
     def next_due(self) -> float:
-        """When ``expired`` and ``checkpoints`` should be called next."""
+        """The time at which an expiry or a checkpoint may next be due; infinite on a follower."""
         if self._master_since is None:
             return math.inf
         if self._unscheduled:
             return -math.inf
-        checkpoint_at = -math.inf if self._round or self._is_crowded else self._sweep_at
+        checkpoint_at = -math.inf if self._round_ids or self._has_many_timers else self._sweep_at
         return min(self._next_timer, max(checkpoint_at, self._pause_until))
 
     @property
@@ -113,19 +122,21 @@ class LeaseExpiry:
         return self._due[0][0] if self._due else math.inf
 
     @property
-    def _is_crowded(self) -> bool:
+    def _has_many_timers(self) -> bool:
         return len(self._timers) >= MAX_TIMERS and self._leases.uses_deadlines
 
     def seconds_left(self, id: int) -> float:
         """Return how long a lease lasts without another renewal, as far as this member knows."""
-        self._follow_install()
-        lease, timer = self._leases.by_id.get(id), self._timer(id)
+        self._adopt_installed_leases()
+        lease = self._leases.by_id.get(id)
+        timer = self._timer(id)
         if lease is None:
             return 0.0
         ends_at = self._ends_at(lease) if timer is None else timer.ends_at
         return max(0.0, min(lease.ttl, ends_at - self._clock()))
 
     def _timer(self, id: int) -> _Timer | None:
+        """Return a lease's timer, if it has one. One from a snapshot is created on first use."""
         if id in self._inherited:
             lease = self._inherited.pop(id)
             timer = _Timer(lease, self._installed_at - lease.age_ms / 1000)
@@ -133,7 +144,8 @@ class LeaseExpiry:
         return self._timers.get(id)
 
     def _ends_at(self, dated: LeaseRecord) -> float:
-        ends_at = self._origin + dated.deadline_ms / 1000
+        """Return the local time at which a lease with a deadline ends, after any grace period."""
+        ends_at = self._clock_origin + dated.deadline_ms / 1000
         is_spared = dated.kind is not Kind.KEY and dated.deadline_ms > self._spare_after_ms
         return max(ends_at, self._grace_until) if is_spared else ends_at
 
@@ -141,53 +153,65 @@ class LeaseExpiry:
 
     def on_lease(self, id: int) -> None:
         """Update the timer of a lease that was granted, renewed, checkpointed or revoked."""
-        self._follow_install()
-        lease, timer = self._leases.by_id.get(id), self._timer(id)
-        if lease is None or lease.deadline_ms:
+        self._adopt_installed_leases()
+        lease = self._leases.by_id.get(id)
+        timer = self._timer(id)
+        if lease is None or lease.deadline_ms:  # it needs no timer
             self._timers.pop(id, None)
-            if lease is not None and timer is not None:
+            if lease is not None and timer is not None:  # a checkpoint has given it a deadline
                 # The master that dated the lease may have lost time that this member has counted.
                 origin = timer.renewed_at + lease.ttl - lease.deadline_ms / 1000
-                self._origin = max(self._origin, origin)
+                self._clock_origin = max(self._clock_origin, origin)
             return
         renewed_at = self._clock() - lease.age_ms / 1000
-        ended_at = math.inf if timer is None else timer.ends_at
+        previous_end = math.inf if timer is None else timer.ends_at
         if timer is not None and timer.is_for(lease):
-            timer.lease, timer.renewed_at = lease, min(timer.renewed_at, renewed_at)
+            timer.lease = lease
+            timer.renewed_at = min(timer.renewed_at, renewed_at)  # a checkpoint can age it
         else:
             timer = _Timer(lease, renewed_at)
             self._timers = with_entry(self._timers, id, timer)
-        if self._master_since is not None and timer.ends_at < ended_at:
+        if self._master_since is not None and timer.ends_at < previous_end:
             heappush(self._due, (timer.ends_at, id))
             self._drop_stale_entries()
 
     def on_checkpoint(self) -> None:
-        """Follow the lease clock, after ``on_lease`` for the leases that a checkpoint dated."""
-        self._follow_install()
-        self._origin = min(self._origin, self._clock() - self._leases.clock_ms / 1000)
+        """Update the estimate of the lease clock after a checkpoint, and plan the next one.
+
+        The caller must first call ``on_lease`` for the leases that the checkpoint has changed.
+        """
+        self._adopt_installed_leases()
+        self._clock_origin = min(self._clock_origin, self._clock() - self._leases.clock_ms / 1000)
         if self._master_since is not None:
             self._drop_stale_entries()
             self._schedule_sweep()
             proposed_at = self._pause_until - PAUSE_SECONDS
-            if self._round or self._is_crowded or self._sweep_at < proposed_at:
+            has_backlog = self._round_ids or self._has_many_timers or self._sweep_at < proposed_at
+            if has_backlog:
                 self._pause_until = -math.inf
 
     def set_master(self, is_master: bool) -> None:
-        """Note whether this member is the master."""
-        self._follow_install()
+        """Note whether this member is the master. A new master starts its grace period."""
+        self._adopt_installed_leases()
         if not is_master:
             self._resign()
         elif self._master_since is None:
-            self._master_since = self._round_at = now = self._clock()
+            now = self._clock()
+            self._master_since = now
+            self._next_round_at = now
             self._grace_until = now + GRACE_SECONDS
             self._spare_after_ms = self._leases.clock_ms - int(1000 * GRACE_SECONDS)
             self._schedule_all()
             self._schedule_sweep()
 
     def _resign(self) -> None:
+        """Drop the state that only a master needs."""
         self._empty_heap()
-        self._master_since, self._round, self._unscheduled = None, [], []
-        self._grace_until = self._pause_until = -math.inf
+        self._master_since = None
+        self._round_ids = []
+        self._unscheduled = []
+        self._grace_until = -math.inf
+        self._pause_until = -math.inf
 
     def _empty_heap(self) -> None:
         if len(self._due) > MAX_EXAMINED_TIMERS:  # slices cost far more in total
@@ -195,6 +219,7 @@ class LeaseExpiry:
         self._due = []
 
     def _schedule_all(self) -> None:
+        """Begin to rebuild the heap from all timers."""
         self._empty_heap()
         self._unscheduled = [*self._inherited, *self._timers][::-1]
         self._schedule_some()
@@ -218,21 +243,25 @@ class LeaseExpiry:
     def _schedule_sweep(self) -> None:
         self._sweep_at = min(map(self._ends_at, self._leases.heads()), default=math.inf)
 
-    def _follow_install(self) -> None:
+    def _adopt_installed_leases(self) -> None:
+        """Start over if a snapshot has replaced the state's leases."""
         leases = self._state.leases
         if leases is not self._leases:
             replaced: list[object] = [self._leases, self._timers, self._inherited]
-            now, self._leases = self._clock(), leases
-            self._timers, self._inherited, self._installed_at = {}, leases.undated.copy(), now
-            self._origin = now - leases.clock_ms / 1000
+            now = self._clock()
+            self._leases = leases
+            self._timers = {}
+            self._inherited = leases.undated.copy()
+            self._installed_at = now
+            self._clock_origin = now - leases.clock_ms / 1000
             self._resign()
             release_soon(replaced)
 
     # -- the master's proposals
 
     def expired(self) -> list[RevokeLease]:
-        """Return the changes that end the undated leases whose time is up."""
-        if self._unscheduled:
+        """Return the revocations of the leases whose local timers have run out."""
+        if self._unscheduled:  # the heap is still being built
             self._schedule_some()
             return []
         now = self._clock()
@@ -244,7 +273,7 @@ class LeaseExpiry:
             timer = self._timers.get(id)
             if timer is None or id in changes:
                 continue
-            if timer.ends_at > now:
+            if timer.ends_at > now:  # it was renewed
                 heappush(self._due, (timer.ends_at, id))
             else:
                 changes[id] = RevokeLease(id, timer.lease.renewals, timer.lease.granted)
@@ -252,33 +281,50 @@ class LeaseExpiry:
         return list(changes.values())
 
     def checkpoints(self) -> list[CheckpointLeases]:
-        """Return the next checkpoint, if one is due. It also ends dated leases whose time is up."""
-        now, since, leases = self._clock(), self._master_since, self._leases
-        if since is None or self._unscheduled or now < self._pause_until:
+        """Return the next checkpoint in a list, if one is due.
+
+        A checkpoint logs the ages of leases, and ends those whose deadline has passed. A *round* of
+        checkpoints goes through all leases that have a local timer.
+        """
+        now = self._clock()
+        master_since = self._master_since
+        leases = self._leases
+        if master_since is None or self._unscheduled or now < self._pause_until:
             return []
         interval = CHECKPOINT_SECONDS if leases.uses_deadlines else LEVEL_4_CHECKPOINT_SECONDS
-        self._round_at = min(self._round_at, now + interval)  # the interval may have shrunk
-        starts_round = not self._round and (now >= self._round_at or self._is_crowded)
+        # The interval may have shrunk.
+        self._next_round_at = min(self._next_round_at, now + interval)
+        starts_round = not self._round_ids and (now >= self._next_round_at or self._has_many_timers)
         if starts_round:
-            self._round_at = now + min(max(1.0, now - since), interval)
-            self._round = list(self._timers)[::-1]
+            self._next_round_at = now + min(max(1.0, now - master_since), interval)
+            self._round_ids = list(self._timers)[::-1]
         # A lease that was recently renewed under this master probably has a live holder.
-        ages = self._next_ages(now, now if self._is_crowded else max(since, now - interval))
+        renewed_by = now if self._has_many_timers else max(master_since, now - interval)
+        ages = self._next_ages(now, renewed_by)
         if self._sweep_at <= now:
             self._schedule_sweep()  # that lease may be gone
-        if not (ages or self._sweep_at <= now or (starts_round and leases.dated)):
+        has_overdue_lease = self._sweep_at <= now
+        if not (ages or has_overdue_lease or (starts_round and leases.dated)):
             return []
         self._pause_until = now + PAUSE_SECONDS
         spare_after_ms = self._spare_after_ms if now < self._grace_until else None
-        clock_ms = int(1000 * (now - self._origin))
+        clock_ms = int(1000 * (now - self._clock_origin))
         return [CheckpointLeases(ages, clock_ms, leases.checkpoint, spare_after_ms)]
 
     def _next_ages(self, now: float, cutoff: float) -> tuple[tuple[int, int, int, int], ...]:
-        """Return the ages in the next part of the round, of leases last renewed by ``cutoff``."""
-        timers = map(self._timers.get, self._round[-MAX_CHECKPOINTED_LEASES:])
-        del self._round[-MAX_CHECKPOINTED_LEASES:]
+        """Take the round's next leases, and return the ages of those last renewed by ``cutoff``.
+
+        Each age is the lease's id, grant and number of renewals, and its age in milliseconds.
+        """
+        timers = map(self._timers.get, self._round_ids[-MAX_CHECKPOINTED_LEASES:])
+        del self._round_ids[-MAX_CHECKPOINTED_LEASES:]
         return tuple(
-            (t.lease.id, t.lease.granted, t.lease.renewals, int(1000 * (now - t.renewed_at)))
-            for t in timers
-            if t is not None and t.renewed_at <= cutoff
+            (
+                timer.lease.id,
+                timer.lease.granted,
+                timer.lease.renewals,
+                int(1000 * (now - timer.renewed_at)),
+            )
+            for timer in timers
+            if timer is not None and timer.renewed_at <= cutoff
         )

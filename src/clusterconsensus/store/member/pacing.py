@@ -35,11 +35,14 @@ class ReadPacer:
         self._participant = participant
         self._state = state
         self._queue = asyncio.Lock()
+        """Lets the reads that had to wait run one at a time."""
 
     async def read(self, query: Callable[[], T], timeout: float | None, **options: Any) -> T:
-        """Like ``Participant.read``, but first pause if earlier reads have used up the slice."""
-        participant, state = self._participant, self._state
+        """Like ``Participant.read``, but first pause if earlier reads have done too much work."""
+        participant = self._participant
+        state = self._state
         started = asyncio.get_running_loop().time()
+        # The list is empty if the query must wait for the pause.
         results = await participant.read(
             lambda _: [query()] if state.read_steps < SLICE_STEPS else [],
             timeout=timeout,

@@ -39,6 +39,7 @@ class BoundedStalenessWatch(AsyncClosing):
         return self
 
     async def __anext__(self) -> Revision:
+        """Wait for the next revision, and confirm at intervals that the member is up to date."""
         part = self._seconds / 3
         while True:
             if not self._watch.has_ended:
@@ -48,6 +49,7 @@ class BoundedStalenessWatch(AsyncClosing):
                     return await anext(self._watch)
 
     async def _prove_current(self, seconds: float) -> None:
+        """Raise ``StaleWatchError`` unless the member is at most ``seconds`` behind."""
         try:
             await self._participant.read(
                 lambda _: None, consistency="local", max_staleness_seconds=seconds, timeout=seconds

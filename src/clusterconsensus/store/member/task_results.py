@@ -26,6 +26,7 @@ def result_bytes(keys: SortedMap[KeyValue]) -> int:
 
 
 def _result_bytes_of(keys: SortedMap[KeyValue], owner: bytes) -> int:
+    """Estimate the quota that finished tasks use below the prefix ``owner``, from a sample."""
     start = owner + b"results/"
     end = end_of_directory(start)
     sample = {kv.key.removeprefix(start): kv for kv in islice(keys.values(start, end), SAMPLE)}
@@ -37,7 +38,7 @@ def _result_bytes_of(keys: SortedMap[KeyValue], owner: bytes) -> int:
 
 
 def _unfinished_ids(keys: SortedMap[KeyValue], owner: bytes, last_id: bytes) -> Iterator[bytes]:
-    """Yield the ids, up to one, of the tasks that have a pointer. Decoding records is slower."""
+    """Yield the ids of unfinished tasks up to ``last_id``, without decoding their records."""
     pointers = owner + b"unfinished/"
     for queue in islice(_directories(keys, pointers, depth=3), MAX_QUEUES):
         for pointer in keys.values(queue, queue + last_id + b"\0"):

@@ -55,6 +55,7 @@ class Watch(AsyncClosing):
     def __init__(self, hub: WatchHub, first: bytes, end: bytes | None, revision: int) -> None:
         self.first = first
         self.end = end
+        """The exclusive end of the watched range; None if it has no end."""
         self.next_revision = revision
         """No revision below this one will be returned."""
         self.on_ready: Callable[[], object] | None = None
@@ -62,10 +63,13 @@ class Watch(AsyncClosing):
         wake the reader."""
         self._hub = hub
         self._backlog: deque[Revision] = deque()
+        """The revisions that were delivered, but not read yet."""
         self._resume_at: int | None = revision if revision <= hub.space.revision else None
         """Where to read the history after the backlog; None while the watch is live."""
         self._error: ConsensusError | None = None
+        """Why the watch has ended, if it has."""
         self._readers: list[asyncio.Future[None]] = []
+        """A future for each task that waits for the next revision."""
 
     @property
     def interval(self) -> Interval:
@@ -106,6 +110,10 @@ class Watch(AsyncClosing):
         return None
 
     def _read_history(self, space: Keyspace, since: int) -> None:
+        """Fill the backlog from the history, from the revision ``since`` on.
+
+        Afterwards ``_resume_at`` is the next revision with events, or None if the watch is live.
+        """
         if since < space.compacted:
             self.fail(
                 CompactedError(f"revision {since} is compacted; the oldest is {space.compacted}")
@@ -116,7 +124,8 @@ class Watch(AsyncClosing):
         self._resume_at = None
         if self._backlog:
             # Skip unrelated revisions now, so that compacting them does not end the watch.
-            later = space.history.select(self.first, self.end, self._backlog[-1][0] + 1)
+            last_revision, _ = self._backlog[-1]
+            later = space.history.select(self.first, self.end, last_revision + 1)
             self._resume_at = next((chunk[0].kv.mod_revision for chunk in later), None)
 
     def __aiter__(self) -> Watch:
@@ -161,12 +170,14 @@ class Watch(AsyncClosing):
     # -- called by the hub
 
     def deliver(self, revision: Revision) -> None:
-        """Accept the events of a new revision."""
-        if self._resume_at is None and revision[0] >= self.next_revision:
+        """Add a new revision to the backlog. If that is full, catch up from the history later."""
+        number = revision[0]
+        is_live = self._resume_at is None
+        if is_live and number >= self.next_revision:
             if len(self._backlog) < self._hub.max_waiting:
                 self._backlog.append(revision)
             else:
-                self._resume_at = revision[0]
+                self._resume_at = number
         self._wake()
 
     def fall_behind(self, revision: int) -> None:
@@ -208,18 +219,25 @@ class WatchHub:
 
     def __init__(self, space: Callable[[], Keyspace]) -> None:
         self.max_waiting = MAX_WAITING_REVISIONS
+        """The most revisions in the backlog of one watch."""
         self.readers: set[asyncio.Future[None]] = set()
         """Keeps waiting tasks, and thereby their watches, from being garbage collected."""
         self._latest_space = space
+        """Returns the state's keyspace, which a snapshot can replace."""
         self._space = space()
         self._watches: dict[Interval, dict[weakref.ref[Watch], None]] = {}
+        """The watches of each key range, as an ordered set."""
         self._ranges = IntervalTree()
         """The watched intervals that are not single keys."""
         self._dropped: list[tuple[Interval, weakref.ref[Watch]]] = []
         """Garbage-collected watches. The collector runs at any time, so removal is deferred."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closed: ConsensusError | None = None
-        self._trimmed = self._trim_next = -1
+        """The error for new watches, once the hub is closed."""
+        self._trimmed_below = -1
+        """The revision below which ``trim`` has freed the backlogs."""
+        self._next_trim_below = -1
+        """The same for its next call: the compacted revision at its latest call."""
 
     def __len__(self) -> int:
         return len(self._watching(tuple(self._watches)))
@@ -227,7 +245,7 @@ class WatchHub:
     @property
     def space(self) -> Keyspace:
         """The keyspace that the watches follow."""
-        self._follow_install()
+        self._adopt_installed_space()
         return self._space
 
     def open(self, first: bytes, end: bytes | None, revision: int) -> Watch:
@@ -236,7 +254,8 @@ class WatchHub:
             self._loop = asyncio.get_running_loop()
         self._remove_dropped()
         watch = Watch(self, first, end, revision or self.space.revision + 1)
-        interval, dropped = watch.interval, self._dropped
+        interval = watch.interval
+        dropped = self._dropped
         if interval not in self._watches:
             self._watches[interval] = {}
             if not _is_single_key(interval):
@@ -252,6 +271,7 @@ class WatchHub:
         self._remove(watch.interval, weakref.ref(watch))
 
     def _remove(self, interval: Interval, reference: weakref.ref[Watch]) -> None:
+        """Remove a watch, and forget its interval if no other watch has it."""
         watches = self._watches.get(interval)
         if watches is not None:
             watches.pop(reference, None)
@@ -265,6 +285,7 @@ class WatchHub:
             self._remove(*self._dropped.pop())
 
     def _watching(self, intervals: Iterable[Interval]) -> list[Watch]:
+        """Return the watches of these intervals that have not been garbage collected."""
         return [
             watch
             for interval in intervals
@@ -273,7 +294,7 @@ class WatchHub:
         ]
 
     def on_revision(self, revision: Revision) -> None:
-        """Deliver the revision that was just committed."""
+        """Deliver a committed revision: each watch gets the events in its range."""
         if not self._watches:
             return
         self._remove_dropped()
@@ -286,7 +307,7 @@ class WatchHub:
             return
         dispatched = 0
         for interval in intervals:
-            if dispatched > MAX_DISPATCHED_EVENTS:
+            if dispatched > MAX_DISPATCHED_EVENTS:  # the other watches read the history later
                 for watch in self._watching([interval]):
                     watch.fall_behind(number)
                 continue
@@ -316,25 +337,27 @@ class WatchHub:
         if self._loop is None:
             return
         with contextlib.suppress(RuntimeError):  # the loop is closed, so no reader is waiting
-            self._loop.call_soon_threadsafe(self._follow_install)
+            self._loop.call_soon_threadsafe(self._adopt_installed_space)
 
-    def _follow_install(self) -> None:
+    def _adopt_installed_space(self) -> None:
         """Switch to a replaced keyspace. Live watches have seen the old one up to its end."""
         latest = self._latest_space()
         if latest is not self._space:
             replaced: list[object] = [self._space]
-            missed, self._space = self._space.revision + 1, latest
+            first_missed_revision = self._space.revision + 1
+            self._space = latest
             release_soon(replaced)
             for watch in self._watching(self._watches):
-                watch.fall_behind(missed)
+                watch.fall_behind(first_missed_revision)
 
     def trim(self) -> None:
         """Free the unread events that were already compacted at the previous call."""
         self._remove_dropped()
-        if self._trim_next > self._trimmed:
+        if self._next_trim_below > self._trimmed_below:
             for watch in self._watching(self._watches):
-                watch.trim(self._trim_next)
-        self._trimmed, self._trim_next = self._trim_next, self.space.compacted
+                watch.trim(self._next_trim_below)
+        self._trimmed_below = self._next_trim_below
+        self._next_trim_below = self.space.compacted
 
     def fail_all(self, error: ConsensusError) -> None:
         """End every open watch."""

@@ -56,6 +56,7 @@ class WatchServer:
         seconds = participant.client_access.info().election_seconds
         self._election_seconds = max(MIN_ELECTION_SECONDS, seconds)
         self._budget = _Budget()
+        """Counts the watches of all streams against the member's limit."""
         self.streams: dict[tuple[str, str], _Stream] = {}
         """By caller and name, so that a client can update only its own."""
         self._heartbeats: asyncio.Task[None] | None = None
@@ -71,7 +72,7 @@ class WatchServer:
         )
 
     async def handle(self, body: bytes, caller: str) -> Body:
-        """Execute a ``WatchRequest``."""
+        """Open a watch stream, or update the watches of one and respond whether it exists."""
         try:
             request = _decode_request(body)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -89,12 +90,15 @@ class WatchServer:
     async def _serve(
         self, key: tuple[str, str], request: wire.WatchRequest, revision: int
     ) -> AsyncGenerator[bytes, None]:
+        """Register a new stream, and yield its response in chunks until it ends or fails."""
         stream = _Stream(self._state.watches, self._budget, revision)
         try:
             if self.streams.setdefault(key, stream) is not stream:
                 raise OverloadedError("a watch stream with this name is already open")
             if self._heartbeats is None:
-                self._heartbeats = asyncio.create_task(self._beat(), name="watch stream heartbeats")
+                self._heartbeats = asyncio.create_task(
+                    self._send_heartbeats(), name="watch stream heartbeats"
+                )
             await stream.update(request)
             while True:
                 yield await stream.next_chunk()
@@ -108,18 +112,19 @@ class WatchServer:
                 self._heartbeats.cancel()
                 self._heartbeats = None
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
+        """Confirm at intervals that this member is current, and pass the result to each stream."""
         while True:
             await asyncio.sleep(HEARTBEAT * self._election_seconds)
-            began = {stream: stream.client_time() for stream in self.streams.values()}
+            client_times = {stream: stream.client_time() for stream in self.streams.values()}
             try:
-                proof: int | ConsensusError = await self._participant.read(
+                revision_or_error: int | ConsensusError = await self._participant.read(
                     lambda _: self._state.watches.space.revision, timeout=self._election_seconds
                 )
             except ConsensusError as error:
-                proof = error
+                revision_or_error = error
             for index, stream in enumerate(tuple(self.streams.values()), 1):
-                stream.on_proof(proof, began.get(stream))
+                stream.on_proof(revision_or_error, client_times.get(stream))
                 if index % STREAMS_PER_SLICE == 0:
                     await asyncio.sleep(0)
 
@@ -145,22 +150,27 @@ class _Stream:
         self._hub = hub
         self._budget = budget
         self._watches: dict[int, Watch] = {}
+        """By the id that the client has given them."""
         self._last_id = 0
+        """The highest of those ids so far."""
         self._ready: OrderedDict[int, None] = OrderedDict()
         """The watches that may have events, and the refused ones; served round robin."""
         self._frames: Iterator[bytes] = iter(())
         """The unsent part of the current revision."""
         self._proof: int | ConsensusError | None = revision
-        """The result of the latest proof, until it is sent."""
+        """The revision at which the member was last confirmed to be current, or the error of that
+        attempt; None once the heartbeat for it is sent."""
         self._proven_at: float | None = None
-        """When that proof began, by the client's clock."""
+        """When that confirmation began, by the client's clock."""
         self._clock = duration_clock(asyncio.get_running_loop())
         self._clock_readings: tuple[float, float] | None = None
         """The client's clock when it sent its latest request, and the local one at the arrival."""
         self._wake = asyncio.Event()
+        """Set when there may be something to send."""
         self._is_closed = False
 
     async def update(self, request: wire.WatchRequest) -> None:
+        """Remove and add the watches that a request lists, with pauses for the event loop."""
         if request.sent_at is not None:
             self._clock_readings = request.sent_at, self._clock()
         for index, id in enumerate(request.remove, 1):
@@ -180,7 +190,8 @@ class _Stream:
                 continue
             keys = Range(key, range_end)
             check_question(keys)
-            watch = self._watches[id] = self._hub.open(*end_of(keys), revision)
+            watch = self._hub.open(*end_of(keys), revision)
+            self._watches[id] = watch
             watch.on_ready = partial(self._on_ready, id)
             self._budget.used += _weight(watch)
             self._on_ready(id)
@@ -199,11 +210,12 @@ class _Stream:
         """Return a time that the client's clock has reached, if the client has sent any."""
         if self._clock_readings is None:
             return None
-        theirs, ours = self._clock_readings
-        return theirs + (self._clock() - ours) * (1 - CLOCK_DRIFT)
+        client_sent_at, arrived_at = self._clock_readings
+        return client_sent_at + (self._clock() - arrived_at) * (1 - CLOCK_DRIFT)
 
     def on_proof(self, result: int | ConsensusError, began_at: float | None) -> None:
-        self._proof, self._proven_at = result, began_at
+        self._proof = result
+        self._proven_at = began_at
         self._wake.set()
 
     def _on_ready(self, id: int) -> None:
@@ -232,10 +244,11 @@ class _Stream:
             else:
                 self._wake.clear()
                 await self._wake.wait()
-            if chunk := self._collect():
+            if chunk := self._encode_chunk():
                 return bytes(chunk)
 
-    def _collect(self) -> bytearray:
+    def _encode_chunk(self) -> bytearray:
+        """Encode about ``SLICE_BYTES`` of pending frames: events, errors and a heartbeat."""
         if isinstance(self._proof, ConsensusError):
             raise self._proof
         chunk = bytearray()
@@ -245,6 +258,7 @@ class _Stream:
                 if len(chunk) >= wire.SLICE_BYTES:
                     return chunk
             if self._proof is not None:  # only between revisions: it must not overtake an event
+                # The heartbeat reports the revision that even the slowest watch has reached.
                 behind = map(self._watches.get, self._ready)
                 revision = min([self._proof, *(each.progress if each else 0 for each in behind)])
                 current_at = self._proven_at if revision == self._proof else None
@@ -253,7 +267,7 @@ class _Stream:
             if not self._ready:
                 break
             id = self._ready.popitem(last=False)[0]
-            if id not in self._watches:
+            if id not in self._watches:  # it was refused
                 chunk += wire.encode(wire.Failed(calls.failure(_member_is_full()), id))
                 continue
             try:
@@ -263,15 +277,20 @@ class _Stream:
                 self._remove(id)
                 continue
             if polled is not None:
-                first = first_waiter(self._hub, self._watches[id], polled[1][0])
-                self._frames = wire.encode_events(id, *polled, first)
+                number, events = polled
+                next_waiter = first_waiter(self._hub, self._watches[id], events[0])
+                self._frames = wire.encode_events(id, number, events, next_waiter)
                 self._ready[id] = None
         return chunk
 
 
 def first_waiter(hub: WatchHub, watch: Watch, event: Event) -> tuple[bytes, int] | None:
-    """Save a waiter the read that would follow the deletion of its blocker."""
+    """Return the key and token that are now first in a wait queue, if the event is a release.
+
+    That saves a waiter the read that would follow the deletion of the key that it watches.
+    """
     is_release = event.deleted and event.previous is not None and event.previous.lease
-    if is_release and watch.end == watch.first + b"\0":
+    watches_one_key = watch.end == watch.first + b"\0"
+    if is_release and watches_one_key:
         return hub.space.first_waiter(watch.first)
     return None

@@ -103,6 +103,7 @@ def result_of(change: Change | Operation, fields: Mapping[str, Any]) -> Any:
     """Build the result of a request from its named fields."""
     revision = fields["revision"]
     if kind := RESULT_TYPES.get(type(change)):
+        # An atomic result is a tagged array. Only a ``Position`` can be nested in one.
         values = [
             ["position", *each.values()] if isinstance(each, Mapping) else each
             for each in fields.values()

@@ -21,7 +21,7 @@ Text = str | bytes
 """A key or a value. Strings are encoded as UTF-8."""
 
 PartT = TypeVar("PartT", bound=msgspec.Struct)
-_TEXTS = ("key", "range_end", "value")
+_TEXT_FIELDS = ("key", "range_end", "value")
 
 
 def encoded(text: Text) -> bytes:
@@ -37,7 +37,7 @@ def encoded(text: Text) -> bytes:
 
 def in_bytes(part: PartT) -> PartT:
     """Return a comparison or an operation with its strings encoded as bytes."""
-    fields = {name: getattr(part, name, b"") for name in _TEXTS}
+    fields = {name: getattr(part, name, b"") for name in _TEXT_FIELDS}
     changed: dict[str, Any] = {
         name: encoded(value) for name, value in fields.items() if not isinstance(value, bytes)
     }
@@ -52,7 +52,7 @@ def in_bytes(part: PartT) -> PartT:
 
 
 def _check_comparison(comparison: object) -> None:
-    """Reject a condition whose operand is in the field that its target ignores."""
+    """Reject a condition that is no ``Compare``, or confuses ``value`` and ``number``."""
     if not isinstance(comparison, Compare):
         raise InvalidChangeError(
             f"the conditions of a transaction must be Compare objects, got {comparison!r:.80}; "

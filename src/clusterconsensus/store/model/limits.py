@@ -126,7 +126,9 @@ class Cost:
     ) -> None:
         self.max_result_bytes = max_result_bytes
         self.max_steps = max_steps - batch_steps
+        """The steps that the batch has left for this request."""
         self.batch_steps = batch_steps
+        """The steps that earlier changes of the batch have taken."""
         self.steps = 0
         self.result_bytes = 0
 
@@ -148,7 +150,7 @@ class Cost:
         """Charge one step for each entry that the caller consumes."""
         for entry in entries:
             if self.steps >= self.max_steps:
-                self.charge(1)
+                self.charge(1)  # raises
             self.steps += 1
             yield entry
 
@@ -177,14 +179,18 @@ class SharedBudget:
 
     def __init__(self) -> None:
         self.steps = 0
+        """The work of the current batch so far."""
         self._batch_bytes = 0
+        """The size of the current batch's results."""
         self._entry_bytes = 0
+        """The size of the results of the log entry ``_sequence``."""
         self._sequence = -1
 
     def begin(self, context: Context) -> None:
         """Admit the next change, or raise ``BatchLimitError``."""
-        if not context.position:
-            self.steps = self._batch_bytes = 0
+        if not context.position:  # the first change of its batch
+            self.steps = 0
+            self._batch_bytes = 0
         elif self.steps > MAX_BATCH_STEPS:
             raise BatchLimitError(
                 f"the batch exceeded the limit of {MAX_BATCH_STEPS} steps before this change; "
@@ -202,8 +208,9 @@ class SharedBudget:
         """Raise ``BatchLimitError`` if there is no room for a result of this size."""
         if size <= SMALL_RESULT_BYTES:
             return
-        if context.sequence != self._sequence:
-            self._sequence, self._entry_bytes = context.sequence, 0
+        if context.sequence != self._sequence:  # a new log entry
+            self._sequence = context.sequence
+            self._entry_bytes = 0
         if (
             self._batch_bytes + size > MAX_BATCH_RESULT_BYTES
             or self._entry_bytes + size > MAX_ENTRY_RESULT_BYTES

@@ -74,6 +74,7 @@ def returns_entries(change: op.Change) -> bool:
 
 
 def _reveals_data(part: op.Change | op.Range | op.Compare) -> bool:
+    """Return whether a part of a transaction lets the client learn stored keys or values."""
     if isinstance(part, (op.Put, op.Delete)):
         return part.want_previous
     if isinstance(part, op.Compare):

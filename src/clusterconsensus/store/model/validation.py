@@ -60,7 +60,8 @@ def check(change: Change, cost: Cost | None = None) -> None:
     Raises:
         InvalidOperationError: the message names the problem and the limit.
     """
-    if type(change) is Put and not (change.ignore_value or change.ignore_lease):  # the usual case
+    if type(change) is Put and not (change.ignore_value or change.ignore_lease):
+        # The usual case makes no further call, unless a length is invalid.
         if not 0 < len(change.key) <= MAX_KEY_BYTES or len(change.value) > MAX_VALUE_BYTES:
             check_fields(change)
     elif (check_atomic := ATOMIC_CHECKS.get(type(change))) is not None:
@@ -136,6 +137,7 @@ def check_fields(part: Change | Range | Compare) -> None:
 
 
 def _check_maintenance(change: Change) -> None:
+    """Check the limits of an ``Announce``, a ``SetQuota`` or a ``CheckpointLeases``."""
     if isinstance(change, Announce):
         if len(change.addresses) > MAX_ADDRESSES or any(
             len(each) > MAX_ADDRESS_CHARACTERS for each in (change.member, *change.addresses)
@@ -176,6 +178,7 @@ class _WriteSet:
     """
 
     def __init__(self, branch: Sequence[Operation]) -> None:
+        """Collect the writes of a branch; raise ``DuplicateKeyError`` if a put conflicts."""
         self.puts: set[bytes] = set()
         self.bounds: list[bytes] = []
         """The start and the end of each deleted range, merged and sorted."""
@@ -198,9 +201,11 @@ class _WriteSet:
             self._add_delete(first, end)
 
     def _add_delete(self, first: bytes, end: bytes) -> None:
+        """Add a deleted range to ``bounds``, merged with the ranges that it overlaps."""
         if first < end:
             # An odd index lies inside a range, which then absorbs that bound.
-            low, high = bisect_left(self.bounds, first), bisect_right(self.bounds, end)
+            low = bisect_left(self.bounds, first)
+            high = bisect_right(self.bounds, end)
             self.bounds[low:high] = (first, end)[low % 2 : 2 - high % 2]
 
     def _add_put(self, key: bytes) -> None:

@@ -38,7 +38,7 @@ class Order:
         return chain.from_iterable(self._blocks)
 
     def add(self, kv: KeyValue) -> None:
-        """Add an entry."""
+        """Insert an entry in its order, and split its block if that has become too large."""
         position = bisect_right(self._bounds, rank := self._rank(kv))
         block = self._blocks[position]
         if block and rank < self._rank(block[-1]):

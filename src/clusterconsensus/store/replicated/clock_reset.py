@@ -38,7 +38,8 @@ def adjust_times(new_draft: Callable[[], Draft], setback: float) -> Iterator[Dra
         (SCHEDULES, _rewind_schedule),
         (b"queue/", _move_timer),
     ):
-        first, end = prefix, layout.end_of_directory(prefix)
+        first = prefix
+        end = layout.end_of_directory(prefix)
         while found := list(islice((draft := new_draft()).scan(first, end), STEP_KEYS)):
             first = found[-1].key + b"\0"
             for kv in found:
@@ -54,17 +55,19 @@ def _record_in(kv: KeyValue | None) -> ScheduleRecord | None:
 
 
 def _dismiss_runner(draft: Draft, kv: KeyValue, setback: float) -> None:
-    """Make a runner that has read the wrong time start over, before it claims a tick with that."""
+    """Remove a schedule's waiting runner, so that it claims no tick with the wrong time."""
     name, _, waiter = kv.key.removeprefix(RUNNERS).rpartition(b"/")
     if kv.lease and waiter == layout.waiter_name(kv.lease):
         record = _record_in(draft.get(SCHEDULES + name))
-        if record is None or record.token != kv.create_revision:  # or its job is running
+        is_running_job = record is not None and record.token == kv.create_revision
+        if not is_running_job:
             draft.delete(kv.key)
 
 
 def _rewind_schedule(draft: Draft, kv: KeyValue, setback: float) -> None:
     """Let a schedule continue with the first tick after now."""
-    record, now = _record_in(kv), draft.time
+    record = _record_in(kv)
+    now = draft.time
     if record is not None and max(record.since, record.tick) > now:
         rewound = replace(
             record,
@@ -78,12 +81,15 @@ def _rewind_schedule(draft: Draft, kv: KeyValue, setback: float) -> None:
 
 
 def _move_timer(draft: Draft, kv: KeyValue, setback: float) -> None:
-    """Keep the rest of a delay, unless it is known to have begun before now."""
-    name, is_timer, _ = kv.key.removeprefix(b"queue/").rpartition(_TIMERS)
+    """Move a delayed entry's timer back with the clock, so that the remaining delay stays.
+
+    Other keys are ignored, and so is a timer whose delay is known to have begun before now.
+    """
+    queue_name, is_timer, _ = kv.key.removeprefix(b"queue/").rpartition(_TIMERS)
     if is_timer and not kv.lease and layout.timer_start(kv) > draft.time:
-        queue = layout.QueueKeys(name)
-        due, entry = queue.parse_timer(kv.key)
-        if entry and draft.get(queue.claims + entry):
+        queue = layout.QueueKeys(queue_name)
+        due, entry_name = queue.parse_timer(kv.key)
+        if entry_name and draft.get(queue.claims + entry_name):
             start = min(layout.timer_start(kv) - setback, draft.time)
             draft.delete(kv.key)
-            draft.put(queue.timer(due - setback, entry), layout.timer_value(start))
+            draft.put(queue.timer(due - setback, entry_name), layout.timer_value(start))

@@ -37,7 +37,9 @@ from clusterconsensus.store.replicated.leases import LeaseRecord
 
 
 def _put(draft: Draft, put: Put) -> PutResult:
-    value, lease = put.value, put.lease
+    """Set a key, and keep its current value or lease if the put requests that."""
+    value = put.value
+    lease = put.lease
     if put.ignore_value or put.ignore_lease:
         if lease:
             draft.lease(lease)  # outside a transaction, etcd reports a missing lease first
@@ -52,6 +54,7 @@ def _put(draft: Draft, put: Put) -> PutResult:
 
 
 def _existing(draft: Draft, key: bytes, deleted_from: bytes | None = None) -> KeyValue:
+    """Return a key's entry; raise if it is missing, or among the keys from ``deleted_from`` on."""
     kv = draft.get(key)
     if kv is None or (deleted_from is not None and key >= deleted_from):
         raise KeyNotFoundError(f"the key {key!r:.200} does not exist")
@@ -59,6 +62,7 @@ def _existing(draft: Draft, key: bytes, deleted_from: bytes | None = None) -> Ke
 
 
 def _delete(draft: Draft, delete: Delete) -> DeleteResult:
+    """Delete a key or a range, and return the deleted entries if they are wanted."""
     previous: tuple[KeyValue, ...] = ()
     if delete.want_previous:
         previous = draft.range(Range(delete.key, delete.range_end)).kvs
@@ -103,13 +107,13 @@ def _flatten(plan: _Plan) -> Iterator[Put | Delete | Range]:
 
 def _check_plan(draft: Draft, operations: list[Put | Delete | Range]) -> None:
     """Report errors in the order that etcd does: those of puts first, then those of ranges."""
-    deleted_from: bytes | None = None
+    deleted_from: bytes | None = None  # earlier operations delete all keys from this one on
     for each in operations:
         if isinstance(each, Put):
             if each.ignore_value or each.ignore_lease:
                 _existing(draft, each.key, deleted_from)
             if each.lease:
-                draft.lease(each.lease)
+                draft.lease(each.lease)  # raises unless it exists
         elif isinstance(each, Delete) and each.range_end == b"\0":
             deleted_from = min(each.key, deleted_from or each.key)
     for each in operations:
@@ -118,6 +122,7 @@ def _check_plan(draft: Draft, operations: list[Put | Delete | Range]) -> None:
 
 
 def _run_plan(draft: Draft, plan: _Plan) -> TransactionResult:
+    """Run the operations of a transaction's selected branch, including nested branches."""
     responses: list[OperationResult] = []
     for step in plan.steps:
         if isinstance(step, Put):
@@ -144,6 +149,7 @@ def _renew(draft: Draft, renew: RenewLease) -> LeaseResult:
 
 
 def _revoke(draft: Draft, revoke: RevokeLease) -> LeaseResult:
+    """Revoke a lease. An expiry, which names ``renewals``, spares a lease renewed since then."""
     if revoke.renewals is not None:
         lease = draft.leases.by_id.get(revoke.id)
         granted = revoke.granted if draft.context.level >= LIMITS_LEVEL else None
@@ -154,12 +160,18 @@ def _revoke(draft: Draft, revoke: RevokeLease) -> LeaseResult:
 
 
 def _checkpoint(draft: Draft, checkpoint: CheckpointLeases) -> Done:
+    """Apply the master's record of how long leases have gone without a renewal.
+
+    Below ``DEADLINES_LEVEL``, or without a clock, it only raises their ages. Otherwise it sets the
+    lease clock, gives those leases deadlines, and ends the leases that are due.
+    """
     if checkpoint.clock_ms is None or draft.context.level < DEADLINES_LEVEL:
         for lease, age_ms in _current_ages(draft, checkpoint):
             if age_ms > lease.age_ms:
                 draft.set_lease(replace(lease, age_ms=min(age_ms, 1000 * lease.ttl)))
     elif checkpoint.follows == draft.leases.checkpoint:
-        # Otherwise there may be deadlines that the proposer's clock does not allow for (T2).
+        # If another checkpoint has come between, this one is void: there may be deadlines that
+        # the proposer's clock does not allow for (T2).
         draft.set_clock(checkpoint.clock_ms)
         for lease, age_ms in _current_ages(draft, checkpoint):
             draft.set_lease(lease.dated(checkpoint.clock_ms, age_ms))
@@ -168,6 +180,7 @@ def _checkpoint(draft: Draft, checkpoint: CheckpointLeases) -> Done:
 
 
 def _current_ages(draft: Draft, checkpoint: CheckpointLeases) -> Iterator[tuple[LeaseRecord, int]]:
+    """Yield each lease of a checkpoint with its age, if it has no deadline and is unchanged."""
     for id, granted, renewals, age_ms in checkpoint.ages:
         lease = draft.leases.undated.get(id)
         if lease is not None and _is_unchanged(lease, granted, renewals):
@@ -175,16 +188,18 @@ def _current_ages(draft: Draft, checkpoint: CheckpointLeases) -> Iterator[tuple[
 
 
 def _sweep(draft: Draft, spare_after_ms: int | None) -> None:
-    """End the most urgent of the leases that are due."""
-    ids, keys = [], 0
+    """End the most urgent of the leases that are due, up to a limit of keys and of bytes."""
+    ids = []
+    key_count = 0
     for lease in draft.leases.due(spare_after_ms):
         ids.append(lease.id)
-        keys += len(lease.keys) or 1
-        if keys >= MAX_SWEPT_KEYS:
+        key_count += len(lease.keys) or 1
+        if key_count >= MAX_SWEPT_KEYS:
             break
     for id in ids:
         draft.revoke(id)
-        if -draft.space.growth_bytes >= MAX_SWEPT_BYTES:
+        freed_bytes = -draft.space.growth_bytes
+        if freed_bytes >= MAX_SWEPT_BYTES:
             break
 
 

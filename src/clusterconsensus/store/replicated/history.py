@@ -58,22 +58,26 @@ class _Segment:
     def __init__(self, events: Sequence[Event]) -> None:
         self.events = tuple(events)
         self.last: int = _revision(events[-1])
+        """The revision of the last event."""
         keys = [event.kv.key for event in events]
-        order = sorted(range(len(keys)), key=keys.__getitem__)
-        self._keys: list[bytes] = acyclic([keys[index] for index in order])
+        key_order = sorted(range(len(keys)), key=keys.__getitem__)
+        self._keys: list[bytes] = acyclic([keys[index] for index in key_order])
+        """The key of each event, sorted."""
         self._positions = None
         """The index in ``events`` of each of ``_keys``; None if the events are in key order."""
         if keys != self._keys:
-            self._positions = array("I", order)
+            self._positions = array("I", key_order)
 
     def select(self, first: bytes, end: bytes | None, since: int) -> Sequence[Event]:
-        keys, events = self._keys, self.events
+        """Return the events of a key range from the revision ``since`` on, in their own order."""
+        keys = self._keys
+        events = self.events
         low = bisect_left(keys, first)
         high = len(keys) if end is None else bisect_left(keys, end, low)
         if low == high:
             return ()
         start = bisect_left(events, since, key=_revision)
-        if self._positions is None or high - low == len(keys):
+        if self._positions is None or high - low == len(keys):  # the wanted events are adjacent
             return events[max(low, start) : high]
         return [events[index] for index in sorted(self._positions[low:high]) if index >= start]
 
@@ -85,14 +89,16 @@ class History:
         self.size_bytes = 0
         """The approximate memory that history takes in addition to the current keys."""
         self._revisions: list[Revision] = []
-        self._totals = [0]
+        self._cumulative_bytes = [0]
         """The running total of bytes before each revision, and after the last one."""
         self._segments: list[_Segment] = []
+        """The older events in groups, each indexed by key."""
         self._tail: list[Event] = []
         """The events after the last segment."""
         self._tail_index: _Segment | None = None
-        self._scanned = 0
-        """Tail events that were searched since the last append. An index must save that much."""
+        """An index of the tail, built when scanning it has become more expensive."""
+        self._scanned_events = 0
+        """The tail events that were searched since the last append."""
 
     def __len__(self) -> int:
         return len(self._revisions)
@@ -106,7 +112,7 @@ class History:
     @property
     def compactable_bytes(self) -> int:
         """The part of ``size_bytes`` that compaction can free: the newest revision always stays."""
-        return self._totals[-2] - self._totals[0] if self._revisions else 0
+        return self._cumulative_bytes[-2] - self._cumulative_bytes[0] if self._revisions else 0
 
     def append(self, revision: Revision) -> None:
         """Add the next revision."""
@@ -120,12 +126,14 @@ class History:
             self._tail += events
         else:
             self._start_segment(events)
-        self._tail_index, self._scanned = None, 0
+        self._tail_index = None
+        self._scanned_events = 0
         self._revisions.append(revision)
-        self._totals.append(self._totals[-1] + size)
+        self._cumulative_bytes.append(self._cumulative_bytes[-1] + size)
         self.size_bytes += size
 
     def _start_segment(self, events: Sequence[Event]) -> None:
+        """Turn the tail into a segment. The events become the new tail, or a segment if many."""
         if self._tail:
             self._segments.append(_Segment(self._tail))
             self._tail = []
@@ -135,28 +143,30 @@ class History:
             self._tail += events
 
     def discard_before(self, revision: int) -> None:
-        """Remove all revisions below this one. Many of them are freed in slices of the loop."""
+        """Remove all revisions below this one. A large history is freed gradually."""
         count = bisect_left(self._revisions, revision, key=_number)
         discarded: list[object] = []
-        if self._totals[count] - self._totals[0] > FREED_AT_ONCE_BYTES:
-            discarded += self._segments, self._revisions[:count], self._totals[:count]
+        if self._cumulative_bytes[count] - self._cumulative_bytes[0] > FREED_AT_ONCE_BYTES:
+            discarded += self._segments, self._revisions[:count], self._cumulative_bytes[:count]
         segments = self._segments[self._segment_of(revision) :]
         if segments and (start := bisect_left(segments[0].events, revision, key=_revision)):
-            segments[0] = _Segment(segments[0].events[start:])
-        self._segments, self._tail_index = segments, None
+            segments[0] = _Segment(segments[0].events[start:])  # it is only partly discarded
+        self._segments = segments
+        self._tail_index = None
         del self._tail[: bisect_left(self._tail, revision, key=_revision)]
-        del self._revisions[:count], self._totals[:count]
-        self.size_bytes = self._totals[-1] - self._totals[0]
+        del self._revisions[:count], self._cumulative_bytes[:count]
+        self.size_bytes = self._cumulative_bytes[-1] - self._cumulative_bytes[0]
         release_soon(discarded)
 
     def revision_within(self, size: int) -> int:
         """Return the revision to compact at so that at most ``size`` bytes remain, if possible."""
-        index = bisect_left(self._totals, self._totals[-1] - size)
+        index = bisect_left(self._cumulative_bytes, self._cumulative_bytes[-1] - size)
         return self._revisions[min(index, len(self._revisions) - 1)][0]
 
     def bytes_since(self, revision: int) -> int:
         """Return the size of this revision and all later ones."""
-        return self._totals[-1] - self._totals[bisect_left(self._revisions, revision, key=_number)]
+        index = bisect_left(self._revisions, revision, key=_number)
+        return self._cumulative_bytes[-1] - self._cumulative_bytes[index]
 
     def select(self, first: bytes, end: bytes | None, since: int) -> Iterator[Sequence[Event]]:
         """Yield the events of a key range from a revision on, in chunks of complete revisions."""
@@ -165,8 +175,9 @@ class History:
                 yield events
         start = bisect_left(self._tail, since, key=_revision)
         count = len(self._tail) - start
-        self._scanned += count
-        if count <= SCANNED_EVENTS or self._scanned <= len(self._tail):
+        self._scanned_events += count
+        is_scan_cheaper = count <= SCANNED_EVENTS or self._scanned_events <= len(self._tail)
+        if is_scan_cheaper:
             events = events_in(self._tail[start:], first, end)
         else:
             self._tail_index = self._tail_index or _Segment(self._tail)

@@ -26,7 +26,7 @@ STEP_LEASES = 500
 """The leases that one step of a restore rebuilds."""
 
 _TTL_CLASSES = 64
-_pack_slot = struct.Struct(">BQq").pack
+_pack_index_key = struct.Struct(">BQq").pack
 
 
 class Kind(IntEnum):
@@ -85,26 +85,27 @@ class LeaseRecord(msgspec.Struct, gc=False):
         return not self.renewals and self.id == expiry_lease(key, self.id)
 
     def dated(self, clock_ms: int, age_ms: int) -> LeaseRecord:
-        """Return a copy with the deadline that follows from an age at a time."""
+        """Return a copy with a deadline, given the lease's age at a time on the lease clock."""
         left_ms = 1000 * self.ttl - min(max(0, age_ms), 1000 * self.ttl)
         kind = self._inferred_kind() if self.kind is Kind.UNKNOWN else self.kind
         # The clock was rounded down, which must not make the deadline earlier.
         return replace(self, age_ms=0, kind=kind, deadline_ms=clock_ms + 1 + left_ms)
 
     def _inferred_kind(self) -> Kind:
+        """Infer the purpose of a lease from its keys, if it was granted without a kind."""
         keys = self.keys if len(self.keys) <= 2 else ()  # a waiter has a key and an owner record
         if any(map(self.seems_to_expire, keys)):
             return Kind.KEY
         return Kind.LOCK if any(map(self.names, keys)) else Kind.GENERAL
 
 
-def _lane(lease: LeaseRecord) -> int:
+def _priority(lease: LeaseRecord) -> int:
     """Return the priority of a lease. Within a kind, a delay matters more to a short TTL."""
     return _TTL_CLASSES * lease.kind + lease.ttl.bit_length()
 
 
-def _slot(lease: LeaseRecord) -> bytes:
-    return _pack_slot(_lane(lease), lease.deadline_ms, lease.id)
+def _index_key(lease: LeaseRecord) -> bytes:
+    return _pack_index_key(_priority(lease), lease.deadline_ms, lease.id)
 
 
 class Leases(Mapping[int, LeaseRecord]):
@@ -114,8 +115,9 @@ class Leases(Mapping[int, LeaseRecord]):
         self.by_id: Table[LeaseRecord] = {}
         """The table itself, which frequent lookups use directly. ``set`` may replace it."""
         self.undated: Table[LeaseRecord] = {}
+        """The leases without a deadline on the lease clock, by id."""
         self.dated: SortedMap[LeaseRecord] = SortedMap()
-        """The other leases, by lane and then by deadline."""
+        """The other leases, by priority and then by deadline."""
         self.clock_ms = 0
         """The lease clock."""
         self.checkpoint = 0
@@ -135,7 +137,7 @@ class Leases(Mapping[int, LeaseRecord]):
         return self.by_id[id]
 
     def set(self, id: int, lease: LeaseRecord | None) -> None:
-        """Add or replace a lease; None removes it."""
+        """Add or replace a lease, also in the index of deadlines; None removes it."""
         previous = self.by_id.get(id)
         if lease is None:
             self.by_id.pop(id, None)
@@ -143,7 +145,7 @@ class Leases(Mapping[int, LeaseRecord]):
             self.by_id = with_entry(self.by_id, id, lease)
         if previous is not None and previous.deadline_ms:
             try:  # noqa: SIM105 - ``suppress`` would double the cost
-                self.dated.remove(_slot(previous))
+                self.dated.remove(_index_key(previous))
             except KeyError:
                 pass  # a rollback after this method was interrupted
         if lease is not None and not lease.deadline_ms:
@@ -151,11 +153,11 @@ class Leases(Mapping[int, LeaseRecord]):
         else:
             self.undated.pop(id, None)
             if lease is not None:
-                self.dated.set(_slot(lease), lease)
+                self.dated.set(_index_key(lease), lease)
 
     def remove_dated(self, ids: Collection[int]) -> None:
         """Remove leases that have a deadline."""
-        if REBUILD_RATIO * len(ids) > len(self.dated):
+        if REBUILD_RATIO * len(ids) > len(self.dated):  # rebuilding the index is cheaper
             self.dated = SortedMap(each for each in self.dated.items() if each[1].id not in ids)
             for id in ids:
                 del self.by_id[id]
@@ -171,11 +173,11 @@ class Leases(Mapping[int, LeaseRecord]):
         return 0 < lease.deadline_ms <= self.clock_ms
 
     def heads(self) -> Iterator[LeaseRecord]:
-        """Iterate over the lease with the earliest deadline of each lane, by priority."""
-        lane = 0
-        while (head := next(self.dated.values(bytes([lane])), None)) is not None:
+        """Iterate over the lease with the earliest deadline of each priority, most urgent first."""
+        priority = 0
+        while (head := next(self.dated.values(bytes([priority])), None)) is not None:
             yield head
-            lane = _lane(head) + 1
+            priority = _priority(head) + 1
 
     def due(self, spare_after_ms: int | None) -> Iterator[LeaseRecord]:
         """Iterate over the leases whose deadline the clock has reached, by priority.
@@ -187,7 +189,8 @@ class Leases(Mapping[int, LeaseRecord]):
             if spare_after_ms is not None and head.kind is not Kind.KEY:
                 until_ms = min(until_ms, spare_after_ms)
             if head.deadline_ms <= until_ms:
-                yield from self.dated.values(_slot(head), _pack_slot(_lane(head), until_ms + 1, 0))
+                end = _pack_index_key(_priority(head), until_ms + 1, 0)
+                yield from self.dated.values(_index_key(head), end)
 
     def without_deadlines(self) -> Leases:
         """Return the same leases as members below feature level 5 keep them."""
@@ -202,7 +205,7 @@ class Leases(Mapping[int, LeaseRecord]):
         return max(0, 1000 * lease.ttl - max(0, lease.deadline_ms - self.clock_ms))
 
     def restarted(self) -> Generator[None, None, Leases]:
-        """Return the same leases, each with its whole TTL ahead. Yields after each short step."""
+        """Return the same leases, each with its full TTL left. Yields after each short step."""
         leases = Leases()
         for count, lease in enumerate(self.by_id.values(), 1):
             leases.set(lease.id, replace(lease, age_ms=0, deadline_ms=0))

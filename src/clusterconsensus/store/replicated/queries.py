@@ -82,8 +82,10 @@ class RangeView:
         self.count = keys.count(first, end)
 
     def rewind(self, revision: int, history: History, pending: list[Event], cost: Cost) -> None:
-        """Go back to a revision that is still in the history."""
-        first, end, earlier = self._first, self._end, self._earlier
+        """Show the range as it was at a revision in the history, by undoing the later events."""
+        first = self._first
+        end = self._end
+        earlier = self._earlier
         skipped = history.bytes_since(revision + 1) // EVENT_BYTES
         cost.charge(len(pending) + skipped // SKIPPED_PER_STEP)
         later = chain(
@@ -93,10 +95,11 @@ class RangeView:
         # Charged per event: the chunks of the history differ between members.
         for event in cost.metered(later):
             earlier.setdefault(event.kv.key, event.previous)
-            self.count += event.deleted - (event.previous is None)
+            was_created = event.previous is None
+            self.count += event.deleted - was_created
 
     def entries(self, reverse: bool, cost: Cost) -> Iterator[KeyValue]:
-        """Iterate in key order."""
+        """Iterate in key order, with the earlier entries in place of those that have changed."""
         current = self._keys.values(self._first, self._end, reverse)
         earlier = self._earlier
         if not earlier:
@@ -121,7 +124,7 @@ def select(view: RangeView, query: Range, revision: int, cost: Cost) -> RangeRes
         source = _filter(cost.metered(source), query)
     # Without a sort order the limit applies before sorting, as in etcd.
     stops_early = by_key or (query.sort_order == SortOrder.NONE and not filtered)
-    wanted = limit + 1 if stops_early else count
+    wanted = limit + 1 if stops_early else count  # one more shows whether others follow
     cost.charge(wanted // COPIED_PER_STEP)
     entries = list(islice(source, wanted))
     if not by_key:
@@ -151,8 +154,11 @@ def has_filter(query: Range) -> bool:
 
 
 def _filter(entries: Iterator[KeyValue], query: Range) -> Iterator[KeyValue]:
-    min_mod, max_mod = query.min_mod_revision, query.max_mod_revision or 2**64
-    min_create, max_create = query.min_create_revision, query.max_create_revision or 2**64
+    """Keep the entries whose revisions are within the query's bounds. 0 means no bound."""
+    min_mod = query.min_mod_revision
+    max_mod = query.max_mod_revision or 2**64
+    min_create = query.min_create_revision
+    max_create = query.max_create_revision or 2**64
     return (
         kv
         for kv in entries
@@ -162,7 +168,8 @@ def _filter(entries: Iterator[KeyValue], query: Range) -> Iterator[KeyValue]:
 
 def holds(keys: SortedMap[KeyValue], compare: Compare, cost: Cost) -> bool:
     """Return whether a comparison is true. An empty range compares like a missing key."""
-    test, field = _OPERATORS[compare.result], _COMPARED_FIELDS[compare.target]
+    test = _OPERATORS[compare.result]
+    field = _COMPARED_FIELDS[compare.target]
     by_value = compare.target == CompareTarget.VALUE
     operand = compare.value if by_value else compare.number
     if not compare.range_end:
@@ -171,4 +178,4 @@ def holds(keys: SortedMap[KeyValue], compare: Compare, cost: Cost) -> bool:
     elif count := keys.count(*end_of(compare)):
         cost.charge(count * (1 + len(compare.value) // BYTES_PER_STEP))
         return all(map(test, map(field, keys.values(*end_of(compare))), repeat(operand)))
-    return not by_value and test(0, operand)
+    return not by_value and test(0, operand)  # a missing key has no value, and its numbers are 0

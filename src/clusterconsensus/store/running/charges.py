@@ -49,40 +49,45 @@ class Charges:
         self, store: KeyStore, keys: QueueKeys, name: bytes, lease: Acquisition, token: int
     ) -> None:
         self.lease = lease
-        self._store, self._token = store, token
-        self._key, self._claim = keys.tries + name, keys.claims + name
+        self._store = store
+        self._token = token
+        self._record_key = keys.tries + name
+        self._claim_key = keys.claims + name
 
     async def write(self, deliveries: Deliveries) -> bool:
-        """Replace the record if the entry is still claimed; return False if the request failed."""
-        is_mine = Compare(self._claim, CompareTarget.LEASE, CompareResult.EQUAL, self.lease.id)
+        """Replace the entry's record if it is still claimed; return False if the request failed."""
+        is_mine = Compare(self._claim_key, CompareTarget.LEASE, CompareResult.EQUAL, self.lease.id)
         with contextlib.suppress(ConsensusError):
             timeout = min(self.lease.ttl / 2, WRITE_SECONDS)
-            write = Put(self._key, deliveries.encode())
+            write = Put(self._record_key, deliveries.encode())
             await self._store.transaction([is_mine], [write], timeout=timeout)
             return True
         return False
 
     async def refund_outage(self, tries: int) -> None:
-        """Take back the delivery number ``tries``, whose process has survived an outage."""
+        """Uncount the entry's delivery number ``tries``, which an outage of the store has ended."""
 
         def refund(record: KeyValue) -> bytes | None:
-            if (known := layout.parse_deliveries(record)) is not None:
+            """Return the record's value with one try less, or None if it holds a ``Failure``."""
+            if (deliveries := layout.parse_deliveries(record)) is not None:
                 # The entry may have another consumer by now, whose blame must stay.
-                alone = known.alone if known.tries > tries else 0
-                fewer = max(known.tries - 1, known.failed)
-                return replace(known, tries=fewer, alone=alone).encode()
+                alone = deliveries.alone if deliveries.tries > tries else 0
+                fewer_tries = max(deliveries.tries - 1, deliveries.failed)
+                return replace(deliveries, tries=fewer_tries, alone=alone).encode()
             is_dead = layout.parse_failure(record) is not None
             return None if is_dead else layout.refunded(record, layout.tries_of(record))
 
         await self._correct(refund)
 
     async def explain(self, tries: int, max_tries: int, error: str) -> None:
-        """Give the dead letter an error, if the loss of the delivery number ``tries`` makes one."""
+        """Replace the generic error of a lost consumer, if losing try ``tries`` dead-letters it."""
 
         def explained(record: KeyValue) -> bytes | None:
-            failure, known = layout.parse_failure(record), layout.parse_deliveries(record)
-            if known is not None and known.alone and known.tries >= max_tries:
-                failure = Failure(known.tries, CONSUMER_LOST, known.host)
+            """Return the record's value with ``error``, or None if this try is not the last."""
+            failure = layout.parse_failure(record)
+            deliveries = layout.parse_deliveries(record)
+            if deliveries is not None and deliveries.alone and deliveries.tries >= max_tries:
+                failure = Failure(deliveries.tries, CONSUMER_LOST, deliveries.host)
             if failure is None or (failure.tries, failure.error) != (tries, CONSUMER_LOST):
                 return None
             return msgspec.json.encode(replace(failure, error=error))
@@ -90,40 +95,47 @@ class Charges:
         await self._correct(explained)
 
     async def _correct(self, change: Callable[[KeyValue], bytes | None]) -> None:
-        """Change the record after the claim's end, at most once, when the store responds again."""
+        """End the claim, and then rewrite the entry's record with a compare-and-set.
+
+        ``change`` returns the record's new value, or None to keep it. The read outlasts an outage.
+        """
         await asyncio.wait([self.lease.end_soon()])
         with contextlib.suppress(ConsensusError):  # the loss then counts as a death
             while True:
-                [found] = await read_at_least(self._store, [Range(self._key)], 0)
+                [found] = await read_at_least(self._store, [Range(self._record_key)], revision=0)
                 if not found.kvs or (record := found.kvs[0]).create_revision > self._token:
                     return  # the entry is done, or was requeued
                 if (value := change(record)) is None:
                     return
-                same = Compare(
-                    self._key, CompareTarget.MOD, CompareResult.EQUAL, record.mod_revision
+                is_unchanged = Compare(
+                    self._record_key, CompareTarget.MOD, CompareResult.EQUAL, record.mod_revision
                 )
-                if (await self._store.transaction([same], [Put(self._key, value)])).succeeded:
+                write = Put(self._record_key, value)
+                if (await self._store.transaction([is_unchanged], [write])).succeeded:
                     return
 
 
 async def excused_losses(
     store: KeyStore, record: KeyValue, queues: Iterable[bytes], timeout: float | None
 ) -> int:
-    """Return how many losses of an entry other entries may have caused, given its record.
+    """Return how many of an entry's lost consumers other entries may have killed.
 
-    Those are the deaths of the culprits that were buried since its first delivery, and the first
-    deaths of later suspects, whose guilt is still open.
+    ``record`` is the entry's key under ``tries``. The count covers the deaths of the entries that
+    were dead-lettered for killing consumers since its first delivery, and the first deaths of later
+    suspects that are still in their queues.
     """
-    first, excused = record.create_revision, 0
+    first_delivery_revision = record.create_revision
+    excused = 0
     ranges = [
-        Range(keys.tries, keys.timers, MAX_EXAMINED, min_mod_revision=first)
+        Range(keys.tries, keys.timers, MAX_EXAMINED, min_mod_revision=first_delivery_revision)
         for keys in map(QueueKeys, queues)
     ]
     for found in await store.ask_all(ranges, timeout=timeout):
         for other in found.kvs:
+            is_newer = other.create_revision > first_delivery_revision
             if (dead := layout.parse_failure(other)) and dead.error == CONSUMER_LOST:
                 excused += dead.tries if dead.tries > SUSPECT_LOSSES else 0
-            elif (live := layout.parse_deliveries(other)) and other.create_revision > first:
+            elif (live := layout.parse_deliveries(other)) and is_newer:
                 losses = live.tries - live.failed - bool(live.host)  # a host may still run it
                 excused += SUSPECT_LOSSES if losses >= SUSPECT_LOSSES else 0
     return min(excused, MAX_EXCUSED)

@@ -50,7 +50,7 @@ def reporting_scope() -> contextlib.AbstractContextManager[object]:
 
 def between_jobs() -> None:
     """Close this thread's stale connections, and clear the query log of ``DEBUG=True``."""
-    if _is_in_use():
+    if _is_django_in_use():
         for connection in sys.modules["django.db"].connections.all(initialized_only=True):
             if not connection.in_atomic_block:  # such as the transaction of a test
                 connection.queries_log.clear()
@@ -61,8 +61,9 @@ class StopHooks:
     """The hooks of a job that may be stopped. It is created in the job's thread."""
 
     def __init__(self) -> None:
-        connections = sys.modules["django.db"].connections if _is_in_use() else {}
+        connections = sys.modules["django.db"].connections if _is_django_in_use() else {}
         self._connections: list[Any] = []
+        """Django's database connections of the job's thread."""
         for alias in connections:
             with contextlib.suppress(Exception):  # only a job that uses it needs its driver
                 self._connections.append(connections[alias])
@@ -87,53 +88,59 @@ class StopHooks:
         """Close and forget this thread's connections, which a stop can leave in any state."""
         with contextlib.suppress(Exception):  # a response may be left unread
             sys.modules["django.core.cache"].caches.close_all()
-        for each in self._connections:
+        for connection in self._connections:
             with contextlib.suppress(Exception):
-                each.close()
+                connection.close()
             with contextlib.suppress(AttributeError):
-                del sys.modules["django.db"].connections[each.alias]
+                del sys.modules["django.db"].connections[connection.alias]
 
 
 @contextlib.contextmanager
 def around_async_job() -> Iterator[None]:
-    """Give an async job its own thread for queries. A later job reuses persistent connections."""
-    if not _is_in_use():
+    """Give an async job its own thread for Django's queries.
+
+    If that thread still has an open connection afterwards, a later job reuses the thread.
+    """
+    if not _is_django_in_use():
         yield
         return
     # Leaving a ``ThreadSensitiveContext`` block would wait for a query that hangs, in some versions
     # by blocking the event loop.
     asgiref = sys.modules["asgiref.sync"]
-    adapter, idle = asgiref.SyncToAsync, _idle_threads.get({}).setdefault(os.getpid(), [])
-    context = idle.pop() if idle else asgiref.ThreadSensitiveContext()
-    threads = adapter.context_to_thread_executor
+    sync_to_async = asgiref.SyncToAsync
+    idle_contexts = _idle_threads.get({}).setdefault(os.getpid(), [])
+    thread_context = idle_contexts.pop() if idle_contexts else asgiref.ThreadSensitiveContext()
+    executors = sync_to_async.context_to_thread_executor
 
     def release() -> None:
         """Keep the thread if it has a clean connection. This waits for the job's last query."""
         connections = sys.modules["django.db"].connections
         with contextlib.suppress(Exception):
             between_jobs()
-            kept = [each for each in connections.all(initialized_only=True) if each.connection]
-            if kept and not any(each.in_atomic_block for each in kept):
-                idle.append(context)
+            open_connections = [
+                each for each in connections.all(initialized_only=True) if each.connection
+            ]
+            if open_connections and not any(each.in_atomic_block for each in open_connections):
+                idle_contexts.append(thread_context)
                 return
-        threads.pop(context).shutdown(wait=False)
+        executors.pop(thread_context).shutdown(wait=False)
         connections.close_all()
 
     with contextlib.suppress(Exception):
         between_jobs()  # those of the event loop itself, with DJANGO_ALLOW_ASYNC_UNSAFE
-    if context in threads:
-        threads[context].submit(between_jobs)
-    token = adapter.thread_sensitive_context.set(context)
+    if thread_context in executors:
+        executors[thread_context].submit(between_jobs)
+    token = sync_to_async.thread_sensitive_context.set(thread_context)
     try:
         yield
     finally:
         with contextlib.suppress(ValueError):  # the garbage collector runs in another context
-            adapter.thread_sensitive_context.reset(token)
-        if context in threads:
-            threads[context].submit(release)
+            sync_to_async.thread_sensitive_context.reset(token)
+        if thread_context in executors:
+            executors[thread_context].submit(release)
 
 
-def _is_in_use() -> bool:
+def _is_django_in_use() -> bool:
     # Another thread may be in the middle of the import.
     has_orm = hasattr(sys.modules.get("django.db"), "connections")
     return has_orm and bool(sys.modules["django.conf"].settings.configured)

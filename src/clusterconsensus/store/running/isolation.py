@@ -100,34 +100,44 @@ class Isolation:
 
     def __init__(self) -> None:
         self._window: Window | None = None
+        """The period in which one suspect runs and no other work starts, if there is one now."""
         self._running: set[int] = set()
+        """The lease ids of the entries and ticks that are running."""
         self._suspects: dict[Suspect, float] = {}
         """The suspects that are running, and when their windows began."""
         self._idle = asyncio.Event()
-        self._next_suspect = asyncio.Lock()
-        self._rest_end = 0.0
+        """Wakes the suspect that waits for the running work to end."""
+        self._suspects_in_line = asyncio.Lock()
+        """Lets the suspects that were set aside return one at a time."""
+        self._next_window_at = 0.0
         """The earliest time for the next window."""
         self._may_wait = True
-        """False after a cancelled wait: a consumer that cancels each one would block its queue."""
+        """Whether a suspect waits for the running work. False after a cancelled wait, because a
+        consumer that cancels each wait would block its queue."""
 
     def add(self, lease: Acquisition) -> None:
-        """Count the work of a lease as running, and as enclosing what the caller does next."""
+        """Count an entry or tick as running until its lease stops.
+
+        Work that the calling task claims meanwhile counts as part of it.
+        """
 
         def remove() -> None:
             self._running.discard(lease.id)
             if self._window is not None and not self._running:
                 self._idle.set()
 
-        enclosing_work.set(enclosing_work.get() & self._running | {lease.id})
+        enclosing = enclosing_work.get() & self._running
+        enclosing_work.set(enclosing | {lease.id})
         self._running.add(lease.id)
         lease.on_stop(remove)
 
     def admits(self) -> bool:
-        """Return whether work may start, or else note that it waits, even if it only polls.
+        """Return whether work may start. If a suspect is running alone, note that work waits.
 
-        What a running job takes is part of that job, and so does not wait for it.
+        Work that a running job claims is part of that job, and so may always start.
         """
-        window, enclosing = self._window, enclosing_work.get()
+        window = self._window
+        enclosing = enclosing_work.get()
         if window is None or window.suspect.lease.id in enclosing or enclosing & self._running:
             return True
         window.has_delayed = True
@@ -140,17 +150,19 @@ class Isolation:
             await self._window.ended.wait()
 
     def admits_suspect(self, suspect: Suspect) -> bool:
-        """Return whether a suspect's window may begin, or else note that it waits."""
+        """Return whether a suspect may begin to run alone now, or else note that it waits."""
         if self._is_kept_apart(suspect):
             return False
         if self._window is None:
-            return _now() >= self._rest_end
-        if self._window.suspect.lease.id in enclosing_work.get():
+            return _now() >= self._next_window_at
+        is_claimed_by_running_suspect = self._window.suspect.lease.id in enclosing_work.get()
+        if is_claimed_by_running_suspect:
             return True
         self._window.wanted.set()
         return False
 
     def _is_kept_apart(self, suspect: Suspect) -> bool:
+        """Return whether another suspect is running beside which this one must not run."""
         return any(
             max(suspect.losses, other.losses) >= APART_LOSSES and _now() < began + APART_SECONDS
             for other, began in self._suspects.items()
@@ -158,23 +170,30 @@ class Isolation:
         )
 
     async def set_aside(self, suspect: Suspect) -> None:
-        """Keep a suspect claimed until a window may begin. A death meanwhile is no loss for it."""
+        """Hold a suspect entry until it could run alone, and then return it to its queue.
+
+        The wait lasts at most ``WAIT_SECONDS``. The delivery is uncounted first, so that a death of
+        this process meanwhile does not count against the entry.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS):
                 if await suspect.refund():
-                    suspect.lease.undo = RevokeLease(suspect.lease.id)
+                    suspect.lease.undo = RevokeLease(suspect.lease.id)  # no second refund
                 while self._is_kept_apart(suspect):  # noqa: ASYNC110 - time also ends that
                     await asyncio.sleep(RECORD_SECONDS)
-                async with self._next_suspect:
+                async with self._suspects_in_line:
                     await asyncio.sleep(TURN_SECONDS)
                     while not (self.admits_suspect(suspect) or self._is_kept_apart(suspect)):
                         if self._window is not None:
                             await self._window.ended.wait()
-                        await asyncio.sleep(max(self._rest_end - _now(), LEAST_SECONDS))
+                        await asyncio.sleep(max(self._next_window_at - _now(), LEAST_SECONDS))
         suspect.lease.end_soon()
 
     async def isolate(self, suspect: Suspect, deadline: Deadline) -> None:
-        """Begin a suspect's window, and wait until the suspect may start, at most to a deadline."""
+        """Admit no other work for a suspect's window, and wait until the suspect may start.
+
+        It may start when the running jobs have ended, after ``WAIT_SECONDS``, or at the deadline.
+        """
         window = await self._begin(suspect)
         is_alone = await self._wait_for_running(window, deadline)
         if is_alone or suspect.losses >= WINDOW_BLAME_LOSSES:
@@ -183,30 +202,39 @@ class Isolation:
         suspect.lease.while_alive(remaining, lambda: self._give_way(window, is_alone))
 
     async def _begin(self, suspect: Suspect) -> Window:
-        outer, window = self._window, Window(suspect)
-        self._window, self._suspects[suspect] = window, window.began
+        """Open and return the window in which a suspect runs and no other work starts."""
+        outer_window = self._window
+        window = Window(suspect)
+        self._window = window
+        self._suspects[suspect] = window.began
         suspect.lease.on_stop(lambda: self._end_after_lease(window))
-        if outer is not None:  # another suspect's job has taken this one, and cedes its window
-            if outer.has_delayed:
-                window.began, window.has_delayed = outer.began, True
+        if outer_window is not None:
+            # Another suspect's job has claimed this entry, and cedes its window.
+            if outer_window.has_delayed:
+                window.began = outer_window.began
+                window.has_delayed = True
                 window.wanted.set()
-            self._end(outer)
-            await outer.suspect.blame(False)
+            self._end(outer_window)
+            await outer_window.suspect.blame(False)
         return window
 
     async def _wait_for_running(self, window: Window, deadline: Deadline) -> bool:
         """Give the running jobs time to end, and return whether the suspect is alone."""
         enclosing = enclosing_work.get() & self._running
-        may_wait, self._may_wait = self._may_wait and not enclosing, False
+        may_wait = self._may_wait and not enclosing  # a job must not wait for its own end
+        self._may_wait = False  # and stays so if the wait is cancelled
         if may_wait and self._running and window.suspect.lease.alive and not deadline.has_passed:
             self._idle.clear()
             await _wait(self._idle, window.began + WAIT_SECONDS - _now(), deadline)
-            window.has_delayed = True  # the entries behind it
+            window.has_delayed = True  # the entries after the suspect have waited too
         self._may_wait = True
         return self._running <= enclosing
 
     async def _give_way(self, window: Window, is_alone: bool) -> None:
-        """End a window whose time is over, although its suspect is still running."""
+        """End a window whose time is over, and stop blaming its suspect, which is still running.
+
+        A suspect that runs alone keeps its window until other work waits.
+        """
         if is_alone:
             await window.wanted.wait()
         asyncio.get_running_loop().call_later(RECORD_SECONDS, self._end, window)
@@ -217,6 +245,7 @@ class Isolation:
         self._end(window)
 
     def _end_after_lease(self, window: Window) -> None:
+        """End a suspect's window once its lease is released or lost."""
         del self._suspects[window.suspect]
         if (lease := window.suspect.lease).was_lost:
             self._end(window)
@@ -224,8 +253,9 @@ class Isolation:
             lease.end_soon().add_done_callback(lambda _: self._end(window))
 
     def _end(self, window: Window) -> None:
+        """End a window. If it has delayed other work, give that work time before the next one."""
         if window.has_delayed and not window.ended.is_set():
-            self._rest_end = _now() + REST_FACTOR * min(_now() - window.began, WINDOW_SECONDS)
+            self._next_window_at = _now() + REST_FACTOR * min(_now() - window.began, WINDOW_SECONDS)
         window.ended.set()
         if self._window is window:
             self._window = None

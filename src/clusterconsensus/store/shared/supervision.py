@@ -17,7 +17,9 @@ class Backoff:
     """Pauses that double, and begin again after a long time without a failure."""
 
     def __init__(self, first_seconds: float) -> None:
-        self._first_seconds = self._seconds = first_seconds
+        self._first_seconds = first_seconds
+        self._seconds = first_seconds
+        """The length of the next pause."""
         self._failed_at = asyncio.get_running_loop().time()
 
     def reset(self) -> None:
@@ -25,7 +27,7 @@ class Backoff:
         self._seconds = self._first_seconds
 
     async def pause(self) -> None:
-        """Wait after a failure."""
+        """Wait after a failure, and double the next pause."""
         now = asyncio.get_running_loop().time()
         if now - self._failed_at > 2 * MAX_BACKOFF_SECONDS:
             self.reset()
@@ -51,6 +53,7 @@ class Supervision:
         self._task: asyncio.Task[None] | None = None
         self._affinity: LoopAffinity | None = None
         self._pid = 0
+        """The process that started the task."""
         self.is_awaited = False
         """Whether ``start`` still waits, and would raise the task's error."""
 
@@ -77,7 +80,8 @@ class Supervision:
             if not attempted.done():
                 attempted.set_result(None)
 
-        task = self._task = asyncio.create_task(self._run(on_attempted), name=self._name)
+        task = asyncio.create_task(self._run(on_attempted), name=self._name)
+        self._task = task
         self.is_awaited = True
         try:
             done, _ = await asyncio.wait(
@@ -86,7 +90,7 @@ class Supervision:
         finally:
             self.is_awaited = False
         if task.done() and not task.cancelled():
-            task.result()
+            task.result()  # raises the error of the first attempt
         return bool(done)
 
     async def aclose(self) -> None:

@@ -12,7 +12,9 @@ import signal
 import socket
 import sys
 
-FOLDER, ATTACH_SOCKET, CLAIM = "workers", "attach", "process"
+FOLDER = "workers"
+ATTACH_SOCKET = "attach"
+CLAIM = "process"
 """The names that ``endpoint`` defines."""
 
 LOST = b'{"type": "lost"}\n'

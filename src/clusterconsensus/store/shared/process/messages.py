@@ -163,8 +163,11 @@ def network() -> str:
 
 @cache
 def _library() -> str:
-    """Identify the installation: its folders, the versions of the packages beside our dependencies,
-    and our file sizes, which distinguish most builds that have the same version."""
+    """Return a text that identifies this installation of the library.
+
+    Its checksum covers the folders, the versions of the packages beside our dependencies, and our
+    file sizes, which distinguish most builds that have the same version.
+    """
     package = os.path.realpath(os.path.dirname(version.__file__))
     site = os.path.realpath(os.path.dirname(msgspec.__path__[0]))
     versions = sorted(glob.glob("*.dist-info", root_dir=site))

@@ -41,13 +41,16 @@ class Search:
         self._config = config
         self._candidate = candidate
         self._roster = roster
-        self._received = 0
+        self._messages_received = 0
+        """How many messages the member had received from its peers at the latest check."""
         self._is_installed = True
         self._is_unreached = False
+        """Whether no peer's message arrives here, while a worker is in another network."""
 
     def check(self) -> None:
-        """Look for problems since the last call, and ask for help."""
-        was_installed, self._is_installed = self._is_installed, is_installed()
+        """Look for problems of this process, and ask the workers whether they could do better."""
+        was_installed = self._is_installed
+        self._is_installed = is_installed()
         if was_installed and not self._is_installed:
             _log.warning(
                 "the installation of the shared member in process %d was deleted; the member "
@@ -55,11 +58,12 @@ class Search:
                 os.getpid(),
             )
         workers = self._roster.workers
-        has_choice = not all(map(self._roster.is_local, workers.values()))
-        self._is_unreached = has_choice and self._misses_peers()
+        has_other_network = not all(map(self._roster.is_local, workers.values()))
+        self._is_unreached = has_other_network and self._misses_peers()
         for writer, hello in workers.items():
             problem = self._problem_for(hello)
-            if problem and not writer.transport.get_write_buffer_size():  # unless it is suspended
+            # A worker that has not read the earlier messages is suspended.
+            if problem and not writer.transport.get_write_buffer_size():
                 tell(writer, messages.Wanted(problem))
 
     def on_offer(self, hello: Hello) -> None:
@@ -69,6 +73,7 @@ class Search:
             _log.warning("the shared member restarts, because %s", _REASONS[problem])
 
     def _problem_for(self, hello: Hello) -> Problem | None:
+        """Return the problem of this process that a worker may not have, if there is one."""
         if isinstance(self._candidate.start_error, TransportError):
             return Problem.CANNOT_LISTEN  # a worker in this network may see other certificates
         if self._roster.is_local(hello):
@@ -80,8 +85,10 @@ class Search:
         if self._candidate.store is None:
             return False
         status = self._candidate.store.participant.status()
-        before, self._received = self._received, status.transport["messages_received"]
-        return self._received == before and max(len(self._config.members), len(status.members)) > 1
+        received_before = self._messages_received
+        self._messages_received = status.transport["messages_received"]
+        has_peers = max(len(self._config.members), len(status.members)) > 1
+        return has_peers and self._messages_received == received_before
 
 
 class _Arrival(asyncio.Event):
@@ -101,9 +108,13 @@ async def answer(problem: Problem, config: MemberConfig, writer: asyncio.StreamW
 
 
 async def _listen(problem: Problem, config: MemberConfig) -> bool:
-    """Listen as the member would. Return whether that works and, if required, a peer arrives."""
+    """Return whether this worker can listen at the member's address.
+
+    For ``UNREACHED``, a peer's message must also arrive there.
+    """
     with contextlib.suppress(TransportError, TimeoutError):
-        transport, arrival = config.make_transport(), _Arrival()
+        transport = config.make_transport()
+        arrival = _Arrival()
         own = Member(config.member, config.members[config.member])
         try:
             await transport.attach(config.cluster, own, arrival)

@@ -40,23 +40,27 @@ class Roster:
         self._generation = generation
         self._network = messages.network()
         self.workers: dict[asyncio.StreamWriter, Hello] = {}
+        """The first message of each worker, by its connection, oldest first."""
         self.expected = 0
         """The connections without a ``Hello``. A parent keeps one while it replaces its worker."""
-        self._chosen: Hello | None = None
+        self._chosen_successor: Hello | None = None
+        """The worker in whose favour the process ends, after ``make_way``."""
         self._changed = asyncio.Event()
+        """Set when a worker arrives, leaves or is chosen."""
         self.offered = asyncio.Event()
         """Set when a worker shows that it can start a successor, as with an ``Offer``."""
         self._reminder: asyncio.TimerHandle | None = None
+        """The timer of the warning about old workers that delay a restart."""
 
     def add(self, writer: asyncio.StreamWriter, hello: Hello) -> None:
-        """Register a worker."""
+        """Register a worker. If it has other settings or code, log that a restart is pending."""
         self.workers[writer] = hello
         self._changed.set()
         if self.is_superseded:
             self.offered.set()
         if self._reminder is None and self._newcomer is not None:
             self._reminder = asyncio.get_running_loop().call_later(REMINDER_SECONDS, self._remind)
-            if self._own_pids:
+            if self._own_generation_pids:
                 _log.info(
                     "process %d has another installation or other settings; the shared member "
                     "restarts when the processes with the old ones have exited",
@@ -76,12 +80,12 @@ class Roster:
         """End the process in favour of a worker. Return False if it is ending already."""
         if self.is_superseded:
             return False
-        self._chosen = hello
+        self._chosen_successor = hello
         self._changed.set()
         return True
 
     @property
-    def _own_pids(self) -> list[int]:
+    def _own_generation_pids(self) -> list[int]:
         return [each.pid for each in self.workers.values() if each.generation == self._generation]
 
     @property
@@ -97,28 +101,33 @@ class Roster:
     @property
     def is_superseded(self) -> bool:
         """Whether the process is about to make way for another one."""
-        if self._chosen is not None:
+        if self._chosen_successor is not None:
             return True
-        return self._newcomer is not None and self.is_local(self._newcomer) and not self._own_pids
+        return (
+            self._newcomer is not None
+            and self.is_local(self._newcomer)
+            and not self._own_generation_pids
+        )
 
     @property
     def _successor(self) -> Generation:
         """The generation that should start the next process."""
-        if self._chosen is not None:
-            return self._chosen.generation
-        if self._own_pids or not self.workers:
+        if self._chosen_successor is not None:
+            return self._chosen_successor.generation
+        if self._own_generation_pids or not self.workers:
             return self._generation
         latest = max(reversed(self.workers.values()), key=self.is_local)
         return (self._newcomer or latest).generation
 
     def _remind(self) -> None:
+        """Warn about the old workers that still keep the member from restarting."""
         self._reminder = None
-        if self._newcomer is not None and self._own_pids:
+        if self._newcomer is not None and self._own_generation_pids:
             _log.warning(
                 "the shared member does not use the installation or settings of process %d, "
                 "because these processes still have the old ones: %s",
                 self._newcomer.pid,
-                ", ".join(map(str, self._own_pids)),
+                ", ".join(map(str, self._own_generation_pids)),
             )
 
     async def wait_until_unused(self) -> None:
@@ -128,7 +137,11 @@ class Roster:
             await self._linger()
 
     async def _can_leave(self) -> bool:
-        """Return whether no worker remains, or one of the best placed can start a successor."""
+        """Return whether the process may exit: no worker remains, or one can start a successor.
+
+        The workers in this process's network are asked, or all workers if none is there. Workers of
+        older versions cannot respond, and are assumed to be able.
+        """
         if self.expected:
             return False
         local = {writer: each for writer, each in self.workers.items() if self.is_local(each)}
@@ -140,14 +153,14 @@ class Roster:
             tell(writer, messages.Wanted(messages.Problem.UNINSTALLED))
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.offered.wait(), OFFER_SECONDS)
-        return self.offered.is_set() and not self._own_pids
+        return self.offered.is_set() and not self._own_generation_pids
 
     async def _linger(self) -> None:
-        """Return when the process is superseded, or has long had no worker of its generation."""
+        """Wait until the process is superseded, or its generation's workers have long been gone."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(None) as linger:
                 while not self.is_superseded:
-                    if self._own_pids:
+                    if self._own_generation_pids:
                         linger.reschedule(None)
                     elif linger.when() is None:
                         linger.reschedule(asyncio.get_running_loop().time() + LINGER_SECONDS)
@@ -163,7 +176,11 @@ class Roster:
         """Announce the end of the process, and which workers should start the next one."""
         successor = self._successor
         for writer, hello in self.workers.items():
-            is_preferred = self.is_local(hello) if self._chosen is None else hello is self._chosen
+            is_preferred = (
+                self.is_local(hello)
+                if self._chosen_successor is None
+                else hello is self._chosen_successor
+            )
             tell(writer, messages.Stopping(successor, must_yield=not is_preferred))
 
     def tell_own(self, notice: messages.Notice) -> None:

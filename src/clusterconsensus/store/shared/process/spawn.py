@@ -22,8 +22,9 @@ REAP_SECONDS = 0.01
 
 
 def find_python() -> str:
-    """Return this process's interpreter. Under uWSGI and mod_wsgi, ``sys.executable`` is another
-    program.
+    """Return the path of this process's interpreter.
+
+    Under uWSGI and mod_wsgi, ``sys.executable`` is another program.
 
     Raises:
         UnsupportedError: there is none, or the package is not installed as files.
@@ -55,19 +56,24 @@ def _environment() -> dict[str, str]:
     The standard library comes first, because the application's folder may shadow its modules.
     Links are resolved, so that a deploy that redirects one does not mix two releases in the child.
     """
-    home = os.path.dirname(os.path.dirname(version.__file__))
+    package_root = os.path.dirname(os.path.dirname(version.__file__))
     paths = [each for each in map(str, sys.path) if os.path.isabs(each)]
-    standard = sysconfig.get_path("stdlib")
+    standard_library = sysconfig.get_path("stdlib")
     extensions = [each for each in paths if os.path.basename(each) == "lib-dynload"]
-    paths = [standard, *extensions, *([] if home in paths else [home]), *paths]
+    paths = [
+        standard_library,
+        *extensions,
+        *([] if package_root in paths else [package_root]),
+        *paths,
+    ]
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.realpath, paths))}
 
 
 async def spawn(directory: str, connection: socket.socket) -> None:
-    """Start ``bootstrap`` with ``connection`` as its standard input and standard error, and
-    close it.
+    """Start the member's process, and close this process's copy of ``connection``.
 
-    Unlike a fork, this runs none of the application's fork handlers.
+    The connection becomes its standard input and standard error. Unlike a fork, this runs none of
+    the application's fork handlers.
     """
     import posix  # gevent patches the functions in ``os``, which then fail outside its main thread
 
