@@ -122,6 +122,7 @@ class LazyStore(BaseStore):
         consistency: Consistency = "linearizable",
         timeout: float | None = None,
     ) -> list[RangeResult]:
+        """Read several ranges at the same revision, after starting the real store if needed."""
         store = await self.ready()
         return await store.ask_all(questions, consistency=consistency, timeout=timeout)
 

@@ -322,8 +322,9 @@ class StoreOnParticipant(BaseStore):
         """Watch a range from ``question.revision`` on; 0 means the next revision."""
         self._check_loop()
         check_question(question)
-        since = question.revision or self.known_revision + 1
-        watch = self.state.watches.open(*end_of(question), since)
+        first_revision = question.revision or self.known_revision + 1
+        watch = self.state.watches.open(*end_of(question), first_revision)
+        # A member whose copy has diverged must not report its events.
         if self._quarantine is not None and self.participant.status().diverged:
             watch.fail(self._quarantine)
         return watch

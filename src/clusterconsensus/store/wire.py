@@ -172,10 +172,10 @@ def encode_events(
     first_waiter: tuple[bytes, int] | None = None,
 ) -> Iterator[bytes]:
     """Yield the frames of one revision."""
-    left = len(events)
+    events_left = len(events)
     for part in slices(events, event_bytes):
-        left -= len(part)
-        yield encode(Events(watch, revision, part, left > 0, first_waiter))
+        events_left -= len(part)
+        yield encode(Events(watch, revision, part, more=events_left > 0, first_waiter=first_waiter))
 
 
 def encode_results(results: Sequence[Any]) -> Iterator[bytes]:

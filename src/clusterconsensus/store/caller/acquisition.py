@@ -100,7 +100,7 @@ class Acquisition(LeaseState):
         if keeper.is_closing:
             await asyncio.sleep(REFUSAL_SECONDS)
         keeper.register(self)
-        self.requested_id = self._store.chance.getrandbits(63) or 1
+        self.requested_id = self._store.chance.getrandbits(63) or 1  # 0 means no lease
 
     async def grant(self, timeout: float | None) -> None:
         """Request the lease without a key, and keep it alive. Raises as ``request``."""
@@ -223,6 +223,7 @@ class Acquisition(LeaseState):
         The lease is renewed meanwhile, so a refusal costs nothing. After a success, the lease stays
         alive locally until it is ended: the rest of the holder's block still counts as running.
         """
+        # While the request may have revoked the lease, a missing lease is not reported as lost.
         was_expected = self.expects_revocation
         self.expects_revocation = True
         try:
@@ -232,7 +233,7 @@ class Acquisition(LeaseState):
             raise
         if succeeded:
             self.is_fulfilled = True
-            self.undo = None
+            self.undo = None  # nothing is left to release
             self.renewed_at = math.inf  # so it cannot expire locally
         self.expects_revocation = was_expected or self.is_fulfilled
         return succeeded
@@ -282,7 +283,10 @@ class Acquisition(LeaseState):
         return outcome
 
     async def _resolve(self, unknown: OutcomeUnknownError) -> None:
-        """Repeat a request until it can no longer be applied later, but for at most a TTL."""
+        """Repeat a request of unknown outcome, for at most a TTL, until its outcome is final.
+
+        After that, the request can no longer be applied unnoticed.
+        """
         expiry = self._store.now() + self.ttl
         while self._store.now() < expiry and not self._store.internals.keeper.is_closing:
             try:

@@ -112,7 +112,7 @@ class LeaseExpiry:
         """The time at which an expiry or a checkpoint may next be due; infinite on a follower."""
         if self._master_since is None:
             return math.inf
-        if self._unscheduled:
+        if self._unscheduled:  # the heap is still being built, so continue at once
             return -math.inf
         checkpoint_at = -math.inf if self._round_ids or self._has_many_timers else self._sweep_at
         return min(self._next_timer, max(checkpoint_at, self._pause_until))
@@ -171,6 +171,7 @@ class LeaseExpiry:
         else:
             timer = _Timer(lease, renewed_at)
             self._timers = with_entry(self._timers, id, timer)
+        # The master's heap needs a new entry only if the timer now ends earlier.
         if self._master_since is not None and timer.ends_at < previous_end:
             heappush(self._due, (timer.ends_at, id))
             self._drop_stale_entries()
@@ -231,7 +232,8 @@ class LeaseExpiry:
         del self._unscheduled[-MAX_SCHEDULED_TIMERS:]
         for timer in filter(None, map(self._timer, reversed(ids))):
             grace_until = self._master_since + min(timer.lease.ttl, GRACE_SECONDS)
-            if timer.grace_until == -math.inf and timer.ends_at < grace_until:
+            has_had_grace = timer.grace_until != -math.inf
+            if not has_had_grace and timer.ends_at < grace_until:
                 timer.grace_until = grace_until  # each member grants this once per renewal
             heappush(self._due, (timer.ends_at, timer.lease.id))
 

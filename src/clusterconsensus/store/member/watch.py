@@ -99,6 +99,7 @@ class Watch(AsyncClosing):
             ConsensusError: the watch or the store was closed, or the member stopped or was removed.
         """
         space = self._hub.space
+        # A watch that is catching up refills its backlog from the history.
         if not self._backlog and self._resume_at is not None and self._error is None:
             self._read_history(space, self._resume_at)
         if self._backlog:

@@ -120,7 +120,7 @@ def walk(change: Change, limit: float = MAX_TOTAL_OPERATIONS) -> Iterator[Change
 
 
 def check_fields(part: Change | Range | Compare) -> None:
-    """Check the fields of one item that ``walk`` yields."""
+    """Check the fields of one change, operation or comparison, without those nested in it."""
     if isinstance(part, Put):
         check_key(part.key)
         check_value(part.value)
@@ -167,7 +167,7 @@ def check_duplicates(transaction: Transaction) -> None:
     """Raise ``DuplicateKeyError`` if a transaction could write one key twice."""
     for branch in (transaction.success, transaction.failure):
         if len(branch) > 1 or (branch and isinstance(branch[0], Transaction)):
-            _WriteSet(branch)
+            _WriteSet(branch)  # raises for a duplicate
 
 
 class _WriteSet:
@@ -182,6 +182,7 @@ class _WriteSet:
         self.puts: set[bytes] = set()
         self.bounds: list[bytes] = []
         """The start and the end of each deleted range, merged and sorted."""
+        # Deletions come first, because only a put is checked against what was added before.
         for each in branch:
             if isinstance(each, Delete) and each.range_end != _AFTER_ALL_KEYS:
                 self._add_delete(each.key, each.range_end or each.key + b"\0")

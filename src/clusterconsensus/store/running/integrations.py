@@ -34,12 +34,12 @@ def new_job_context() -> Context:
     Django creates a cache backend at its first use, in a context variable. So the backends are
     created here, before the copy; each connects when a job first uses it.
     """
-    _idle_threads.set(_idle_threads.get({}))
+    _idle_threads.set(_idle_threads.get({}))  # creates the table, so that all copies share it
     with contextlib.suppress(Exception):  # Django is not in use, or not configured
         caches = sys.modules["django.core.cache"].caches
         for alias in caches:
             with contextlib.suppress(Exception):  # the job that uses it gets the error
-                caches[alias]
+                caches[alias]  # the lookup creates the backend
     return copy_context()
 
 

@@ -36,7 +36,7 @@ def main(directory: str) -> None:
     try:
         fcntl.flock(claim, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        os.write(0, LOST)
+        os.write(0, LOST)  # standard input is the connection to the worker
         return
     if os.path.lexists(ATTACH_SOCKET):
         os.unlink(ATTACH_SOCKET)

@@ -142,13 +142,14 @@ class Roster:
         The workers in this process's network are asked, or all workers if none is there. Workers of
         older versions cannot respond, and are assumed to be able.
         """
-        if self.expected:
+        if self.expected:  # a worker has connected, but has not introduced itself yet
             return False
         local = {writer: each for writer, each in self.workers.items() if self.is_local(each)}
         asked = local or self.workers
         if not asked or not all(each.can_offer for each in asked.values()):
             return True
         self.offered.clear()
+        # Any worker that still has its installation responds to this with an offer.
         for writer in asked:
             tell(writer, messages.Wanted(messages.Problem.UNINSTALLED))
         with contextlib.suppress(TimeoutError):
