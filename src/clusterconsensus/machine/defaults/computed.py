@@ -93,10 +93,12 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
     name, args, named = codec.decode_change(data)
     complete = []  # stays empty if the converted arguments cannot be encoded
     change = _Change.FIELDS
+    bound_args, bound_named = bound
     with suppress(*CODEC_ERRORS):  # the arguments may hold objects that only validators understand
-        complete = _decode(encode([bound[0][1:], bound[1]]))
+        complete = _decode(encode([bound_args[1:], bound_named]))
+        complete_args, complete_named = complete
         sent = [*args, *named.values()]
-        received = [*complete[0], *complete[1].values()]
+        received = [*complete_args, *complete_named.values()]
         change = _change_between(sent, received, _constant_defaults_by_key(method))
     is_as_sent = change is _Change.NONE
     may_fill = change is _Change.FIELDS or _takes_inherited_defaults(method)
@@ -150,7 +152,8 @@ class _Trial:
         self._name = name
         self._method = method
         self._codec = codec
-        self.wanted: Arguments = ((None, *bound[0][1:]), bound[1])
+        bound_args, bound_named = bound
+        self.wanted: Arguments = ((None, *bound_args[1:]), bound_named)
         """The converted arguments of the call as it was sent, with None in place of ``self``."""
 
     def arguments_from(self, form: list[object]) -> Arguments:

@@ -52,10 +52,15 @@ class Column:
         self.is_flat = is_flat
         """Whether the fields of its records get no columns of their own."""
         self.layouts: set[str] = set()
+        """The descriptions of the record types on whose fields the sum depends."""
         self._depth = depth
+        """The number of columns above this one, not counting dependent ones."""
         self._is_dependent = False
+        """Whether this column is a result of ``dependent``."""
         self._total: int | None = None
+        """The sum of the squared hashes; None if no values were added."""
         self._children: dict[str, Column] = {}
+        """The columns below this one, by their part of the key."""
 
     def add(self, hashes: list[int]) -> None:
         """Add hashes, in any order. Squares hide that a CRC is linear, which would cancel swaps."""
@@ -66,7 +71,8 @@ class Column:
         found = self._children.get(source.label)
         if found is None:
             is_flat = source.is_recursive or self._depth >= MAX_DEPTH
-            found = self._children[source.label] = Column(self._depth + 1, is_flat=is_flat)
+            found = Column(self._depth + 1, is_flat=is_flat)
+            self._children[source.label] = found
         found.layouts |= source.layouts
         return found
 
@@ -79,7 +85,8 @@ class Column:
             return self
         found = self._children.get("")
         if found is None:
-            found = self._children[""] = Column(self._depth, is_flat=self.is_flat)
+            found = Column(self._depth, is_flat=self.is_flat)
+            self._children[""] = found
             found._is_dependent = True
         return found
 
@@ -100,6 +107,7 @@ def with_names_of(own: dict[str, int], other: dict[str, int]) -> dict[str, int]:
     """
 
     def by_path(digests: dict[str, int]) -> dict[str, str]:
+        """Map each key without its class names to the full key, unless that is ambiguous."""
         paths = {key: _CLASS_NAME.sub("", key) for key in digests}
         counts = Counter(paths.values())
         return {path: key for key, path in paths.items() if counts[path] == 1}
@@ -145,12 +153,12 @@ def _typed_dicts(annotation: Any) -> frozenset[str]:
     pending = [annotation]
     for each in pending:  # the list grows
         kind = get_origin(each) or each
-        parts: Iterable[Any] = [
+        inner: Iterable[Any] = [
             getattr(kind, name) for name in ("__supertype__", "__value__") if hasattr(kind, name)
         ]  # NewType, and the type statement
-        if hasattr(kind, "__required_keys__"):
+        if hasattr(kind, "__required_keys__"):  # a TypedDict
             found.add(",".join(sorted(kind.__annotations__)))
             resolved = [field.annotation for field in record_fields(kind) or ()]
-            parts = resolved or kind.__annotations__.values()
-        pending += [part for part in (*parts, *get_args(each)) if part not in pending]
+            inner = resolved or kind.__annotations__.values()
+        pending += [part for part in (*inner, *get_args(each)) if part not in pending]
     return frozenset(found)

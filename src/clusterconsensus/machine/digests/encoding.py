@@ -60,6 +60,7 @@ def _encode_str(value: str) -> bytes:
 
 
 def _encode_decimal(value: decimal.Decimal) -> bytes:
+    """Encode a decimal so that equal values, including small integers, have equal bytes."""
     if value.is_nan():
         return tagged("nan")
     if not value or (value.adjusted() < 18 and value.is_finite() and value == int(value)):
@@ -160,11 +161,12 @@ def encode_key(value: Any, layouts: set[str], *, is_exact: bool) -> bytes:
         value = representative(value)
     kind: Any = type(value)
     if (layout := record_layout(kind)) is not None:
-        tag, names = layout
+        tag, field_names = layout
         layouts.add(tag)
-        parts = [getattr(value, name, None) for name in names]
+        parts = [getattr(value, name, None) for name in field_names]
     elif issubclass(kind, (tuple, list, *SETS)) and not issubclass(kind, Enum):
-        tag, parts = "set" if issubclass(kind, SETS) else "tuple", value
+        tag = "set" if issubclass(kind, SETS) else "tuple"
+        parts = value
     else:
         return scalar_encoder(kind)(value)
     encoded = [encode_key(part, layouts, is_exact=is_exact) for part in parts]

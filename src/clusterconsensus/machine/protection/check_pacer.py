@@ -23,8 +23,11 @@ class CheckPacer:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._rested_at = -math.inf
+        """When the event loop will have rested from all checks so far."""
         self._began_at = 0.0
+        """When the current check began."""
         self._worked_seconds = 0.0
+        """The CPU time of the current check."""
 
     def rest_seconds(self) -> float:
         """Return how long the next check should wait."""
@@ -41,6 +44,7 @@ class CheckPacer:
         self._worked_seconds = 0.0
 
     def __exit__(self, *_: object) -> None:
+        """End the check, and add its work to the rest that is owed."""
         now = self._clock()
         owed = max(0.0, self._rested_at - self._began_at)
         owed += min(self._worked_seconds, now - self._began_at)

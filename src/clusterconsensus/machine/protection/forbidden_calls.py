@@ -126,11 +126,15 @@ class CallDetector:
         self._opening: ForbiddenCall | None = None
         """The latest call that opens a file, until ``on_open`` has judged its path."""
         self._limit_seconds = limit_seconds
-        self._known: set[tuple[str, str]] = set()
-        self._method = ""
+        self._recorded_places: set[tuple[str, str]] = set()
+        """The function and the location of each item of ``calls``."""
+        self._method_name = ""
+        """The name of the function that ``run`` observes."""
         self._began = 0.0
-        self._is_observing = self._collects = False
-        self._previous: Any = None
+        """The thread's CPU time when ``run`` began."""
+        self._is_observing = False
+        self._was_gc_enabled = False
+        self._previous_profiler: Any = None
 
     def run(
         self,
@@ -144,11 +148,13 @@ class CallDetector:
         finalizers are not blamed on the state machine. If Python refuses a hook, the function
         runs unobserved.
         """
-        self._method = getattr(function, "__name__", "apply")
-        self._previous, self._collects = sys.getprofile(), gc.isenabled()
-        self._began, self._is_observing = thread_time(), True
+        self._method_name = getattr(function, "__name__", "apply")
+        self._previous_profiler = sys.getprofile()
+        self._was_gc_enabled = gc.isenabled()
+        self._began = thread_time()
+        self._is_observing = True
         try:
-            if self._collects:
+            if self._was_gc_enabled:
                 gc.disable()
             # A loop without calls is slowed down too, and only a tracer can interrupt it. An
             # existing tracer belongs to a debugger or to coverage.
@@ -160,8 +166,12 @@ class CallDetector:
             self._stop()
 
     def on_open(self, *, is_allowed: bool) -> None:
-        """Judge the file that is being opened. A profiler does not see a C function's arguments."""
-        call, self._opening = self._opening, None
+        """Record the pending opening of a file, unless its path is allowed.
+
+        A profiler does not see a C function's arguments, so the caller checks the path.
+        """
+        call = self._opening
+        self._opening = None
         if not is_allowed:
             self._add(call)
 
@@ -170,19 +180,22 @@ class CallDetector:
         if not self._is_observing:
             return
         if sys.getprofile() in (None, self._on_profile_event):
-            _set_hook(sys.setprofile, self._previous)
+            _set_hook(sys.setprofile, self._previous_profiler)
         if sys.gettrace() == self._check_limit:
             _set_hook(sys.settrace, None)
-        if self._collects:
+        if self._was_gc_enabled:
             gc.enable()
-        self.seconds, self._is_observing = thread_time() - self._began, False
+        self.seconds = thread_time() - self._began
+        self._is_observing = False
 
     def _check_limit(self, *_: object) -> Any:
+        """Stop observing once the time limit is reached. This also serves as a trace function."""
         if thread_time() - self._began >= self._limit_seconds:
             self._stop()
         return self._check_limit if self._is_observing else None
 
     def _on_profile_event(self, frame: FrameType, event: str, called: Any) -> None:
+        """Check one event of ``sys.setprofile`` for a forbidden call."""
         try:
             if event == "c_call":
                 self._on_c_call(frame, called)
@@ -199,6 +212,7 @@ class CallDetector:
             self._stop()
 
     def _on_c_call(self, frame: FrameType, called: Any) -> None:
+        """Record a call of a C function if it is forbidden, or else if it deserves a hint."""
         owner = getattr(called, "__self__", None)
         if (kind := _classify(called)) is not None:
             if not (self.allows_files and _is_file_operation(called)):
@@ -225,16 +239,17 @@ class CallDetector:
         if not frames or (self.allows_files and "tempfile" in map(_module, frames)):
             return None  # temporary files have random names
         # Use the innermost frame of the user's code, or else of a third-party library.
-        chosen = min(frames, key=self._distance)
-        for inner in reversed(frames[: frames.index(chosen)]):
+        user_frame = min(frames, key=self._distance)
+        # Name the call after the library function that this frame has called, if there is one.
+        for inner in reversed(frames[: frames.index(user_frame)]):
             if not (_is_generated(inner) or _module(inner).startswith("pydantic.")):
                 called = _public_name(inner, called, owner)
                 break
-        return ForbiddenCall(kind, called, _place(chosen), self._method)
+        return ForbiddenCall(kind, called, _place(user_frame), self._method_name)
 
     def _add(self, call: ForbiddenCall | None) -> None:
-        if call is not None and (call.called, call.where) not in self._known:
-            self._known.add((call.called, call.where))
+        if call is not None and (call.called, call.where) not in self._recorded_places:
+            self._recorded_places.add((call.called, call.where))
             self.calls.append(call)
 
     def _stack(self, frame: FrameType) -> list[FrameType]:
@@ -257,7 +272,8 @@ class CallDetector:
 
     def _distance(self, frame: FrameType) -> int:
         """Classify a frame: 0 for the user's code, 1 for a third party's, and 2 for the rest."""
-        filename, module = frame.f_code.co_filename, _module(frame)
+        filename = frame.f_code.co_filename
+        module = _module(frame)
         if module.startswith(_OWN_MODULES) or (filename[:1] == "<" and not self._is_method(frame)):
             return 2
         if module.partition(".")[0] == self.owner.__module__.partition(".")[0]:
@@ -278,7 +294,8 @@ def _set_hook(setter: Callable[[Any], None], hook: Any) -> None:
 
 # -- classifying calls
 
-_ID, _HASH = id, hash
+_ID = id
+_HASH = hash
 
 _PURE_CLOCK_CALLS = frozenset({"gmtime", "strftime", "strptime", "asctime", "struct_time"})
 _PURE_SYSTEM_CALLS = frozenset({"fspath", "strerror"})
@@ -318,9 +335,7 @@ _PYTHON_NAMES = frozenset({"seed", "__getitem__", "__setitem__", "__delitem__", 
 
 
 def _classify(called: Any) -> Forbidden | None:
-    """Classify a C function by its module and name or by its owner. Return None if it is
-    allowed.
-    """
+    """Return the kind of a forbidden C function, by its module and name; None if it is allowed."""
     module = getattr(called, "__module__", None)
     name = called.__name__
     if module is None:
@@ -355,6 +370,7 @@ def _is_file_operation(called: Any) -> bool:
 
 
 def _classify_method(owner: Any, name: str) -> Forbidden | None:
+    """Return the kind of a forbidden C method of an object; None if it is allowed."""
     if name in ("now", "utcnow", "today"):
         if isinstance(owner, type) and issubclass(owner, datetime.date):
             return Forbidden.CLOCK
@@ -435,6 +451,7 @@ def place(filename: str, line: int) -> str:
 
 
 def _name_of(called: Any) -> str:
+    """Return the name under which programs know a C function, such as ``os.urandom``."""
     module = getattr(called, "__module__", None)
     if module is not None:
         short = {"posix": "os", "nt": "os", "_socket": "socket"}.get(module, module)

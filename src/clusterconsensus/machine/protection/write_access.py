@@ -32,6 +32,7 @@ class Check:
     def __init__(self) -> None:
         self.thread = get_ident()
         self.is_cancelled = False
+        """Whether a writer has stopped waiting for this check, which then must not restore."""
         self._is_restoring = False
         self._undo: list[Callable[[], None]] = []
 
@@ -66,7 +67,9 @@ class WriteAccess:
         """The time that checks may take, including the delays that they cause."""
 
     def __enter__(self) -> None:
-        queue, thread = self.queue, get_ident()
+        """Join the queue as a writer, and wait briefly for the checks ahead."""
+        queue = self.queue
+        thread = get_ident()
         if thread in queue:
             queue.insert(0, thread)  # ``__exit__`` removes the first occurrence
             return
@@ -98,7 +101,9 @@ class WriteAccess:
         return is_first
 
     def _wait_for_checks(self, thread: int) -> None:
-        queue, began = self.queue.copy(), time.monotonic()
+        """Wait briefly for the checks ahead of a writer, and cancel those that remain."""
+        queue = self.queue.copy()
+        began = time.monotonic()
         checks = [each for each in queue[: queue.index(thread)] if isinstance(each, Check)]
         running = [each for each in checks if not each.is_cancelled and each.thread != thread]
         if running:
@@ -111,6 +116,7 @@ class WriteAccess:
 
 
 def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
+    """Poll a condition for up to ``seconds``, and return whether it became true."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() >= deadline:

@@ -39,29 +39,40 @@ def name_items(
 
 
 class _Inference:
+    """The derivation of the writer's order of the fields of one record type."""
+
     def __init__(self, record: Record, writer: Writer, earlier: set[str]) -> None:
         self._record = record
         self._writer = writer
-        self._earlier = earlier
-        self._order = list(writer.fields)
-        self._surplus = [
-            key for key in self._order if writer.surplus(key) > 0 and key not in record.fields
+        self._earlier_keys = earlier
+        """The field names of the record types that precede this one in ``Fields``."""
+        self._written_keys = list(writer.fields)
+        """All field names of the writer, in the order of their first occurrence."""
+        self._removed_keys = [
+            key
+            for key in self._written_keys
+            if writer.surplus(key) > 0 and key not in record.fields
         ]
+        """The names that this record lacks, and that more record types of the writer have."""
         self._anchors = [
             key
-            for key in self._order
+            for key in self._written_keys
             if key in record.fields and key not in earlier and not writer.surplus(key)
         ]
         """The fields whose place in ``Fields`` is their place in this record."""
 
     def layout(self, items: Sequence[Any]) -> list[str]:
-        """Return the writer's fields, as far as they are known."""
+        """Return the writer's field names for the items of an array, as far as they are known.
+
+        It starts from the fields that both versions have, and inserts those that this version has
+        removed.
+        """
         layout = [key for key in self._record.fields if key in self._writer.fields]
         if [key for key in layout if key in self._anchors] != self._anchors:
             raise TypeError(f"the order of the fields of {self._record.name} has changed")
         self._remove_absent(layout, len(items))
-        for key in self._surplus:
-            is_inside = key not in self._earlier and all(self._anchors_around(key))
+        for key in self._removed_keys:
+            is_inside = key not in self._earlier_keys and all(self._anchors_around(key))
             if len(layout) < len(items) and (
                 is_inside or self._writer.is_retired(self._record, key)
             ):
@@ -79,41 +90,58 @@ class _Inference:
             layout.remove(key)
 
     def _anchors_around(self, key: str) -> tuple[list[str], list[str]]:
-        index = self._order.index(key)
-        before = [each for each in self._anchors if self._order.index(each) < index]
+        """Return the fields of known position that precede a key, and those that follow it."""
+        index = self._written_keys.index(key)
+        before = [each for each in self._anchors if self._written_keys.index(each) < index]
         return before, self._anchors[len(before) :]
 
     def _position(self, key: str, layout: list[str]) -> int:
-        first, last = 0, len(layout)
+        """Return the index in ``layout`` at which the writer had a removed field.
+
+        Each known fact narrows the range of possible indexes. Raises ``TypeError`` unless exactly
+        one remains.
+        """
+        lowest = 0
+        highest = len(layout)
         if all(self._writer.other_defaults(key)):
             # A positional field with a default follows the required ones.
             fields = self._record.fields.values()
             positional = self._record.kind.__match_args__
-            first = sum(each.is_required and each.name in positional for each in fields)
-        if key not in self._earlier:
-            index = self._order.index(key)
+            lowest = sum(each.is_required and each.name in positional for each in fields)
+        if key not in self._earlier_keys:
+            index = self._written_keys.index(key)
             for position, other in enumerate(layout):
-                if other in self._anchors or (
-                    other in self._surplus and other not in self._earlier
-                ):
-                    if self._order.index(other) < index:
-                        first = max(first, position + 1)
+                is_own_removed = other in self._removed_keys and other not in self._earlier_keys
+                if other in self._anchors or is_own_removed:
+                    if self._written_keys.index(other) < index:
+                        lowest = max(lowest, position + 1)
                     else:
-                        last = min(last, position)
-        if first != last:
+                        highest = min(highest, position)
+        if lowest != highest:
             raise self._ambiguous(key)
-        return first
+        return lowest
 
     def _trailing(self, items: Sequence[Any], layout: list[str]) -> list[str]:
-        """Return the names of the items that follow all known fields."""
-        placed = [key for key in self._order if key in layout and key not in self._earlier]
-        last = placed[-1:] or [key for key in self._order if key in self._earlier][-1:]
-        following = self._order[self._order.index(last[0]) + 1 :] if last else self._order
-        run = list(takewhile(self._surplus.__contains__, following))
-        if placed and len(run) >= len(items):
-            return run[: len(items)]
-        shared = [key for key in self._surplus if key in self._earlier and key not in layout]
-        unused, names = run + shared, []
+        """Return the names of the items that follow all known fields.
+
+        Removed fields that directly follow this record's keys in ``Fields`` are preferred. If those
+        do not suffice, each item gets an unused name whose default it holds, or else the first
+        unused one.
+        """
+        placed = [
+            key for key in self._written_keys if key in layout and key not in self._earlier_keys
+        ]
+        last = placed[-1:] or [key for key in self._written_keys if key in self._earlier_keys][-1:]
+        start = self._written_keys.index(last[0]) + 1 if last else 0
+        following = self._written_keys[start:]
+        adjacent = list(takewhile(self._removed_keys.__contains__, following))
+        if placed and len(adjacent) >= len(items):
+            return adjacent[: len(items)]
+        shared = [
+            key for key in self._removed_keys if key in self._earlier_keys and key not in layout
+        ]
+        unused = adjacent + shared
+        names = []
         for item in items[: len(unused)]:
             fitting = [key for key in unused if self._writer.holds_default(self._record, key, item)]
             names.append((fitting or unused)[0])

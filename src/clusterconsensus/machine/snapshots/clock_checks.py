@@ -50,7 +50,7 @@ def dated_fields(*annotations: Any) -> Iterator[str]:
 
     pydantic reads that clock in compiled code, which no detector observes.
     """
-    pending: list[tuple[Any, str, str]] = []
+    pending: list[tuple[Any, str, str]] = []  # nodes of schemas, each with its model and field
     for model in filter(is_model, types_in(*annotations)):
         with suppress(TypeError, RuntimeError):  # ``BaseModel`` itself, or not fully defined
             pending.append((dict(model.__pydantic_core_schema__), model.__name__, "root"))
@@ -77,21 +77,23 @@ class ObservedDecoder:
     def __init__(self, owner: type, attribute: str) -> None:
         self._owner = owner
         self._name = f"{owner.__name__}.{attribute}"
-        self._left = MAX_OBSERVED_SNAPSHOTS
+        self._observations_left = MAX_OBSERVED_SNAPSHOTS
         self.is_due = False
         """Whether the next chunk is the first of a snapshot."""
 
     def __call__(self, data: bytes, annotation: Any) -> Any:
-        is_due, self.is_due = self.is_due and self._left > 0, False
+        """Decode a chunk. If an observation is due, warn of a validator that reads a clock."""
+        is_due = self.is_due and self._observations_left > 0
+        self.is_due = False
         if not is_due or sys.getprofile() is not None or not may_observe():
             return decode_as(data, annotation)
-        self._left -= 1
+        self._observations_left -= 1
         detector = CallDetector(self._owner, LIMIT_SECONDS)
         try:
             return detector.run(decode_as, data, annotation)
         finally:
             for call in detector.calls:
                 if call.kind is Forbidden.CLOCK and not call.called.startswith(STOPWATCHES):
-                    self._left = 0
+                    self._observations_left = 0
                     logger.warning(HAZARD, self._name, f"{call.called} at {call.where}")
                     break

@@ -28,7 +28,8 @@ def hazards(attributes: Attributes, values: Mapping[str, Any]) -> Iterator[str]:
                 "and the log would then grow without limit: use a dataclass, a msgspec Struct or "
                 "a pydantic model"
             )
-        value, initial = values[name], attributes.initial[name]
+        value = values[name]
+        initial = attributes.initial[name]
         with suppress(TypeError, ValueError):  # an initial value that cannot be compared
             if value != initial and encode_field(value) != encode_field(initial):
                 yield (

@@ -60,6 +60,7 @@ class Writer:
         return self._is_default(value, self.other_defaults(key) if exact is None else [exact])
 
     def _is_default(self, value: Any, defaults: list[bytes]) -> bool:
+        """Return whether plain data is one of some encoded defaults, or a record of defaults."""
         if any(_is_encoding_of(default, value) for default in defaults if default):
             return True
         # The default of ``default_factory=Address`` is unknown, but those of its fields are not.
@@ -72,10 +73,11 @@ class Writer:
 
     def changed_defaults(self, record: Record, field: Field) -> list[bytes]:
         """Return what the default of a field may have been, or [] if it is unchanged."""
-        if (exact := self.records.get(record.name)) is not None:
-            default = exact.get(field.key)
+        if (written_fields := self.records.get(record.name)) is not None:
+            default = written_fields.get(field.key)
             return [default] if default and default != field.full_default else []
-        before, now = self.fields.get(field.key, []), self.current.get(field.key, [])
+        before = self.fields.get(field.key, [])
+        now = self.current.get(field.key, [])
         if now.count(field.default) <= before.count(field.default):
             return []
         return [default for default in self.other_defaults(field.key) if default]
@@ -91,6 +93,7 @@ def _spelling(name: str) -> str:
 
 
 def _is_encoding_of(default: bytes, value: Any) -> bool:
+    """Return whether plain data equals an encoded default, also after a numeric conversion."""
     if default == encode_default(value):
         return True
     try:
