@@ -36,6 +36,7 @@ def resolved_addresses(listed: str, found: Addresses) -> list[str]:
     """Return the addresses that stand for a listed name, in the order of its lookup."""
     # Sorted, so that a name server that rotates its records does not change the pairs.
     families = [sorted(each for each in found if each[0] == family) for family in dict(found)]
+    # Each host has up to one address of each family.
     hosts = [sorted(filter(None, pair), key=found.index) for pair in zip_longest(*families)]
     if len(hosts) == 1:
         return [listed]
@@ -93,8 +94,11 @@ class Names:
             and (name in addresses or count > 1)
             and connector.has_name(name)
         ]
+        """The listed addresses that have a host name to look up."""
         self._lookups: dict[str, asyncio.Task[None]] = {}
+        """The latest lookup of each name."""
         self._retry_at = -math.inf
+        """From when a failure may cause another lookup."""
         self.due_at = -math.inf if self._names else math.inf
         """When a call must next await ``prepare``."""
 
@@ -139,6 +143,7 @@ class Names:
             await asyncio.wait(self._lookups.values(), timeout=min(seconds, left / 2))
 
     async def _look_up(self, name: str) -> None:
+        """Resolve one name and update its addresses, unless the lookup fails."""
         assert isinstance(self._connector, NetworkConnector)
         try:
             found = resolved_addresses(name, await self._connector.look_up(name))
@@ -147,7 +152,9 @@ class Names:
         self._replace(name, found)
 
     def _replace(self, name: str, found: Sequence[str]) -> None:
-        """Keep the order of the known addresses. New ones fill the gaps, and then go to the end, so
+        """Replace the addresses of a name with those that a lookup has found.
+
+        The known addresses keep their order. New ones fill the gaps, and then go to the end, so
         that the addresses of one frozen host are not tried in a row.
         """
         new = [each for each in found if each not in self._addresses]

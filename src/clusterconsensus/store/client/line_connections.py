@@ -46,6 +46,7 @@ class LineConnection(ABC):
         """Whether that ``ask`` sent a change to a member that is not the master."""
         self._cipher = cipher
         self._idle_seconds = math.inf if self.is_local else IDLE_SECONDS
+        """How long the connection stays usable without a response."""
 
     @classmethod
     @abstractmethod
@@ -78,10 +79,13 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         super().__init__(address, cipher)
         self._loop = asyncio.get_running_loop()
         self._received_at = self._loop.time()
+        """When data last arrived."""
         self._buffer = bytearray()
         self._waiting: dict[int, asyncio.Future[tuple[bool, bytes]]] = {}
+        """By request id, the future of the response: whether a follower sent it, and its body."""
         self._last_id = 0
         self._is_retired = False
+        """Whether the connection closes once no request is in flight."""
 
     @classmethod
     async def adopt(cls, address: str, upgraded: Upgraded) -> Self:
@@ -101,9 +105,16 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         self._transport.abort()
 
     async def ask(self, request: line.Request, seconds: float) -> bytes:
-        id = self._last_id = self._last_id + 1
-        transport, began = self._transport, self._loop.time()
-        self.waited_seconds, self.is_at_follower = 0.0, False
+        """Send a request, and wait for its response.
+
+        Returns ``REFUSED`` if the request was not sent, and ``UNKNOWN`` if it got no response.
+        """
+        id = self._last_id + 1
+        self._last_id = id
+        transport = self._transport
+        began = self._loop.time()
+        self.waited_seconds = 0.0
+        self.is_at_follower = False
         if transport.is_closing() or not (data := line.frame(id, request)):
             return line.REFUSED
         try:
@@ -127,6 +138,7 @@ class LoopConnection(LineConnection, asyncio.Protocol):
                 self.retire()
 
     def _on_timeout(self, id: int, received_at: float) -> None:
+        """End a request, and retire the connection if nothing has arrived since it was sent."""
         if received_at == self._received_at:  # TCP can break without notice
             self._is_retired = True
         self._on_response(id, line.UNKNOWN)
@@ -139,7 +151,9 @@ class LoopConnection(LineConnection, asyncio.Protocol):
             self._on_response(id, line.UNKNOWN)
 
     def data_received(self, data: bytes) -> None:
-        self._received_at, cipher = self._loop.time(), self._cipher
+        """Pass each complete frame to its request. Close on corrupt data or at the end of TLS."""
+        self._received_at = self._loop.time()
+        cipher = self._cipher
         try:
             self._buffer += cipher.decrypt(data) if cipher else data
             frames = line.take_frames(self._buffer, line.MAX_RESPONSE_BYTES)
@@ -187,18 +201,29 @@ class ThreadConnection(LineConnection):
         """Do nothing: the thread that uses the connection holds the last reference."""
 
     def abort(self) -> None:
-        sock, self._socket = self._socket, None
+        sock = self._socket
+        self._socket = None
         if sock is not None:
             with suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)  # wakes the thread that waits for a response
 
     async def ask(self, request: line.Request, seconds: float) -> bytes:
-        sock, cipher, began = self._socket, self._cipher, time.monotonic()
-        self.waited_seconds, self.is_at_follower = 0.0, False
+        """Send a request, and block until its response arrives.
+
+        Returns ``REFUSED`` if the request was not sent in full, and ``UNKNOWN`` if it got no
+        response. The connection is then not used again.
+        """
+        sock = self._socket
+        cipher = self._cipher
+        began = time.monotonic()
+        self.waited_seconds = 0.0
+        self.is_at_follower = False
         if sock is None or self._usable_until < 0 or not (data := line.frame(0, request)):
             return line.REFUSED
-        self._usable_until, failure = -math.inf, line.REFUSED
-        deadline, buffer = began + seconds, bytearray()
+        self._usable_until = -math.inf
+        failure = line.REFUSED
+        deadline = began + seconds
+        buffer = bytearray()
         try:
             data = cipher.encrypt(data) if cipher else data
             sent = sock.send(data, _NO_SIGPIPE)
@@ -212,10 +237,11 @@ class ThreadConnection(LineConnection):
                     frames = line.take_frames(buffer, line.MAX_RESPONSE_BYTES)
                     if frames:
                         self.waited_seconds = time.monotonic() - began
-                        self.is_at_follower = frames[0][0] >= line.FROM_FOLLOWER
+                        frame_id, body = frames[0]
+                        self.is_at_follower = frame_id >= line.FROM_FOLLOWER
                         if not (cipher and cipher.has_ended):
                             self._usable_until = began + self._idle_seconds
-                        return frames[0][1]
+                        return body
                     if frames is None or not chunk or (cipher and cipher.has_ended):
                         break
         except OSError as error:
@@ -224,7 +250,8 @@ class ThreadConnection(LineConnection):
                 if error.errno not in _BROKEN and not isinstance(error, ssl.SSLError):
                     raise
                 failure = line.UNKNOWN  # a handler can raise this too, after the frame was sent
-        self._socket, self.waited_seconds = None, time.monotonic() - began
+        self._socket = None
+        self.waited_seconds = time.monotonic() - began
         return failure
 
 

@@ -44,10 +44,13 @@ class Dialer:
         self._failover = failover
         connector = failover.connector
         self._upgrader = connector if isinstance(connector, Upgrader) else None
+        """The connector, or None if it cannot open lines."""
         self._tasks: dict[object, asyncio.Task[None]] = {}
+        """The running task of each owner; see ``spawn``."""
         self._pauses: dict[str, tuple[float, float]] = {}
         """The end and the length of the pause, for each address whose latest attempt has failed."""
         self._misses = 0
+        """The number of requests without a line, since the last long gap between two of them."""
         self._missed_at = -math.inf
 
     def is_paused(self, address: str) -> bool:
@@ -95,6 +98,7 @@ class Dialer:
         return upgraded
 
     def _pause(self, address: str, error: ConnectError) -> None:
+        """Stop opening lines to an address for a while, because an attempt has failed."""
         if self.is_paused(address):  # several lanes have tried at once
             return
         seconds = RECONNECT_SECONDS
@@ -102,13 +106,16 @@ class Dialer:
             seconds = max(NO_LINE_SECONDS, error.retry_seconds)
         elif address in self._pauses and not address.startswith(paths.UNIX_PREFIX):
             seconds = min(2 * self._pauses[address][1], NO_LINE_SECONDS)
-        known = self._failover.addresses  # those of a name can change
-        self._pauses = {each: pause for each, pause in self._pauses.items() if each in known}
+        current_addresses = self._failover.addresses  # those of a name can change
+        self._pauses = {
+            each: pause for each, pause in self._pauses.items() if each in current_addresses
+        }
         self._pauses[address] = self.now() + seconds, seconds
 
     async def aclose(self) -> None:
         """End the attempts to connect, and start no further ones."""
-        self.is_closed, self.loop = True, None
+        self.is_closed = True
+        self.loop = None
         for task in self._tasks.values():
             task.cancel()
         if self._tasks:
@@ -123,6 +130,7 @@ class Slot(Generic[ConnectionT]):
         self._kind = kind
         self._connection: ConnectionT | None = None
         self._connect_at = -math.inf
+        """From when another connection may be opened."""
 
     def connection_to(self, address: str) -> ConnectionT | None:
         """Return a usable connection. If there is none, open one for later requests."""
@@ -134,6 +142,7 @@ class Slot(Generic[ConnectionT]):
         return None
 
     async def _connect(self, address: str, previous: ConnectionT | None) -> None:
+        """Open a line to an address, and let it replace the connection ``previous``."""
         if previous is not self._connection:  # an earlier task has finished since the request
             return
         if (upgraded := await self._dialer.open(address)) is None:
@@ -149,6 +158,7 @@ class Slot(Generic[ConnectionT]):
 
     def close(self) -> None:
         """Close the connection. The dialer must have been closed."""
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             connection.abort()

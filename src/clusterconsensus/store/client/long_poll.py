@@ -37,9 +37,10 @@ async def poll(
     if not cursors:
         return
     bounds = {id: end_of(cursor.keys) for id, cursor in cursors.items()}
-    firsts, ends = zip(*bounds.values(), strict=True)
-    oldest = min(cursor.next for cursor in cursors.values())
-    follow = Follow(min(firsts), b"\0" if None in ends else max(ends), oldest, seconds)
+    starts, ends = zip(*bounds.values(), strict=True)
+    oldest_revision = min(cursor.next for cursor in cursors.values())
+    last_end = b"\0" if None in ends else max(ends)  # b"\0" means all later keys
+    follow = Follow(min(starts), last_end, oldest_revision, seconds)
     request = msgspec.json.encode(calls.Read(question=follow))
     try:
         answer = await failover.post(
@@ -47,7 +48,7 @@ async def poll(
         )
     except CompactedError as error:
         for cursor in cursors.values():
-            if cursor.next == oldest:
+            if cursor.next == oldest_revision:
                 subscriptions.end(cursor, error)
         return
     try:
@@ -58,10 +59,12 @@ async def poll(
     events = [
         (revision, event) for revision, part in dict(result.revisions).items() for event in part
     ]
-    by_key = sorted(range(len(events)), key=lambda index: events[index][1].kv.key)
-    keys = [events[index][1].kv.key for index in by_key]
-    for id, (first, end) in bounds.items() if events else ():
-        matches = by_key[bisect_left(keys, first) : None if end is None else bisect_left(keys, end)]
+    indexes_by_key = sorted(range(len(events)), key=lambda index: events[index][1].kv.key)
+    sorted_keys = [events[index][1].kv.key for index in indexes_by_key]
+    for id, (start, end) in bounds.items() if events else ():
+        low = bisect_left(sorted_keys, start)
+        high = None if end is None else bisect_left(sorted_keys, end)
+        matches = indexes_by_key[low:high]
         for revision, indexes in groupby(sorted(matches), lambda index: events[index][0]):
             subscriptions.deliver(id, revision, tuple(events[index][1] for index in indexes))
     subscriptions.advance(result.next - 1, max(cursors))

@@ -79,18 +79,26 @@ class WatchFeed:
         self._random_bits = random_bits
         self._now = now
         self._requested_at = 0.0
+        """When the latest request for the stream was made, by the clock ``now``."""
         self._task: asyncio.Task[None] | None = None
         self._has_updates = asyncio.Event()
+        """Set when the member should get the added and removed watches."""
         self._failures: dict[str, Exception] = {}
-        """By address, since a member was last current."""
-        self._attempts = 0
-        self._current_at = self._report_at = 0.0
+        """The latest failure of each address, since a member was last current."""
+        self._failure_count = 0
+        """The number of failed attempts since a member was last current."""
+        self._current_at = 0.0
+        """When a member last showed that it is up to date."""
+        self._report_at = 0.0
+        """When the readers get an outage error, unless a member is current before."""
         self._has_reported = False
+        """Whether the readers have been given an outage error since a member was last current."""
         self._poll_until: dict[str, float] = {}
         """The addresses whose last stream did not start; each gets at least one poll."""
-        self._polled: str | None = None
+        self._polled_address: str | None = None
         """The address that answered a poll just before the current attempt."""
         self._restart = asyncio.Event()
+        """Set to drop the current stream and open a new one."""
 
     def restart(self, error: ConsensusError) -> None:
         """End all watches, and give later ones a new stream."""
@@ -110,8 +118,9 @@ class WatchFeed:
             self._task = asyncio.create_task(self._run(), name="store watch stream")
 
     def _on_current(self) -> None:
+        """Note that a member is up to date: forget the failures, and withdraw an outage error."""
         self._failures.clear()
-        self._attempts = 0
+        self._failure_count = 0
         self._current_at = asyncio.get_running_loop().time()
         self._report_at = self._current_at + self._outage_seconds
         if self._has_reported:
@@ -122,11 +131,12 @@ class WatchFeed:
     def _patience_seconds(self) -> float:
         """How long a member may be silent; twice as long once all members have failed twice."""
         failover = self._failover
-        factor = 2 if self._attempts >= 2 * len(failover.addresses) else 1
-        usual = RESPONSE_MARGIN * failover.response_seconds
-        return usual + factor * PATIENCE * failover.election_seconds
+        factor = 2 if self._failure_count >= 2 * len(failover.addresses) else 1
+        usual_seconds = RESPONSE_MARGIN * failover.response_seconds
+        return usual_seconds + factor * PATIENCE * failover.election_seconds
 
     async def _run(self) -> None:
+        """Follow one member after another, for as long as there are watches."""
         self._on_current()
         try:
             while self.subscriptions.active:
@@ -144,9 +154,11 @@ class WatchFeed:
             self.subscriptions.end_all(ParticipantClosedError("the watch stream has stopped"))
 
     async def _on_failure(self, address: str, failure: Exception) -> None:
-        failover, clock = self._failover, asyncio.get_running_loop().time
+        """Move on to the next member, and report a permanent error or an outage to the readers."""
+        failover = self._failover
+        clock = asyncio.get_running_loop().time
         self._failures[address] = failure
-        self._attempts += 1
+        self._failure_count += 1
         if failover.are_all_foreign(self._failures):  # the addresses may be out of date
             await failover.names.refresh(self._report_at)
         failover.note_failure(address, failure)
@@ -154,8 +166,8 @@ class WatchFeed:
         failover.follow_restore(self._failures)
         # A bare ConsensusError comes from an old member that got an update.
         if isinstance(failure, ConsensusError) and type(failure) is not ConsensusError:
-            may_pass = failure.retryable or isinstance(failure, MEMBER_ERRORS)
-            if not may_pass or failover.are_all_foreign(self._failures):
+            is_temporary = failure.retryable or isinstance(failure, MEMBER_ERRORS)
+            if not is_temporary or failover.are_all_foreign(self._failures):
                 self.subscriptions.end_all(failure)
                 return
         if is_timeout(failure) and clock() < self._report_at:
@@ -165,21 +177,31 @@ class WatchFeed:
             seconds = now - self._current_at
             error = failover.summarize(WATCH_ENDPOINT, self._failures, False, seconds)
             self.subscriptions.report_outage(error)
-            self._report_at, self._has_reported = now + self._outage_seconds, True
-        rounds, rest = divmod(self._attempts, len(failover.addresses))
-        if not rest:
+            self._report_at = now + self._outage_seconds
+            self._has_reported = True
+        rounds, tried_in_round = divmod(self._failure_count, len(failover.addresses))
+        if not tried_in_round:
             await asyncio.sleep(min(rounds * PAUSE_SECONDS, MAX_PAUSE_SECONDS))
 
     async def _follow(self, address: str) -> None:
-        """Use one stream. Returns if it ends through no fault of the member."""
-        subscriptions, failover = self.subscriptions, self._failover
-        polled, self._polled = self._polled, None
+        """Receive events from one member, by a stream or else by long polls.
+
+        Returns if that ends through no fault of the member. A stream that does not start, although
+        a poll has just succeeded, shows a proxy that buffers responses.
+        """
+        subscriptions = self.subscriptions
+        failover = self._failover
+        just_polled = self._polled_address
+        self._polled_address = None
         if address in self._poll_until:
             await self._poll(address)
             return
-        subscriptions.added, subscriptions.removed = dict(subscriptions.active), []
-        name, seconds = f"{self._random_bits(128):032x}", self._patience_seconds
-        request, clock = self._request(name, open=True), asyncio.get_running_loop().time
+        subscriptions.added = dict(subscriptions.active)
+        subscriptions.removed = []
+        stream_name = f"{self._random_bits(128):032x}"
+        seconds = self._patience_seconds
+        request = self._take_request(stream_name, open=True)
+        clock = asyncio.get_running_loop().time
         began = clock()
         async with asyncio.timeout(seconds):
             response = await failover.send(address, WATCH_ENDPOINT, {}, request, seconds)
@@ -188,7 +210,7 @@ class WatchFeed:
                 async with asyncio.timeout(seconds + len(request) / UPLOAD_BYTES_PER_SECOND):
                     chunk = await _first_chunk(response)
             except TimeoutError:
-                if polled != address:  # it may just be frozen
+                if just_polled != address:  # it may just be frozen
                     self._poll_until[address] = 0.0
                     raise
                 self._poll_until[address] = clock() + POLL_SECONDS
@@ -196,24 +218,31 @@ class WatchFeed:
             if response.status != HTTPStatus.BAD_REQUEST:
                 failover.check(address, WATCH_ENDPOINT, response, chunk)
                 failover.response_seconds = clock() - began
-                await _race(self._receive(response, chunk), self._send_updates(address, name))
+                await _race(
+                    self._receive(response, chunk), self._send_updates(address, stream_name)
+                )
                 return
         await self._poll(address)
 
-    def _request(self, name: str, *, open: bool = False) -> bytes:
-        """Take the pending changes to the subscriptions, and encode them."""
-        subscriptions, add, size = self.subscriptions, [], 0
+    def _take_request(self, name: str, *, open: bool = False) -> bytes:
+        """Encode the pending additions and removals of watches, and mark them as sent."""
+        subscriptions = self.subscriptions
+        additions = []
+        size = 0
         for id, cursor in subscriptions.added.items():
             revision = min(max(1, cursor.next), MAX_INTEGER)
-            add.append((id, cursor.keys.key, cursor.keys.range_end, revision))
+            additions.append((id, cursor.keys.key, cursor.keys.range_end, revision))
             size += 32 + len(cursor.keys.key) + len(cursor.keys.range_end)
             if size >= MAX_REQUEST_BYTES:
                 break
-        for id, *_ in add:
+        for id, *_ in additions:
             del subscriptions.added[id]
-        remove, subscriptions.removed = subscriptions.removed, []
+        removals = subscriptions.removed
+        subscriptions.removed = []
         self._requested_at = self._now()
-        return msgspec.json.encode(wire.WatchRequest(name, open, add, remove, self._requested_at))
+        return msgspec.json.encode(
+            wire.WatchRequest(name, open, additions, removals, self._requested_at)
+        )
 
     @property
     def _is_update_due(self) -> bool:
@@ -223,15 +252,18 @@ class WatchFeed:
         return bool(subscriptions.reporting) and self._now() >= self._requested_at + CLOCK_SECONDS
 
     async def _send_updates(self, address: str, name: str) -> None:
-        """Send updates, one at a time. Returns if a load balancer takes one to another member: a
-        new stream then carries all watches in its first request."""
+        """Send the added and removed watches to the stream's member, one request at a time.
+
+        Returns if a load balancer takes a request to another member. A new stream then carries all
+        watches in its first request.
+        """
         while True:
             if not self.subscriptions.added:  # removals wait for an addition or a heartbeat
                 await self._has_updates.wait()
             self._has_updates.clear()
             if not self._is_update_due:
                 continue
-            request = self._request(name)
+            request = self._take_request(name)
             seconds = self._patience_seconds + len(request) / UPLOAD_BYTES_PER_SECOND
             answer = await self._failover.post(
                 address, WATCH_ENDPOINT, {}, request, seconds, math.inf
@@ -241,16 +273,19 @@ class WatchFeed:
 
     async def _receive(self, response: Response, chunk: bytes) -> None:
         """Dispatch frames until the stream ends, or has had no watches for two heartbeats."""
-        subscriptions, reader = self.subscriptions, wire.FrameReader()
+        subscriptions = self.subscriptions
+        reader = wire.FrameReader()
         events: list[Event] = []
-        progress, was_idle, unwanted = None, False, 0
+        last_position = None
+        was_idle = False
+        unwanted_frames = 0
         while chunk:
             for frame in reader.feed(chunk):
                 if isinstance(frame, wire.Events):
                     events += frame.events
                     if frame.watch not in subscriptions.active:
-                        unwanted += 1
-                        if frame.more or unwanted % MAX_UNWANTED_FRAMES == 0:
+                        unwanted_frames += 1
+                        if frame.more or unwanted_frames % MAX_UNWANTED_FRAMES == 0:
                             self._has_updates.set()  # its removal should not wait for a heartbeat
                     if frame.first_waiter is not None:
                         self.first_waiters.appendleft(frame.first_waiter)
@@ -259,7 +294,7 @@ class WatchFeed:
                         events.clear()
                 elif isinstance(frame, wire.Progress):
                     position = frame.revision, frame.last_watch
-                    if position != progress:
+                    if position != last_position:
                         subscriptions.advance(*position)
                     if frame.current_at is not None:
                         subscriptions.confirm(*position, min(frame.current_at, self._now()))
@@ -268,7 +303,8 @@ class WatchFeed:
                     subscriptions.remove_abandoned()
                     if was_idle and not subscriptions.active:
                         return
-                    progress, was_idle = position, not subscriptions.active
+                    last_position = position
+                    was_idle = not subscriptions.active
                     if self._is_update_due:
                         self._has_updates.set()
                 elif isinstance(frame, wire.Failed):
@@ -278,14 +314,15 @@ class WatchFeed:
                         subscriptions.end(cursor, calls.error(frame.failure))
             async with asyncio.timeout(self._patience_seconds):
                 chunk = await response.read()
-        if progress is None:
+        if last_position is None:
             raise ResponseLostError("the response is not a watch stream")
 
     async def _poll(self, address: str) -> None:
         """Long-poll a member, until a stream is worth another attempt."""
-        subscriptions, failover = self.subscriptions, self._failover
+        subscriptions = self.subscriptions
+        failover = self._failover
 
-        async def once(seconds: float) -> None:
+        async def poll_once(seconds: float) -> None:
             await poll(failover, address, subscriptions, seconds, self._patience_seconds)
             self._on_current()
 
@@ -293,13 +330,13 @@ class WatchFeed:
             # New watches interrupt a poll that waits. This one does not wait and is never
             # interrupted, so that a flow of new watches cannot starve the others.
             self._has_updates.clear()
-            await once(0.0)
+            await poll_once(0.0)
             if not self._has_updates.is_set():
-                await _race(once(failover.election_seconds / 2), self._has_updates.wait())
+                await _race(poll_once(failover.election_seconds / 2), self._has_updates.wait())
             is_due = asyncio.get_running_loop().time() >= self._poll_until.get(address, 0.0)
             if is_due and failover.info is not None and failover.info.cluster_id:
                 self._poll_until.pop(address, None)
-                self._polled = address
+                self._polled_address = address
                 return
 
 

@@ -51,12 +51,14 @@ class Cursor:
         self.id = 0
         """The id of its subscription, or 0. Ids are never reused, so late frames are ignored."""
         self.unread: deque[tuple[Revision, int]] = deque()
+        """The revisions that the reader has not taken, each with its size in bytes."""
         self.unread_bytes = 0
         self.error: ConsensusError | None = None
         """Why the watch has ended."""
         self.outage: ConsensusError | None = None
         """An error to raise once, after which the watch continues."""
         self.changed = asyncio.Event()
+        """Set to wake the reader."""
         self.on_current: Callable[[int, float], None] | None = None
         """See ``RemoteWatch.report_currency``."""
 
@@ -70,8 +72,11 @@ class Subscriptions:
 
     def __init__(self, on_added: Callable[[], None]) -> None:
         self.active: dict[int, Cursor] = {}
+        """The subscribed watches, by id."""
         self.added: dict[int, Cursor] = {}
+        """The active watches that the member has not been sent yet."""
         self.removed: list[int] = []
+        """The ids of the unsubscribed watches that the member still has."""
         self.reporting: dict[int, Cursor] = {}
         """The active ones that have ``on_current``."""
         self.abandoned: deque[Cursor] = deque()
@@ -86,15 +91,18 @@ class Subscriptions:
             raise OverloadedError(
                 f"this client has reached its limit of {wire.MAX_WATCHES} watches"
             )
-        cursor.id = self._last_id = self._last_id + 1
-        self.active[cursor.id] = self.added[cursor.id] = cursor
+        self._last_id += 1
+        cursor.id = self._last_id
+        self.active[cursor.id] = cursor
+        self.added[cursor.id] = cursor
         if cursor.on_current is not None:
             self.reporting[cursor.id] = cursor
         self._on_added()
 
     def remove(self, cursor: Cursor) -> None:
         """Unsubscribe a watch, if it is subscribed."""
-        id, cursor.id = cursor.id, 0
+        id = cursor.id
+        cursor.id = 0
         self.reporting.pop(id, None)
         if self.active.pop(id, None) is not None and self.added.pop(id, None) is None:
             self.removed.append(id)
@@ -118,8 +126,10 @@ class Subscriptions:
             self.remove(cursor)
 
     def advance(self, revision: int, last_id: int) -> None:
-        """Record that the watches up to an id have received everything up to a revision. A quiet
-        watch can then resume although the history since its last event was compacted."""
+        """Record that the watches up to an id have received everything up to a revision.
+
+        A quiet watch can then resume although the history since its last event was compacted.
+        """
         for id, cursor in self.active.items():
             if id <= last_id and cursor.next <= revision:
                 cursor.next = revision + 1
@@ -165,15 +175,18 @@ class RemoteWatch(AsyncClosing):
         check: Callable[[], None],
     ) -> None:
         self.entry_timeout: float | None = None
+        """How many seconds ``async with`` waits for the start; None for no limit."""
         self._subscriptions = subscriptions
         self._cursor = Cursor(keys)
         self._find_start = find_start
         self._check = check
         self._start: asyncio.Task[int] | None = None
+        """The task that finds the first revision; None once that is known."""
         if not keys.revision:
-            self._begin()
+            self._request_start()
 
-    def _begin(self) -> None:
+    def _request_start(self) -> None:
+        """Begin to find the first revision, and wake the reader when that has ended."""
         changed = self._cursor.changed
         self._start = self._find_start()
         self._start.add_done_callback(lambda _: changed.set())
@@ -190,7 +203,8 @@ class RemoteWatch(AsyncClosing):
         """Wait until the start is known. If that fails, the first read raises the error."""
         if self._start is not None:
             self._check()
-            if not (await asyncio.wait([self._start], timeout=self.entry_timeout))[0]:
+            done, _ = await asyncio.wait([self._start], timeout=self.entry_timeout)
+            if not done:
                 self._cursor.outage = ReadFailedError(
                     f"the watch did not start within {self.entry_timeout:g} s; it may miss writes"
                 )
@@ -200,16 +214,19 @@ class RemoteWatch(AsyncClosing):
         return self
 
     async def __anext__(self) -> Revision:
+        """Return the next revision with its events. Subscribe first, if that is necessary."""
         cursor = self._cursor
         while not cursor.unread:
-            error, cursor.outage = cursor.error or cursor.outage, None
+            error = cursor.error or cursor.outage
+            cursor.outage = None
             if error is not None:
                 raise copy(error)
             self._check()
             if self._start is not None and self._start.done():
-                start, self._start = self._start, None
+                start = self._start
+                self._start = None
                 if (failure := start.exception()) is not None:
-                    self._begin()  # for the next read
+                    self._request_start()  # for the next read
                     raise copy(failure)
                 cursor.next = start.result()
             if self._start is None and not cursor.id:

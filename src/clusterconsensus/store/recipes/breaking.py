@@ -39,18 +39,22 @@ async def break_lock(
     if holder is None:
         return None
     record = parse_owner(await store.entry(owner_key(holder.lease)))
-    same = Compare(holder.key, CompareTarget.CREATE, CompareResult.EQUAL, holder.create_revision)
-    if not (await store.transaction([same], [Delete(holder.key)])).succeeded:
+    is_same_holder = Compare(
+        holder.key, CompareTarget.CREATE, CompareResult.EQUAL, holder.create_revision
+    )
+    if not (await store.transaction([is_same_holder], [Delete(holder.key)])).succeeded:
         return None
     return display(record.owner.encode() if record else holder.value), holder.create_revision
 
 
 async def _holders(store: KeyStore, kind: str, prefix: bytes) -> list[KeyValue]:
+    """Return the keys of those who hold a lock, by the rules of its kind."""
     queue, _ = await read_queue(store, prefix, 0 if kind in ("rwlock", "semaphore") else 1)
     if kind == "rwlock":
         return list(takewhile(lambda kv: kv.value == READER, queue)) or queue[:1]
     if kind == "semaphore" and queue:
         keys = [Range(owner_key(kv.lease)) for kv in queue[: 2 * SHOWN_PROCESSES]]
         records = [parse_owner(kv) for found in await store.ask_all(keys) for kv in found.kvs]
-        return queue[: next((each.limit for each in records if each), 1)]
+        limit = next((each.limit for each in records if each), 1)
+        return queue[:limit]
     return queue

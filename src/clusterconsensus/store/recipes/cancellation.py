@@ -41,6 +41,7 @@ class Cancellation:
         self._store = store
         self._keys = QueueKeys(name)
         self._task_keys = TaskKeys(name) if self._keys.top.startswith(JOBS_QUEUES) else None
+        """The keys of the tasks' records, if the queue holds tasks."""
         self._label = label
         self._deadline = deadline
 
@@ -49,11 +50,11 @@ class Cancellation:
         if not isinstance(id, str):
             raise TypeError(f"the id of an entry must be a str, got {id!r:.80}")
         name = id.encode(errors="surrogateescape")
-        state = [
+        ranges = [
             Range(each + name, keys_only=True) for each in (self._keys.entries, self._keys.claims)
         ]
         while True:
-            entry, claim = await self._store.ask_all(state, timeout=self._deadline.request_timeout)
+            entry, claim = await self._store.ask_all(ranges, timeout=self._deadline.request_timeout)
             if not entry.kvs or any(kv.lease for kv in claim.kvs):
                 return False
             timer = await self._find_timer(name) if claim.kvs else None
@@ -66,13 +67,14 @@ class Cancellation:
 
     async def clear(self) -> int:
         """Remove the entries that were waiting when the call began, and return their number."""
-        keys, count = self._keys, 0
-        start = await self._store.ask(Range(keys.top), timeout=self._deadline.request_timeout)
+        keys = self._keys
+        count = 0
+        before = await self._store.ask(Range(keys.top), timeout=self._deadline.request_timeout)
         # A removal names seven keys, and a request must stay small however long they are.
-        most = TASKS_PAGE if self._task_keys else MAX_OPERATIONS
-        size = min(most, MAX_VALUE_BYTES // (16 * len(keys.timers)))
+        max_page = TASKS_PAGE if self._task_keys else MAX_OPERATIONS
+        page_size = min(max_page, MAX_VALUE_BYTES // (16 * len(keys.timers)))
         for prefix in (keys.timers, keys.entries):  # in this order, because delays end meanwhile
-            async for page in self._pages(prefix, size, start.revision):
+            async for page in self._pages(prefix, page_size, before.revision):
                 if count and self._deadline.has_passed:
                     raise WaitTimeoutError(
                         f"timed out after removing {count} entries of {self._label}"
@@ -81,14 +83,19 @@ class Cancellation:
         return count
 
     async def _remove_page(self, page: list[bytes]) -> int:
+        """Remove waiting entries, given their keys or their timers', and return their number.
+
+        In a queue of tasks, the same change frees the arguments in the tasks' records.
+        """
         removals = [self._removal_by_key(key) for key in page]
         if self._task_keys is None:
             return await self._apply(removals)
-        entries = [each.compare[0].key for each in removals]  # the first condition names the entry
-        writes = await argument_removals(self._store, self._task_keys, entries, self._deadline)
+        # The first condition of each removal names its entry.
+        entry_keys = [each.compare[0].key for each in removals]
+        writes = await argument_removals(self._store, self._task_keys, entry_keys, self._deadline)
         with_writes = [
-            replace(removal, success=(*removal.success, *own))
-            for removal, own in zip(removals, writes, strict=True)
+            replace(removal, success=(*removal.success, *task_writes))
+            for removal, task_writes in zip(removals, writes, strict=True)
         ]
         try:
             return await self._apply(with_writes)
@@ -96,10 +103,15 @@ class Cancellation:
             return await self._apply(removals)
 
     async def _find_timer(self, name: bytes) -> bytes | None:
-        """Return the timer of a delayed entry. Its name tells the time, except for a backoff."""
+        """Return the key of a delayed entry's timer, or None.
+
+        The entry's name holds the time that the key consists of. The timer of a backoff has to be
+        searched for.
+        """
         if parsed := parse_timed_name(name):
             # Half a millisecond earlier, so that rounding up restores the exact time.
-            key = self._keys.timer(parsed[1] - 0.0005, name)
+            due = parsed[1]
+            key = self._keys.timer(due - 0.0005, name)
             if await self._store.entry(key, timeout=self._deadline.request_timeout):
                 return key
         async for page in self._pages(self._keys.timers, SEARCH_PAGE):
@@ -133,12 +145,14 @@ class Cancellation:
         self, name: bytes, target: CompareTarget, number: int, timer: bytes | None
     ) -> Transaction:
         """Return the removal of an entry, provided that ``target`` of its claim is ``number``."""
-        entry, claim = self._keys.entries + name, self._keys.claims + name
-        doomed = filter(None, (entry, claim, self._keys.tries + name, timer))
+        entry = self._keys.entries + name
+        claim = self._keys.claims + name
+        keys = filter(None, (entry, claim, self._keys.tries + name, timer))
         conditions = (_exists(entry), Compare(claim, target, CompareResult.EQUAL, number))
-        return Transaction(conditions, tuple(map(Delete, doomed)))
+        return Transaction(conditions, tuple(map(Delete, keys)))
 
     async def _apply(self, removals: list[Transaction]) -> int:
+        """Apply removals in one change, and return how many of them have succeeded."""
         result = await self._store.transaction([], removals, timeout=self._deadline.request_timeout)
         return sum(
             isinstance(each, TransactionResult) and each.succeeded for each in result.responses

@@ -45,17 +45,18 @@ async def describe_queue(
     for start in range(0, len(queue), RECORDS_PER_READ):
         keys = [Range(owner_key(kv.lease)) for kv in queue[start : start + RECORDS_PER_READ]]
         records += await store.ask_all(keys, timeout=timeout)
-    found: list[Contender] = []
-    only_readers = prefix.startswith(b"rwlock/")
+    contenders: list[Contender] = []
+    is_leading_reader = prefix.startswith(b"rwlock/")
     for kv, record in zip(queue, records, strict=True):
-        only_readers = only_readers and kv.value == READER
-        holds = only_readers or len(found) < holders
-        found.append(
+        is_leading_reader = is_leading_reader and kv.value == READER
+        holds = is_leading_reader or len(contenders) < holders
+        contenders.append(
             Contender(kv.key, kv.value, kv.create_revision, kv.lease, holds, *_parse(record))
         )
-    return found
+    return contenders
 
 
 def _parse(found: RangeResult) -> tuple[str, float | None]:
+    """Return the owner and the start time in an owner record, if it exists."""
     record = parse_owner(found.kvs[0] if found.kvs else None)
     return (record.owner, record.since) if record else ("", None)

@@ -94,13 +94,15 @@ class DeadLetters:
         self._store = store
         self._keys = QueueKeys(name)
         self._task_keys = TaskKeys(name) if self._keys.top.startswith(TASK_QUEUES) else None
+        """The keys of the tasks' records, if the queue holds tasks."""
         self._label = label
 
     async def page(self, after: str, limit: int, deadline: Deadline) -> list[DeadLetter]:
         """Return the first ``limit`` dead letters whose id is greater than ``after``."""
         if type(limit) is not int or not 1 <= limit <= MAX_LISTED:
             raise ValueError(f"limit must be an integer from 1 to {MAX_LISTED}, got {limit!r:.80}")
-        start, end = self._key(after) + b"\0", end_of_directory(self._keys.dead)
+        start = self._key(after) + b"\0"
+        end = end_of_directory(self._keys.dead)
         letters: list[DeadLetter] = []
         while len(letters) < limit:
             keys = Range(start, end, min(PAGE, limit - len(letters)))
@@ -115,30 +117,39 @@ class DeadLetters:
     async def _with_details(
         self, kvs: tuple[KeyValue, ...], deadline: Deadline
     ) -> list[DeadLetter]:
+        """Return the dead letters for their keys, each with the record of its last try."""
         names = [kv.key[len(self._keys.dead) :] for kv in kvs]
         records = await self._store.ask_all(
             [Range(self._keys.tries + name) for name in names], timeout=deadline.request_timeout
         )
         letters = []
         for name, kv, record in zip(names, kvs, records, strict=True):
-            last = parse_failure(record.kvs[0] if record.kvs else None) or Failure()
-            time = datetime.fromtimestamp(last.time, UTC) if last.time else None
-            details = last.error, time, last.host, last.tries, *task_of(kv.key, kv.value)
+            failure = parse_failure(record.kvs[0] if record.kvs else None) or Failure()
+            time = datetime.fromtimestamp(failure.time, UTC) if failure.time else None
+            details = failure.error, time, failure.host, failure.tries, *task_of(kv.key, kv.value)
             letters.append(DeadLetter(entry_id(name), kv.value, *details))
         return letters
 
     async def remove(self, id: str | None, deadline: Deadline, *, requeue: bool) -> int:
-        """Requeue or discard one dead letter, or all if ``id`` is None; return their number."""
+        """Requeue or discard one dead letter, or all if ``id`` is None; return their number.
+
+        In a queue of tasks, ``id`` may also be a task's id, for which all dead letters are
+        searched.
+        """
         start = self._keys.dead if id is None else self._key(id)
-        end, count = start + b"\0", 0
-        task = plain_id(id) if id and "/" not in id and self._task_keys else ""
-        if id is None or task:
-            start, end = self._keys.dead, end_of_directory(self._keys.dead)
+        end = start + b"\0"
+        count = 0
+        task_id = plain_id(id) if id and "/" not in id and self._task_keys else ""
+        if id is None or task_id:
+            start = self._keys.dead
+            end = end_of_directory(self._keys.dead)
         while True:
             keys = Range(start, end, PAGE, keys_only=not (requeue or self._task_keys))
             found = await self._store.ask(keys, timeout=deadline.request_timeout)
-            chosen = (kv for kv in found.kvs if not task or task_of(kv.key, kv.value)[1] == task)
-            for batch in _batches(tuple(chosen)):
+            selected = (
+                kv for kv in found.kvs if not task_id or task_of(kv.key, kv.value)[1] == task_id
+            )
+            for batch in _batches(tuple(selected)):
                 if count and deadline.has_passed:
                     raise WaitTimeoutError(
                         f"timed out after {'reviving' if requeue else 'discarding'} {count} dead "
@@ -152,8 +163,11 @@ class DeadLetters:
     async def _remove_batch(
         self, batch: tuple[KeyValue, ...], deadline: Deadline, requeue: bool
     ) -> int:
+        """Requeue or discard dead letters, and return how many were still there to remove."""
+
         async def remove_task(keys: TaskKeys, kv: KeyValue) -> bool:
-            id, name = task_of(kv.key, kv.value)[1], kv.key.removeprefix(self._keys.dead)
+            id = task_of(kv.key, kv.value)[1]
+            name = kv.key.removeprefix(self._keys.dead)
             letter = TaskLetter(self._store, keys, id, name)
             return await letter.remove(self._removal(kv, requeue), deadline, requeue=requeue)
 
@@ -166,6 +180,7 @@ class DeadLetters:
         )
 
     def _removal(self, kv: KeyValue, requeue: bool) -> Transaction:
+        """Return the transaction that requeues or discards a dead letter, unless it has changed."""
         name = kv.key[len(self._keys.dead) :]
         writes: list[Operation] = [Delete(kv.key), Delete(self._keys.tries + name)]
         if requeue:

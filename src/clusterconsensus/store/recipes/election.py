@@ -60,14 +60,15 @@ class Election(Named):
         reported: object = None
 
         async def resume() -> AsyncGenerator[bytes | None, None]:
+            """Yield the leader's value whenever the leader differs from the last one reported."""
             nonlocal reported
             while True:
-                first, revision = await read_queue(self._store, self._prefix, 1)
-                if first != reported:
-                    reported = first
-                    yield first[0].value if first else None
-                if first:
-                    await next_change(self._store, first[0].key, b"", revision)
+                leaders, revision = await read_queue(self._store, self._prefix, 1)
+                if leaders != reported:
+                    reported = leaders
+                    yield leaders[0].value if leaders else None
+                if leaders:
+                    await next_change(self._store, leaders[0].key, b"", revision)
                 else:
                     end = end_of_directory(self._prefix)
                     await next_change(self._store, self._prefix, end, revision)

@@ -54,9 +54,12 @@ class Hold:
     def __init__(self, holders: Holders) -> None:
         self.holders = holders
         self.owners: list[asyncio.Task[Any]] = []
+        """The task that called ``acquire``, and the task that ran it."""
         self.heirs: list[asyncio.Task[Any]] = []
+        """The tasks that were awaiting the first owner when ``acquire`` succeeded."""
         self.has_failed = False
         self.is_over = False
+        """Whether it has failed or was released."""
         self.was_interrupted = False
         """Whether it was lost, cancelled or timed out, so that its work may still be running."""
         self.made_through: list[object] = []
@@ -64,6 +67,7 @@ class Hold:
         self.outer_error = sys.exception()
         """An exception that was being handled before, and so cannot have interrupted it."""
         self.failures_before = holders.failures
+        """The number of failed ``acquire`` calls of the lock object when this one began."""
 
     def add_owner(self) -> None:
         """Make the running task an owner, and let its later subtasks see the hold."""
@@ -84,9 +88,13 @@ class Holders:
 
     def __init__(self) -> None:
         self.failures = 0
+        """The number of ``acquire`` calls that have failed."""
         self._was_interrupted = False
+        """Whether any hold was lost, cancelled or timed out."""
         self._holds: dict[Hold, None] = {}
+        """The current holds, oldest first."""
         self._owned: dict[asyncio.Task[Any] | None, list[Hold]] = {}
+        """The current holds of each owner."""
         self._outsiders: WeakSet[asyncio.Task[Any]] = WeakSet()
         """Tasks that have finished an ``acquire`` of their own. They inherit no hold."""
         self._failed: WeakSet[asyncio.Task[Any]] = WeakSet()
@@ -112,19 +120,25 @@ class Holders:
             if task not in self._suspects and not all(has_blocks):
                 self._suspects.update(asyncio.all_tasks(task.get_loop()))
         self._outsiders.update(hold.owners)
-        hold.is_over, hold.owners, hold.outer_error = True, [], None
+        hold.is_over = True
+        hold.owners = []
+        hold.outer_error = None
 
     def remove(self, hold: Hold, error: BaseException | None = None) -> None:
         """Record a release. ``error`` is the exception that caused it."""
         if hold.lease.was_lost or (is_interruption(error) and error is not hold.outer_error):
-            hold.was_interrupted = self._was_interrupted = True
+            hold.was_interrupted = True
+            self._was_interrupted = True
         del self._holds[hold]
         self._outsiders.update(hold.owners)
         for task in hold.owners:
             self._owned[task].remove(hold)
             if not self._owned[task]:
                 del self._owned[task]
-        hold.is_over, hold.owners, hold.heirs, hold.outer_error = True, [], [], None
+        hold.is_over = True
+        hold.owners = []
+        hold.heirs = []
+        hold.outer_error = None
 
     def owned(self, task: asyncio.Task[Any] | None) -> list[Hold]:
         """Return the holds that a task owns, oldest first."""
@@ -141,7 +155,11 @@ class Holders:
         return [*inherited, *orphans, *self.owned(task)]
 
     def visible(self, task: asyncio.Task[Any] | None) -> Hold | None:
-        """Return the hold that ``held`` and ``token`` describe to a task, or to a thread (None)."""
+        """Return the hold that ``held`` and ``token`` describe to a task, or to a thread (None).
+
+        That is the task's own latest hold, or else one that it has inherited through its context,
+        or else one whose owners have all ended.
+        """
         if owned := self.owned(task):
             return owned[-1]
         inherited = [hold for hold in _inherited.get() if hold.holders is self]
@@ -162,7 +180,12 @@ class Holders:
     def _adoptable(
         self, task: asyncio.Task[Any] | None, orphans: list[Hold], has_failed: bool
     ) -> Hold | None:
-        """Choose a hold by the nearest caller of a task that is an heir, or may have failed."""
+        """Return the hold among ``orphans``, whose owners have ended, that a task may adopt.
+
+        The nearest caller that is an heir gets its hold. A caller that may be acting for a failed
+        ``acquire`` gets none, or only one that began after the latest failure. ``has_failed`` means
+        that the latest hold in the task's context has failed or was interrupted.
+        """
         for caller in [task, *awaiting(task)] if task else []:
             for hold in orphans:
                 if caller in hold.heirs:

@@ -40,16 +40,21 @@ class LeaseGuard:
         self._lease = lease
         self._subject = subject
         self._task: asyncio.Task[Any] | None = None
+        """The task that runs the block; None outside the block."""
         self._in_use = lease.in_use()
-        self._cancelling = 0
+        self._earlier_cancellations = 0
+        """The task's pending cancellations when the block began."""
         self._has_cancelled = False
+        """Whether this guard has cancelled the task."""
 
     def __enter__(self) -> Self:
+        """Arrange that a loss cancels the current task, or raise if the lease has ended already."""
         if self._lease.is_stopped or self._lease.was_lost:
             raise self._lease.error(self._subject)
-        task = self._task = asyncio.current_task()
+        task = asyncio.current_task()
+        self._task = task
         assert task is not None
-        self._cancelling = task.cancelling()
+        self._earlier_cancellations = task.cancelling()
         self._in_use.__enter__()
         self._lease.on_lost(self._cancel)
         return self
@@ -65,15 +70,16 @@ class LeaseGuard:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        task, self._task = self._task, None
+        """Raise the lease's error if it was lost, unless the block has another exception."""
+        task = self._task
+        self._task = None
         if task is None:
             return
         self._in_use.__exit__(None, None, None)
-        is_ours = self._has_cancelled and task.uncancel() <= self._cancelling
+        is_only_canceller = self._has_cancelled and task.uncancel() <= self._earlier_cancellations
         # A block that stalls the event loop can end before the keeper notices the loss.
-        if self._lease.was_lost and (
-            error is None or (is_ours and isinstance(error, asyncio.CancelledError))
-        ):
+        is_own_cancellation = is_only_canceller and isinstance(error, asyncio.CancelledError)
+        if self._lease.was_lost and (error is None or is_own_cancellation):
             raise self._lease.error(self._subject) from error
 
 
@@ -90,7 +96,8 @@ async def obtain(
     acquisition that has begun already, for the first attempt.
     """
     while True:
-        lease, first = first or Acquisition(store, ttl), None
+        lease = first or Acquisition(store, ttl)
+        first = None
         if not lease.requested_id:
             await lease.begin()
         try:
@@ -133,6 +140,7 @@ def monitor_key(store: KeyStore, lease: Acquisition, key: bytes, written: int) -
     """Treat a lease as lost as soon as a key that was put in revision ``written`` is deleted."""
 
     async def monitor() -> None:
+        """Wait until the key is deleted, and then report the loss of the lease."""
         revision = written
         try:
             while not await next_change_or_lag(store, key, b"", revision, any_deletion):

@@ -56,8 +56,11 @@ class QueueChecks:
 
     def __init__(self) -> None:
         self._consumers = 0
+        """The number of consumers that are waiting."""
         self._began = 0.0
+        """When the first of them began to wait. Checks follow at multiples of ``CHECK_SECONDS``."""
         self._batch: _Batch | None = None
+        """The latest batch, which further consumers join while it has room."""
 
     @contextlib.contextmanager
     def joined(self) -> Iterator[None]:
@@ -108,6 +111,7 @@ class _Batch:
                 self._task.cancel()
 
     async def _read_after(self, pause: float) -> None:
+        """Sleep, and then read the summaries of all queues that were added."""
         await asyncio.sleep(pause)
         self._is_open = False
         queues = list(self._queues)

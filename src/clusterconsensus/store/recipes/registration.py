@@ -50,6 +50,7 @@ class Registration:
         return self._lease
 
     async def _join(self, timeout: float | None) -> None:
+        """Put the key under a new lease, and arrange to rejoin when that is lost."""
         self._lease = await obtain(self._store, self._ttl, partial(self._attempt, timeout))
         self._lease.on_lost(self._on_lost)
 
@@ -64,6 +65,7 @@ class Registration:
             self._rejoining = self._store.spawn(self._rejoin())
 
     async def _rejoin(self) -> None:
+        """Put the key again after a loss, and retry until that succeeds or the store closes."""
         self._lease.end_soon()
         while True:
             try:

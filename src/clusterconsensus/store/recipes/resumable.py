@@ -32,11 +32,14 @@ class Resumable(AsyncGenerator[ItemT, None], AsyncClosing):
         self._resume = resume
         self._generator = resume()
         self._is_polled = False
+        """Whether a read has been cancelled, so that later reads run in tasks."""
         self._lingering: tuple[asyncio.Task[ItemT], asyncio.TimerHandle] | None = None
+        """The read whose caller was cancelled, and the timer that will cancel that read."""
 
     async def asend(self, value: None, /) -> ItemT:
+        """Return the next item. A polling caller reads in a task that outlasts its timeout."""
         while self._is_polled:
-            task = self._take_over() or self._start_read(value)
+            task = self._take_lingering_read() or self._start_read(value)
             try:
                 if not task.done():
                     await asyncio.wait([task])
@@ -52,18 +55,21 @@ class Resumable(AsyncGenerator[ItemT, None], AsyncClosing):
         task.add_done_callback(lambda _: task.cancelled() or task.exception())  # may go unread
         return task
 
-    def _take_over(self) -> asyncio.Task[ItemT] | None:
+    def _take_lingering_read(self) -> asyncio.Task[ItemT] | None:
+        """Return the read that a cancelled caller has left, if any, and stop its timer."""
         if self._lingering is None:
             return None
-        (task, timer), self._lingering = self._lingering, None
+        task, timer = self._lingering
+        self._lingering = None
         timer.cancel()
         return task
 
     async def _stop_lingering(self) -> None:
-        if (task := self._take_over()) is not None and task.cancel():
+        if (task := self._take_lingering_read()) is not None and task.cancel():
             await asyncio.wait([task])
 
     async def _read(self, value: None) -> ItemT:
+        """Return the next item. Replace the generator after a cancellation or retryable error."""
         try:
             return await self._generator.asend(value)
         except (asyncio.CancelledError, ConsensusError) as error:

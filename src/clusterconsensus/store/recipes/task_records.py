@@ -57,6 +57,7 @@ class TaskLetter:
     async def _apply(
         self, removal: Transaction, deadline: Deadline, *, requeue: bool, room_bytes: int
     ) -> bool:
+        """Apply the removal with the task's writes, and repeat that if the record has changed."""
         store = self._store
         key = self._keys.records + self._id
         while True:
@@ -103,8 +104,10 @@ async def argument_removals(
     A sweep would do that too, but it needs a worker, and room in the store for its tick.
     """
     tickets = await store.ask_all([Range(key) for key in entries], timeout=deadline.request_timeout)
-    ids = [task_of(each.kvs[0].key, each.kvs[0].value)[1] if each.kvs else "" for each in tickets]
-    ranges = [Range(keys.records + id.encode()) for id in ids]
+    task_ids = [
+        task_of(each.kvs[0].key, each.kvs[0].value)[1] if each.kvs else "" for each in tickets
+    ]
+    ranges = [Range(keys.records + id.encode()) for id in task_ids]
     records = await store.ask_all(ranges, timeout=deadline.request_timeout)
     return [[_without_arguments(kv) for kv in each.kvs] for each in records]
 
