@@ -107,8 +107,8 @@ BUGS = {
         "clear left",
         RECIPE,
         "Cache.clear",
-        "found = entries and (await self._write(CacheAction.SET, entries, 0, timeout)).found",
-        "found = entries and (await self._write(CacheAction.SET, entries[:1], 0, timeout)).found",
+        "deleted = entries and (await self._write(CacheAction.SET, entries, 0, timeout)).found",
+        "deleted = entries and (await self._write(CacheAction.SET, entries[:1], 0, timeout)).found",
     ),
 }
 
