@@ -28,7 +28,9 @@ class Callbacks:
         self._pending: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         """The callbacks and their arguments. Only ``on_commit`` has any."""
         self._task: asyncio.Task[None] | None = None
+        """Runs the current async callback, and then the pending ones."""
         self._has_dropped = False
+        """Whether the current task's backlog has overflowed, which is logged once."""
         self.fail: Callable[[Exception], None] | None = None
         """Stops the member; None while it does not run."""
 
@@ -55,7 +57,10 @@ class Callbacks:
         return self._task is not None and self._task is asyncio.current_task()
 
     def _drop_oldest(self) -> None:
-        """Drop a commit, or else two callbacks, so that gaining and losing mastership alternate."""
+        """Drop the oldest pending ``on_commit``, or else the two oldest callbacks.
+
+        Dropping two keeps ``on_become_master`` and ``on_lose_master`` alternating.
+        """
         if not self._has_dropped:
             self._has_dropped = True
             logger.error(
@@ -63,14 +68,16 @@ class Callbacks:
                 "a callback must start a task for long work",
                 self._limit,
             )
-        index = next((index for index, each in enumerate(self._pending) if each[1]), None)
-        if index is not None:
-            del self._pending[index]
+        commits = (index for index, (_, arguments) in enumerate(self._pending) if arguments)
+        oldest_commit = next(commits, None)
+        if oldest_commit is not None:
+            del self._pending[oldest_commit]
         elif len(self._pending) > 1:
             self._pending.popleft()
             self._pending.popleft()
 
     async def _run(self, first: Coroutine[Any, Any, object]) -> None:
+        """Await the coroutine of a callback that has begun, and then run the pending callbacks."""
         try:
             if self._task is None:  # an eager task starts before it is assigned
                 await asyncio.sleep(0)
@@ -80,14 +87,16 @@ class Callbacks:
                 await self._finish(callback, *arguments)
         finally:
             self._pending.clear()
-            self._task, self._has_dropped = None, False
+            self._task = None
+            self._has_dropped = False
 
     async def _finish(self, callback: Callable[..., object], *arguments: Any) -> None:
+        """Run one callback to its end. An exception stops the member, or is logged at shutdown."""
         try:
             if iscoroutine(result := callback(*arguments)):
                 await result
         except asyncio.CancelledError:
-            # A callback that awaits a cancelled task, or that ``aclose`` cancels, ends alone.
+            # Only this callback ends if it awaited a cancelled task, or ``aclose`` cancelled it.
             if self.fail is not None and self._task is not None and self._task.cancelling():
                 raise
         except Exception as error:
@@ -97,13 +106,22 @@ class Callbacks:
                 self.fail(_failure(error))
 
     async def aclose(self) -> None:
-        """Wait for the callbacks. Then cancel the slow one, and let a last one report the stop."""
-        for _ in range(2):
-            if self._task is None or (await asyncio.wait([self._task], timeout=CLOSE_SECONDS))[0]:
+        """Wait for the callbacks, and cancel one that takes longer than ``CLOSE_SECONDS``.
+
+        Pending commits are then dropped. The other callbacks get a second wait, so that
+        ``on_lose_master`` can still run.
+        """
+        for _attempt in range(2):
+            if self._task is None:
+                return
+            finished, _ = await asyncio.wait([self._task], timeout=CLOSE_SECONDS)
+            if finished:
                 return
             if self._task is not None:
                 logger.warning("the member is closing, so a slow event callback is cancelled")
-                self._pending = deque(each for each in self._pending if not each[1])
+                self._pending = deque(
+                    (callback, arguments) for callback, arguments in self._pending if not arguments
+                )
                 self._task.cancel()
         self._pending.clear()
 

@@ -56,12 +56,22 @@ class Collector:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._counted_at = self._collected_at = self._trim_at = loop.time()
+        now = loop.time()
+        self._counted_at = now
+        """When the tracked objects were last counted."""
+        self._collected_at = now
+        """When the last full collection ended."""
+        self._trim_at = now
+        """The earliest time at which free memory is returned to the system again."""
         self._survivors = _count_tracked()
+        """The number of tracked objects after the last full collection, or after building a state.
+        """
         self._bytes = self._lowest = self._highest = footprint.current_bytes()
         """The memory now, and its extremes since the last full collection."""
         self._max_blocks = math.inf
-        self._has_built = False
+        """The number of allocated blocks above which a full collection is due."""
+        self._was_building = False
+        """Whether a state was being built since the last check for a full collection."""
         self._steps: Generator[None, None, None] | None = None
         """The full collection in progress."""
         self._timer: asyncio.TimerHandle | None = None
@@ -79,19 +89,22 @@ class Collector:
             gc.enable()
 
     def _tick(self) -> None:
-        before = self._bytes
+        """Measure the memory, do the collection work that is due, and schedule the next tick."""
+        bytes_before = self._bytes
         try:
             self._measure()
             if is_building():  # a state's new containers are large, and none of them is garbage
-                self._has_built, self._steps = True, None
+                self._was_building = True
+                self._steps = None
                 if _count_tracked(0) >= YOUNG_OBJECTS:
                     collect_young()  # untracks its tuples, which a full collection would visit
             elif self._steps is None:
-                self._check()
+                self._collect_if_due()
             else:
                 self._advance(self._steps)
         finally:
-            seconds = INTERVAL_SECONDS / (10 if abs(self._bytes - before) > QUICK_BYTES else 1)
+            is_changing_fast = abs(self._bytes - bytes_before) > QUICK_BYTES
+            seconds = INTERVAL_SECONDS / (10 if is_changing_fast else 1)
             self._timer = self._loop.call_later(0 if self._steps else seconds, self._tick)
 
     def _measure(self) -> None:
@@ -100,13 +113,19 @@ class Collector:
         self._lowest = min(self._lowest, self._bytes)
         self._highest = max(self._highest, self._bytes)
 
-    def _check(self) -> None:
-        """Collect the young objects, and begin a full collection if it is due."""
+    def _collect_if_due(self) -> None:
+        """Collect the young objects, trim the heap now and then, and begin a due full collection.
+
+        That is due when the memory has changed much, there are too many blocks or tracked objects,
+        or ``FULL_SECONDS`` have passed.
+        """
         now = self._loop.time()
         if _count_tracked(0) >= YOUNG_OBJECTS:
             collect_young()
-        if self._has_built:
-            self._has_built, self._survivors, self._counted_at = False, _count_tracked(), now
+        if self._was_building:
+            self._was_building = False
+            self._survivors = _count_tracked()
+            self._counted_at = now
         is_due = self._highest - self._lowest > _spare_bytes(self._lowest)
         if self._max_blocks < math.inf:  # counting takes a millisecond in a large heap
             is_due |= sys.getallocatedblocks() > self._max_blocks
@@ -119,7 +138,8 @@ class Collector:
                 _trim_heap()
                 self._trim_at = now + (time.thread_time() - started) / MAX_TRIM_SHARE
         if is_due:
-            self._steps, self._lowest = self._collect(), self._bytes
+            self._steps = self._collect()
+            self._lowest = self._bytes
 
     def _advance(self, steps: Generator[None, None, None]) -> None:
         """Take one step, or all of them if the memory grows too fast to wait."""
@@ -130,16 +150,21 @@ class Collector:
         self._steps = None
 
     def _collect(self) -> Generator[None, None, None]:
-        before = sys.getallocatedblocks()
+        """Run a full collection in steps, and record the baselines for the next one."""
+        blocks_before = sys.getallocatedblocks()
         yield from collect_in_steps()
         _trim_heap()
         self._measure()
         self._lowest = self._highest = self._bytes
-        self._survivors, self._collected_at = _count_tracked(), self._loop.time()
+        self._survivors = _count_tracked()
+        self._collected_at = self._loop.time()
         # Small objects leave gaps that stay resident. Further garbage would fill those unnoticed,
         # and then add as much again. So after such garbage, the number of blocks has a limit too.
-        blocks, spare = sys.getallocatedblocks(), _spare_bytes(self._bytes) / BLOCK_BYTES
-        self._max_blocks = blocks + spare if before - blocks > spare / 4 else math.inf
+        blocks = sys.getallocatedblocks()
+        spare_blocks = _spare_bytes(self._bytes) / BLOCK_BYTES
+        self._max_blocks = (
+            blocks + spare_blocks if blocks_before - blocks > spare_blocks / 4 else math.inf
+        )
 
 
 def _spare_bytes(size: int) -> float:

@@ -32,11 +32,17 @@ class ResultLimiter:
     def __init__(self, max_bytes: Callable[[], int]) -> None:
         self._max_bytes = max_bytes
         self._cached_bytes = math.inf
+        """An estimate of the size of all cached results; infinite until they are first counted."""
         self._sequence = 0
+        """The entry of the previous call. The results are recounted at most once per entry."""
 
     def limit(self, outcome: bytes, sequence: int, sessions: SessionTable) -> bytes:
-        """Return the outcome of a successful change, or the error that replaces it."""
-        size, limit = len(outcome), self._max_bytes()
+        """Return a successful change's outcome, or an error if the cached results are too large.
+
+        The error records the outcome's size and CRC, from which the same checksum follows.
+        """
+        size = len(outcome)
+        limit = self._max_bytes()
         if sequence != self._sequence and self._cached_bytes > limit / 8:
             self._cached_bytes = sessions.outcome_bytes()  # some may have been acknowledged
         self._sequence = sequence
@@ -62,7 +68,10 @@ def checksum_parts(outcome: bytes, level: int) -> Iterator[tuple[bytes, int]]:
             yield from checksum_parts(part, level)
         return
     compared = outcomes.comparable(outcome, level)
-    if compared == outcomes.FAILURE + _KIND.encode() and (record := _RECORD.search(outcome)):
-        yield bytes(int(record[1])), int(record[2], 16)
+    is_too_large = compared == outcomes.FAILURE + _KIND.encode()
+    if is_too_large and (dropped := _RECORD.search(outcome)):
+        dropped_size = int(dropped[1])
+        correction = int(dropped[2], 16)
+        yield bytes(dropped_size), correction
     else:
         yield compared, 0

@@ -24,12 +24,14 @@ def new_event_loop(kind: str = "auto") -> asyncio.AbstractEventLoop:
     Raises:
         SettingsError: ``kind`` is ``uvloop``, which is missing or too old.
     """
-    if kind == "asyncio" or (kind == "auto" and os.environ.get(disk_thread.VARIABLE) == "0"):
+    is_compiled_code_disabled = os.environ.get(disk_thread.VARIABLE) == "0"
+    if kind == "asyncio" or (kind == "auto" and is_compiled_code_disabled):
         return asyncio.SelectorEventLoop()
     with contextlib.suppress(ImportError):
         import uvloop
 
-        if tuple(map(int, re.findall(r"\d+", getattr(uvloop, "__version__", "")))) >= MIN_UVLOOP:
+        version = tuple(map(int, re.findall(r"\d+", getattr(uvloop, "__version__", ""))))
+        if version >= MIN_UVLOOP:
             return uvloop.new_event_loop()
     if kind == "uvloop":
         raise SettingsError(

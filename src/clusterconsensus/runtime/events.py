@@ -39,13 +39,16 @@ class EventStream:
         check: Callable[[], None],
     ) -> None:
         self.commits = commits
-        self._check = check
+        """Whether the stream includes ``Committed`` events."""
+        self._check_reader = check
+        """Raises if the reader waits in the wrong event loop or process."""
         self._events: deque[ParticipantEvent] = deque(maxlen=limit)
         self.arrived = asyncio.Event()
         """Set to wake the reader when an event arrives or the stream ends."""
         self._on_close = on_close
         self._ended = False
         self._dropped = 0
+        """The number of dropped events that the reader has not been notified of."""
 
     def put(self, event: ParticipantEvent) -> None:
         """Add an event."""
@@ -62,10 +65,11 @@ class EventStream:
         return self
 
     async def __anext__(self) -> ParticipantEvent:
+        """Wait for the next event. If events were dropped, return a ``Trouble`` event first."""
         while not self._events:
             if self._ended:
                 raise StopAsyncIteration
-            self._check()
+            self._check_reader()
             self.arrived.clear()
             await self.arrived.wait()
         if self._dropped:
@@ -107,6 +111,7 @@ class EventPublisher:
         stream, so a waiting reader stays alive even if nothing else references its task.
         """
         self._handles_commits = type(handler).on_commit is not EventHandler.on_commit
+        """Whether the handler overrides ``on_commit``."""
         self.collect: Callable[[bool], None] = lambda wanted: None
         """Turns the collection of changes and results on or off; set by the participant."""
 

@@ -25,9 +25,11 @@ class ExitDeadline:
         self, seconds: float, status: int, cause: str = "the disk may be slow or stuck"
     ) -> None:
         self._cause = cause
+        """The likely reason for a timeout, for the log."""
         self._seconds = seconds
         self._status = status
-        self._started, self._cancelled = threading.Event(), threading.Event()
+        self._started = threading.Event()
+        self._cancelled = threading.Event()
         threading.Thread(target=self._run, name="exit deadline", daemon=True).start()
 
     def start(self) -> None:
@@ -40,6 +42,7 @@ class ExitDeadline:
         self._started.set()
 
     def _run(self) -> None:
+        """Wait for the countdown, and exit the process unless it is cancelled."""
         self._started.wait()
         if self._cancelled.wait(self._seconds):
             return

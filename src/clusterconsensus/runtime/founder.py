@@ -37,7 +37,7 @@ class Founder:
             InvalidChangeError: the state failed to install the file.
         """
         if self._is_aborted:
-            await self._settle()
+            await self._wait_for_task()
         self._check_unused(driver)
         if not self._directory.identity.founder:
             await self._look_for_a_cluster()
@@ -55,9 +55,9 @@ class Founder:
     async def aclose(self) -> None:
         """Abort the work, and wait until it no longer uses the state or the directory."""
         self._is_aborted = True
-        await self._settle()
+        await self._wait_for_task()
 
-    async def _settle(self) -> None:
+    async def _wait_for_task(self) -> None:
         if self._task is not None:
             await asyncio.wait([self._task])
 
@@ -68,9 +68,11 @@ class Founder:
             driver.fail(error)
 
     def _check_unused(self, driver: Driver) -> None:
+        """Raise unless the member runs, and its directory neither has nor is getting a cluster."""
         if driver.error is not None:
             raise ParticipantClosedError("the participant is closed")
-        identity, path = self._directory.identity, self._directory.path
+        identity = self._directory.identity
+        path = self._directory.path
         has_log = self._parts.replica.local.log.last_seq
         if has_log or (identity.cluster_id and not identity.founder):
             raise DirectoryNotEmptyError(
@@ -82,31 +84,33 @@ class Founder:
         if driver.membership.is_joining:
             raise DirectoryNotEmptyError(f"directory {path} is being added to another cluster")
 
-    def _checkpoint(self) -> None:
+    def _raise_if_aborted(self) -> None:
         if self._is_aborted:
             raise ParticipantClosedError("the participant was closed before it created a cluster")
 
     async def _create(self, driver: Driver, source: BinaryIO | None) -> None:
+        """Save the initial state and the cluster id, and then let the core bootstrap."""
         parts = self._parts
         if source is None:
-            await parts.initial.capture(self._checkpoint)
+            await parts.initial.capture(self._raise_if_aborted)
         else:
-            await parts.initial.replace(source, self._checkpoint)
-        self._checkpoint()
+            await parts.initial.replace(source, self._raise_if_aborted)
+        self._raise_if_aborted()
         cluster_id = self._directory.identity.cluster_id or parts.environment.new_id()
         await call(parts.writer, lambda: self._directory.found(cluster_id))
         parts.envelopes.cluster_id = cluster_id
         parts.replica.local.cluster_id = cluster_id
-        bare = events.Bootstrap(parts.environment.wall_seconds(), parts.member.address, None)
+        without_state = events.Bootstrap(
+            parts.environment.wall_seconds(), parts.member.address, None
+        )
         event = await call(
-            parts.writer, lambda: parts.initial.attach_to(bare, parts.cluster, cluster_id)
+            parts.writer, lambda: parts.initial.attach_to(without_state, parts.cluster, cluster_id)
         )
         self._has_founded = True
         driver.post(event)
 
     async def _look_for_a_cluster(self) -> None:
-        """Check whether an existing cluster expects this member. If so, the member has lost its
-        directory and must not create a second cluster.
+        """Raise if an existing cluster expects this member, which has then lost its directory.
 
         Such a cluster redials the member regularly; ``look_seconds`` decides how long to wait for
         that.

@@ -53,14 +53,16 @@ class Distribution(msgspec.Struct, frozen=True):
 
         Values above the last bound count as that bound.
         """
-        wanted = share * self.count
+        rank = share * self.count
         if not self.count:
             return None
-        lower, below = 0.0, 0
+        lower = 0.0
+        count_below = 0
         for upper, count in zip(self.bounds, self.counts, strict=False):
-            if count and below + count >= wanted:
-                return lower + (upper - lower) * max(0.0, wanted - below) / count
-            lower, below = upper, below + count
+            if count and count_below + count >= rank:
+                return lower + (upper - lower) * max(0.0, rank - count_below) / count
+            lower = upper
+            count_below = count_below + count
         return lower
 
 
@@ -94,12 +96,13 @@ class CommitTimes:
     def __init__(self) -> None:
         self.seconds = Histogram()
         """One sample per driver iteration: the time until all its entries were committed."""
-        self._appended = 0
+        self._last_appended_seq = 0
         self._waiting: deque[tuple[int, float]] = deque()
+        """The last sequence and the time of each append that is not committed yet."""
 
     def on_lead(self, last_seq: int) -> None:
         """Reset the tracking for a new master whose entries start after ``last_seq``."""
-        self._appended = last_seq
+        self._last_appended_seq = last_seq
         self._waiting.clear()
 
     def on_turn(self, now: float, last_seq: int, commit: int) -> None:
@@ -108,11 +111,12 @@ class CommitTimes:
         The queue is bounded by the limit on uncommitted entries.
         """
         waiting = self._waiting
-        if last_seq > self._appended:
-            self._appended = last_seq
+        if last_seq > self._last_appended_seq:
+            self._last_appended_seq = last_seq
             waiting.append((last_seq, now))
         while waiting and waiting[0][0] <= commit:
-            self.seconds.add(now - waiting.popleft()[1])
+            _, appended_at = waiting.popleft()
+            self.seconds.add(now - appended_at)
 
 
 class EntrySizes:

@@ -106,15 +106,19 @@ class InitialState:
             raise
 
     def _is_just_restored(self, log: ScanResult) -> bool:
-        """Return whether ``restore`` or ``recover`` has written the log, and no master since."""
-        own = [
+        """Return whether ``restore`` or ``recover`` has written the log, and no master since.
+
+        Such a log ends with its only configuration of this member alone.
+        """
+        sole_member_seqs = [
             entry.seq
             for entry in log.configurations
             if decode_configuration(entry.payload).everyone == (self._name,)
         ]
-        return own == [log.last_seq] and log.promised.owner == self._name
+        return sole_member_seqs == [log.last_seq] and log.promised.owner == self._name
 
     def _install_saved(self) -> None:
+        """Replace the state with the saved initial state, or raise ``ReplayError``. Blocks."""
         path = self._store.initial_path
         remedy = f"To replay the log onto the state as it was constructed, delete {path}"
         try:
@@ -131,7 +135,7 @@ class InitialState:
     # -- before a cluster is created
 
     async def capture(self, checkpoint: Checkpoint, *, is_durable: bool = False) -> None:
-        """Keep the state as it is now. If its ``snapshot`` fails, only log a warning.
+        """Keep the current state as the initial one. If ``snapshot`` fails, only log a warning.
 
         Arguments:
             is_durable: Whether to write the file for a small state too.
@@ -164,7 +168,7 @@ class InitialState:
             self._warn(error)
 
     async def replace(self, source: BinaryIO, checkpoint: Checkpoint) -> None:
-        """Install the rest of a file, and keep it. Otherwise every member would fail to install it.
+        """Make the rest of a file the initial state, and install it to check that it is valid.
 
         Raises:
             InvalidChangeError: the file cannot be read or is too large, or the state refuses it.
@@ -174,9 +178,10 @@ class InitialState:
         data = self._data
 
         def install() -> None:
+            """Keep the file's content, and load it into the state machine. Blocks."""
             self._keep(_chunks_of(source), checkpoint, is_durable=False)
-            small = data.initial
-            content = small if isinstance(small, bytes) else self._store.load_initial()
+            in_memory = data.initial
+            content = in_memory if isinstance(in_memory, bytes) else self._store.load_initial()
             what = f"the snapshot of {data.initial_bytes} bytes"
             try:
                 data.replace_state(content, what)
@@ -198,10 +203,14 @@ class InitialState:
         self._is_large = False
 
     def _keep(self, chunks: Iterable[bytes], checkpoint: Checkpoint, *, is_durable: bool) -> None:
-        """Keep a small state in memory, and a large one in the file. Blocks."""
+        """Keep a small state in memory, and write a large one to the initial snapshot. Blocks.
+
+        With ``is_durable``, a small state is written too.
+        """
         size = 0
 
         def counted() -> Iterator[bytes]:
+            """Yield the chunks, adding up their size and enforcing its limit."""
             nonlocal size
             for chunk in chunks:
                 checkpoint()
@@ -212,21 +221,22 @@ class InitialState:
                     )
                 yield chunk
 
-        rest = counted()
-        first = []
-        for chunk in rest:
-            first.append(chunk)
+        remaining = counted()
+        leading_chunks = []
+        for chunk in remaining:
+            leading_chunks.append(chunk)
             if size > self._max_inline_bytes:
-                self._store.write_initial(chain(first, rest))
+                self._store.write_initial(chain(leading_chunks, remaining))
                 self._is_large = True
                 break
         else:
-            self._data.initial = b"".join(first)
+            self._data.initial = b"".join(leading_chunks)
             if is_durable:
-                self._store.write_initial(first)
+                self._store.write_initial(leading_chunks)
         self._data.initial_bytes = size
 
     def _warn(self, error: Exception) -> None:
+        """Log, only once, that the initial state could not be saved."""
         if self._has_warned:
             return
         self._has_warned = True
@@ -240,14 +250,15 @@ class InitialState:
     # -- creating a cluster
 
     def attach_to(self, event: Bootstrap, cluster: str, cluster_id: str) -> Bootstrap:
-        """Return the event with the kept state. Blocks.
+        """Return the bootstrap event with the initial state added. Blocks.
 
         A large state becomes the snapshot of sequence 1. Once that is durable, the cluster exists.
 
         Raises:
             SnapshotError, DiskFullError: the snapshot cannot be written.
         """
-        data, store = self._data, self._store
+        data = self._data
+        store = self._store
         if not self._is_large:
             initial = data.initial if isinstance(data.initial, bytes) else None
             return msgspec.structs.replace(event, initial=initial)

@@ -45,20 +45,27 @@ class JournalWriter:
         self._loop = asyncio.get_running_loop()
         self._clock = duration_clock(self._loop)
         self._queued: list[Persist] = []
+        """The effects for the next batch."""
         self._maintenance: deque[Callable[[], None]] = deque()
+        """Functions that each start one operation between two writes."""
         self._busy = False
+        """Whether a write, a maintenance operation or the pause before a retry is in progress."""
         self._preparing = False
+        """Whether the worker is preallocating the next segment."""
         self._batch: tuple[Persist, ...] = ()
         """The batch that is being written."""
         self._staged: Write | None = None
         """The encoded form of the current batch, if it was encoded in the event loop."""
-        self._compiled = disk_thread.library()
-        self._disk: DiskThread | None = None
+        self._native_library = disk_thread.library()
+        self._disk_thread: DiskThread | None = None
         self._wrote_at = 0.0
-        self._idle: asyncio.Future[None] | None = None
+        """When the native disk thread last got a write."""
+        self._became_idle: asyncio.Future[None] | None = None
+        """The future on which ``aclose`` waits for the operations in progress."""
         self._stopped = False
-        self._prepare_at = 0.0
-        self._noted_commit = 0
+        self._preallocate_at = 0.0
+        """The earliest time to preallocate again after the disk was full."""
+        self._persisted_commit = 0
         self.sync_seconds = Histogram()
         """How long each write and its sync took, in its thread."""
         self.add = self._queued.append
@@ -71,15 +78,15 @@ class JournalWriter:
     async def aclose(self) -> None:
         """Wait for the operations in progress, so that the journal can be closed."""
         if self._busy or self._preparing:
-            self._idle = self._loop.create_future()
-            await self._idle
+            self._became_idle = self._loop.create_future()
+            await self._became_idle
         self._release_thread()
 
     def _release_thread(self) -> None:
         """Release the native disk thread, so that hundreds of idle members need no threads."""
-        if self._disk is not None:
-            self._disk.close()
-            self._disk = None
+        if self._disk_thread is not None:
+            self._disk_thread.close()
+            self._disk_thread = None
 
     def note(self, commit: int) -> None:
         """Persist the commit sequence if the writer is idle, so that restarts and backups see it.
@@ -88,10 +95,10 @@ class JournalWriter:
         """
         if self._busy or self._stopped or self._queued:
             return
-        if commit > self._noted_commit:
+        if commit > self._persisted_commit:
             self._queued.append(Persist(0, commit=commit))
             self.flush()
-        elif self._disk is not None and self._clock() >= self._wrote_at + IDLE_SECONDS:
+        elif self._disk_thread is not None and self._clock() >= self._wrote_at + IDLE_SECONDS:
             self._release_thread()
 
     def call(
@@ -117,12 +124,19 @@ class JournalWriter:
     # -- writing
 
     def flush(self) -> None:
-        """Start writing the accumulated batch, unless another operation is in progress."""
+        """Start the next maintenance operation or write, unless one is in progress.
+
+        After ``stop``, only wake ``aclose`` once nothing is in progress.
+        """
         if self._busy:
             return
         if self._stopped:
-            if self._idle is not None and not self._preparing and not self._idle.done():
-                self._idle.set_result(None)
+            if (
+                self._became_idle is not None
+                and not self._preparing
+                and not self._became_idle.done()
+            ):
+                self._became_idle.set_result(None)
             return
         if self._maintenance and not self._preparing:
             self._busy = True
@@ -135,17 +149,21 @@ class JournalWriter:
             self._staged = staged
             self._batch = tuple(self._queued)
             self._queued.clear()
-            self._begin()
+            self._write_batch()
 
-    def _begin(self) -> None:
-        journal, batch, staged, clock = self._journal, self._batch, self._staged, self._clock
-        if staged is not None and self._compiled is not None:
+    def _write_batch(self) -> None:
+        """Start writing the batch: on the native disk thread if possible, else on the worker."""
+        journal = self._journal
+        batch = self._batch
+        staged = self._staged
+        clock = self._clock
+        if staged is not None and self._native_library is not None:
             file = journal.file
             if isinstance(file, RealFile):
                 try:
-                    if self._disk is None:
-                        self._disk = DiskThread(self._compiled, self._on_written)
-                    self._disk.write(file, b"".join(staged.chunks), staged.offset)
+                    if self._disk_thread is None:
+                        self._disk_thread = DiskThread(self._native_library, self._on_written)
+                    self._disk_thread.write(file, b"".join(staged.chunks), staged.offset)
                     self._wrote_at = clock()
                 except OSError:
                     pass  # out of threads or file descriptors: fall back to the worker
@@ -163,7 +181,14 @@ class JournalWriter:
         self._worker.call(write, self._on_written)
 
     def _on_written(self, seconds: float | None, error: Exception | None) -> None:
-        batch, staged, self._staged = self._batch, self._staged, None
+        """Finish a write: report it as durable, retry it on a full disk, or stop the member.
+
+        Arguments:
+            seconds: How long the write and its sync took.
+        """
+        batch = self._batch
+        staged = self._staged
+        self._staged = None
         self._busy = False
         if staged is not None:
             try:
@@ -175,13 +200,10 @@ class JournalWriter:
         elif seconds is not None and error is None:
             self.sync_seconds.add(seconds)
             self._host.note_shortage(None)
-            self._noted_commit = max(self._noted_commit, batch[-1].commit)
-            if (
-                self._journal.prepare_due
-                and not self._preparing
-                and self._loop.time() >= self._prepare_at
-            ):
-                self._prepare()
+            self._persisted_commit = max(self._persisted_commit, batch[-1].commit)
+            needs_segment = self._journal.prepare_due and not self._preparing
+            if needs_segment and self._loop.time() >= self._preallocate_at:
+                self._preallocate()
             self._on_durable(batch[-1].ticket)
             self.flush()
         elif isinstance(error, DiskFullError):
@@ -197,16 +219,16 @@ class JournalWriter:
         self._busy = False
         self.flush()
 
-    def _prepare(self) -> None:
+    def _preallocate(self) -> None:
         """Preallocate part of the next segment, concurrently with small writes."""
-        if self._loop.time() < self._prepare_at:
+        if self._loop.time() < self._preallocate_at:
             return
 
         def done(_: bool | None, error: Exception | None) -> None:
             self._preparing = False
             if isinstance(error, DiskFullError):
                 # Not an error yet: space may be freed before the current segment is full.
-                self._prepare_at = self._loop.time() + DISK_FULL_PAUSE_SECONDS
+                self._preallocate_at = self._loop.time() + DISK_FULL_PAUSE_SECONDS
             elif error is not None and not self._stopped:
                 self._host.fail(error)
             self.flush()

@@ -40,10 +40,12 @@ _M_ARENA_MAX = -8
 def memory_guard(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     """Exit with status 1 at an unhandled ``MemoryError``, or when no memory is left."""
     _limit_arenas()
-    ended, has_timer, earlier_hook = threading.Event(), threading.Event(), threading.excepthook
+    ended = threading.Event()
+    has_timer = threading.Event()
+    earlier_hook = threading.excepthook
 
     def postpone_timer() -> None:
-        """A busy loop releases the GIL so briefly that it can starve the guard's thread."""
+        """Postpone the kernel's timer from the loop too, which may starve the guard's thread."""
         if has_timer.is_set():
             signal.setitimer(signal.ITIMER_PROF, STUCK_CPU_SECONDS)
         loop.call_later(STUCK_CPU_SECONDS / 5, postpone_timer)
@@ -76,8 +78,8 @@ def memory_guard(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 
 def _limit_arenas() -> None:
     """Under ``ulimit -v``, keep glibc from reserving 64 MiB of addresses for each new thread."""
-    is_chosen = "MALLOC_ARENA_MAX" in os.environ
-    if not is_chosen and resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+    is_configured = "MALLOC_ARENA_MAX" in os.environ
+    if not is_configured and resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
         with suppress(ImportError, AttributeError):  # Python can lack ctypes, and libc the function
             import ctypes
 
@@ -85,6 +87,7 @@ def _limit_arenas() -> None:
 
 
 def _watch(ended: threading.Event, has_timer: threading.Event) -> None:
+    """Exit once a trial allocation fails; under a memory limit, keep postponing the timer."""
     try:
         while not ended.wait(CHECK_SECONDS):
             mmap.mmap(-1, SPARE_BYTES, mmap.MAP_PRIVATE).close()  # no page is touched

@@ -27,9 +27,13 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
         identity: The identity stored in the member's directory.
         expiring_clients: See ``Status``.
     """
-    parts, snapshots = driver.parts, driver.snapshots
-    replica, applier = parts.replica, parts.applier
-    local, log, master = replica.local, replica.local.log, replica.master
+    parts = driver.parts
+    snapshots = driver.snapshots
+    replica = parts.replica
+    applier = parts.applier
+    local = replica.local
+    log = replica.local.log
+    master = replica.master
     now = parts.environment.clock()
     master_seconds: float | None = None
     if local.leads:
@@ -127,8 +131,10 @@ def _missing_members(driver: Driver, identity: Identity) -> tuple[Member, ...]:
     configuration = driver.replica.local.log.configuration
     missing = [each for each in driver.parts.expected if not configuration.seat_of_id(each.id)]
     if missing and len(configuration.voters) >= TOLERANT_VOTERS:
-        mark = restore_mark(identity.cluster_id)
-        since_restore = takewhile(lambda name: name != mark, reversed(configuration.removed))
+        restore_marker = restore_mark(identity.cluster_id)
+        since_restore = takewhile(
+            lambda name: name != restore_marker, reversed(configuration.removed)
+        )
         removed = set(map(member_id_of, since_restore))
         return tuple(each for each in missing if each.id not in removed)
     return tuple(missing)
@@ -142,11 +148,11 @@ def _followers(driver: Driver) -> dict[str, Progress]:
     """
     progress = driver.replica.master.progress
     configuration = driver.replica.local.log.configuration
-    seated = {seat.id: seat.incarnation for seat in configuration.seats}
+    current_incarnations = {seat.id: seat.incarnation for seat in configuration.seats}
     return {
         member_id: follower
         for name, follower in progress.items()
-        if seated.get(member_id := member_id_of(name), name) == name
+        if current_incarnations.get(member_id := member_id_of(name), name) == name
     }
 
 

@@ -42,7 +42,7 @@ class Tracebacks:
         """By outcome, in the order of the changes."""
 
     def record(self, error: BaseException, outcome: bytes) -> None:
-        """Keep the traceback of a failure, unless the library raised the exception."""
+        """Keep the traceback of a failure and its causes, unless all frames are the library's."""
         text = _stack_of(error)
         if not text:
             return
@@ -60,8 +60,10 @@ class Tracebacks:
         return [outcome and self._attach_to_request(outcome) for outcome in found]
 
     def _attach_to_request(self, outcome: bytes) -> bytes:
+        """Return a request's outcome with a traceback added to each failure, up to a size limit."""
         is_batch = outcome[:1] == outcomes.BATCH
-        parts, characters = outcomes.parts_of(outcome) if is_batch else [outcome], 0
+        parts = outcomes.parts_of(outcome) if is_batch else [outcome]
+        characters = 0
         for index, part in enumerate(parts):
             if part[:1] == outcomes.FAILURE and self.texts.get(part):
                 text = self.texts[part].popleft()
@@ -72,6 +74,7 @@ class Tracebacks:
 
 
 def _stack_of(error: BaseException) -> str:
+    """Format the innermost frames of an exception, without those of the library."""
     frames = [
         (frame.f_code.co_filename, line, frame.f_code.co_name, None)
         for frame, line in traceback.walk_tb(error.__traceback__)
@@ -97,11 +100,13 @@ class TracebackLog:
     ) -> None:
         """Log the tracebacks of the errors among the results of a client's changes."""
         if now >= self._cleared_at + LOG_SECONDS:
-            self._logged, self._cleared_at = set(), now
+            self._logged = set()
+            self._cleared_at = now
         for error in results:
             if isinstance(error, ApplyError) and hasattr(error, "__notes__"):
                 text = error.__notes__[0]
-                key = error.kind, text.partition(CAUSE)[0]
+                without_causes = text.partition(CAUSE)[0]
+                key = error.kind, without_causes
                 if key not in self._logged and len(self._logged) < MAX_LOGGED:
                     self._logged.add(key)
                     summary = printable(str(error), MAX_DETAIL_CHARACTERS)

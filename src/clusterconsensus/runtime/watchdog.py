@@ -42,18 +42,19 @@ class Watchdog:
         self._member = member
         self._worker = worker
         self._describe = describe
-        self._thread = threading.get_ident()
+        self._loop_thread_id = threading.get_ident()
         self._closed = threading.Event()
         self.call: tuple[object, Context | None] | None = None
         """The running change or query. After setting it, ``wake`` unless ``will_look``."""
         self.will_look = False
+        """Whether the worker is about to check ``call``, so that it need not be woken."""
 
     def wake(self) -> None:
         """Make the worker look at ``call`` soon."""
         self.will_look = True
-        self._worker.call(self._look, self._on_looked)
+        self._worker.call(self._look, self._on_worker_done)
 
-    def _on_looked(self, _: None, error: Exception | None) -> None:
+    def _on_worker_done(self, _: None, error: Exception | None) -> None:
         if error is not None:  # out of threads; the next call tries again
             self.will_look = False
 
@@ -63,22 +64,29 @@ class Watchdog:
         await self._worker.aclose()
 
     def _look(self) -> None:
-        if threading.get_ident() == self._thread:  # at exit, a worker may have no thread
+        """Wait briefly, then report the running call at growing intervals until it returns.
+
+        Runs on the worker.
+        """
+        if threading.get_ident() == self._loop_thread_id:  # at exit, a worker may have no thread
             return
         self._closed.wait(LOOK_SECONDS)
         self.will_look = False  # first, so that any later call gets another look
-        call, seconds, backoff = self.call, 0.0, LogBackoff(REPORT_SECONDS)
+        call = self.call
+        seconds = 0.0
+        backoff = LogBackoff(REPORT_SECONDS)
         while call is not None and not self._closed.wait(LOOK_SECONDS) and self.call is call:
             seconds += LOOK_SECONDS
             if backoff.is_due(seconds):
                 self._report(call, seconds)
 
     def _report(self, call: tuple[object, Context | None], seconds: float) -> None:
+        """Log that a change or a query has run for ``seconds``, with the event loop's stack."""
         subject, context = call
         query = f"the query {getattr(subject, '__qualname__', type(subject).__name__)}"
         frames = takewhile(
             lambda each: each[0].f_globals.get("__name__") not in _CALLERS,
-            traceback.walk_stack(frame_of(self._thread)),
+            traceback.walk_stack(frame_of(self._loop_thread_id)),
         )
         stack = traceback.StackSummary.extract(frames, limit=MAX_FRAMES).format()
         logger.error(

@@ -65,9 +65,11 @@ class ThreadWorker:
         function: Callable[[], ResultT],
         done: Callable[[ResultT | None, Exception | None], None],
     ) -> None:
+        """Queue ``function``, and start the thread if none runs. See ``Worker``."""
         loop = self._loop
 
         def job() -> None:
+            """Run the function, and pass its result or its error to ``done`` in the event loop."""
             try:
                 result = function()
             except Exception as error:
@@ -101,6 +103,7 @@ class ThreadWorker:
         job()  # during ``atexit``, Python 3.12 cannot start threads
 
     def _run(self) -> None:
+        """Run the queued jobs, until the worker is closed or has been idle for too long."""
         divert_records(self._log_sink)
         while True:
             try:
@@ -116,17 +119,19 @@ class ThreadWorker:
             job()
 
     async def aclose(self) -> None:
+        """Finish the queued calls, and end the thread."""
         ended = self._loop.create_future()
 
         def last() -> None:
             self._loop.call_soon_threadsafe(ended.set_result, None)
 
         with self._lock:
-            thread, self._thread = self._thread, None
+            thread = self._thread
+            self._thread = None
             if thread is None:
                 return
             self._jobs.put(last)
-            self._jobs.put(None)
+            self._jobs.put(None)  # ends the thread
         await asyncio.shield(ended)
         thread.join()
 

@@ -43,11 +43,14 @@ class Forker:
         self._logger = logger
         self._child: Child | None = None
         self._may_displace = True
-        """False after a displacement, until work that is not urgent has had its turn."""
+        """Whether urgent work may cancel a child. After it has, other work must succeed first."""
         self._retry_at = -math.inf
-        self._sightings = 0
+        """No child is forked before this time."""
+        self._hazards_in_a_row = 0
         self._report_hazard_at = -math.inf
+        """The earliest time for the next warning about a reason not to fork."""
         self._logged: set[Logged] = set()
+        """The children's log records that have been logged already."""
 
     @property
     def is_busy(self) -> bool:
@@ -62,7 +65,7 @@ class Forker:
         *,
         is_urgent: bool = False,
     ) -> Child | None:
-        """Leave the remaining steps to a child. With None, the caller must do the next slice.
+        """Fork a child for the remaining steps; with None, the caller must run the next slice.
 
         Arguments:
             encode: Converts the result, in the child.
@@ -95,8 +98,8 @@ class Forker:
 
     def _is_safe(self) -> bool:
         hazard = fork_hazard()
-        self._sightings = self._sightings + 1 if hazard else 0
-        if self._sightings >= HAZARD_SIGHTINGS:
+        self._hazards_in_a_row = self._hazards_in_a_row + 1 if hazard else 0
+        if self._hazards_in_a_row >= HAZARD_SIGHTINGS:
             self._on_lasting_hazard(hazard)
         return not hazard
 
@@ -117,6 +120,7 @@ class Forker:
         *,
         is_urgent: bool,
     ) -> None:
+        """Clean up after a child, and pass its output to ``done``; None if it has no result."""
         child.close()  # the worker may have failed to start its thread
         self._child = None
         self._log_once(child.logged)
@@ -129,7 +133,7 @@ class Forker:
         done(output)
 
     def _log_once(self, records: list[Logged]) -> None:
-        """Log a child's records. The next child repeats them, unaware of this one."""
+        """Log a child's records, except those that an earlier child has sent."""
         if len(self._logged) > MAX_LOGGED:
             self._logged.clear()
         for record in records:

@@ -25,17 +25,17 @@ def fork_hazard() -> str:
     """
     if sys.platform != "linux":
         return "it needs Linux"
-    tasks = set(map(int, os.listdir("/proc/self/task")))
-    expected = count_python_threads() + count_disk_threads()
+    thread_ids = set(map(int, os.listdir("/proc/self/task")))
+    expected_count = count_python_threads() + count_disk_threads()
     # Few names are read, because each read can lose the interpreter lock to a busy thread.
-    unknown = tasks - {thread.native_id for thread in threading.enumerate()}
-    found = len(tasks) - len(unknown)
-    for task in unknown:
-        if found > expected:
+    unidentified = thread_ids - {thread.native_id for thread in threading.enumerate()}
+    counted = len(thread_ids) - len(unidentified)
+    for thread_id in unidentified:
+        if counted > expected_count:
             break
-        if not _is_harmless(task):
-            found += 1
-    if found > expected:
+        if not _is_harmless(thread_id):
+            counted += 1
+    if counted > expected_count:
         return "a library such as numpy or gRPC runs native threads, beside which a fork can hang"
     return ""
 

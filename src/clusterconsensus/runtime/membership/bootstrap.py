@@ -44,23 +44,27 @@ MAX_LOGGED = 100
 class ExpectedMember:
     """A member expected at an address, and the results of probing that address."""
 
-    __slots__ = ("asked_at", "last_contact_at", "member", "response", "source", "true_at")
+    __slots__ = ("answered_probe_at", "asked_at", "last_contact_at", "member", "response", "source")
 
     def __init__(self, member: Member) -> None:
         self.member = member
         self.source = NO_MEMBER
         """The sender of the latest response."""
         self.response: FormTell | None = None
-        self.true_at = -math.inf
+        self.answered_probe_at = -math.inf
         """When the last answered probe was sent; its response is at least this recent."""
         self.asked_at = math.inf
         """When the oldest unanswered probe was sent."""
         self.last_contact_at = -math.inf
         """When a probe last arrived from the expected member, advertising this address."""
 
-    def on_response(self, source: Incarnation, response: FormTell, true_at: float) -> None:
+    def on_response(
+        self, source: Incarnation, response: FormTell, answered_probe_at: float
+    ) -> None:
         """Record a response from this address."""
-        self.source, self.response, self.true_at = source, response, true_at
+        self.source = source
+        self.response = response
+        self.answered_probe_at = answered_probe_at
         self.asked_at = math.inf
 
     def unanswered_seconds(self, now: float) -> float:
@@ -69,7 +73,7 @@ class ExpectedMember:
 
     def is_fresh(self, now: float, seconds: float) -> bool:
         """Return whether the latest response is at most ``seconds`` old."""
-        return now - self.true_at <= seconds
+        return now - self.answered_probe_at <= seconds
 
 
 def look_seconds(parts: MemberComponents) -> float:
@@ -94,19 +98,22 @@ def replacement_of(own: Member, other: Member, cluster_id: str, directory: str) 
 
 def difference(theirs: tuple[Member, ...], ours: tuple[Member, ...]) -> str:
     """Describe how another member's initial member list differs from the local one."""
-    there = {each.id: each.address for each in theirs}
-    here = {each.id: each.address for each in ours}
-    found = []
-    for name in sorted(there.keys() | here.keys()):
-        if name not in here:
-            found.append(f"only that one has {name!r}, at {there[name]}")
-        elif name not in there:
-            found.append(f"only this one has {name!r}, at {here[name]}")
-        elif there[name] != here[name]:
-            found.append(f"{name!r} is at {there[name]} on that one, at {here[name]} on this one")
-    more = len(found) - MAX_DIFFERENCES
+    theirs_by_id = {each.id: each.address for each in theirs}
+    ours_by_id = {each.id: each.address for each in ours}
+    differences = []
+    for name in sorted(theirs_by_id.keys() | ours_by_id.keys()):
+        if name not in ours_by_id:
+            differences.append(f"only that one has {name!r}, at {theirs_by_id[name]}")
+        elif name not in theirs_by_id:
+            differences.append(f"only this one has {name!r}, at {ours_by_id[name]}")
+        elif theirs_by_id[name] != ours_by_id[name]:
+            differences.append(
+                f"{name!r} is at {theirs_by_id[name]} on that one, "
+                f"at {ours_by_id[name]} on this one"
+            )
+    omitted = len(differences) - MAX_DIFFERENCES
     return printable(
-        "; ".join(found[:MAX_DIFFERENCES]) + (f"; and {more} more" if more > 0 else "")
+        "; ".join(differences[:MAX_DIFFERENCES]) + (f"; and {omitted} more" if omitted > 0 else "")
     )
 
 
@@ -117,7 +124,7 @@ class Bootstrap:
         host: The running member.
         membership: Creates the cluster.
         others: The other members on the initial list.
-        patience: Maximum age of a usable response, in seconds.
+        max_age: Maximum age of a usable response, in seconds.
     """
 
     def __init__(
@@ -133,6 +140,7 @@ class Bootstrap:
         self._others = others
         self._max_age = max_age
         self._listen_until = host.clock() + look_seconds(host.parts)
+        """Until when a lone member listens for an existing cluster (I7)."""
         self.obstacle = ""
         """Why this member has no cluster yet."""
         self._logged: set[str] = set()
@@ -155,52 +163,59 @@ class Bootstrap:
             self.obstacle = f"this member has no log entries of its cluster yet; {LOST_BEGINNING}"
 
     def evaluate(self, now: float) -> None:
-        """Create the cluster if all conditions are met; otherwise record the reason."""
+        """Create the cluster if all listed members are ready; otherwise record the obstacle.
+
+        The obstacles are, in this order: an existing cluster, a conflicting list, and a silent
+        member. Only the member with the smallest id creates the cluster.
+        """
         if not self._others and not self._may_begin_alone(now):
             return
         silent = [other for other in self._others if not other.is_fresh(now, self._max_age)]
         responding = [other for other in self._others if other not in silent]
         existing = list(filter(None, map(self._existing, responding)))
-        level, obstacle = max(existing, key=itemgetter(0), default=(0, ""))
+        log_level, obstacle = max(existing, key=itemgetter(0), default=(0, ""))
         if not obstacle:
-            level = logging.WARNING
+            log_level = logging.WARNING
             obstacle = next(filter(None, map(self._contradiction, responding)), "")
         if not obstacle and silent:
-            level = logging.INFO
-            missing = "; ".join(self._described(other, now) for other in silent)
+            log_level = logging.INFO
+            missing = "; ".join(self._describe_missing(other, now) for other in silent)
             obstacle = (
                 f"the cluster forms when all of its members are there; missing: {missing}. Each "
                 f"needs the same list, and the cluster's name {self._parts.cluster!r}"
             )
         if obstacle:
-            self._note(obstacle, level)
+            self._set_obstacle(obstacle, log_level)
             return
-        self._note("", logging.INFO)
+        self._set_obstacle("", logging.INFO)
         if all(self._parts.member.id < other.member.id for other in self._others):
-            self._membership.found(
-                tuple(
-                    Seat(
-                        other.member.id,
-                        other.source.partition("@")[2],
-                        other.member.address,
-                        Standing.VOTER,
-                    )
-                    for other in self._others
+            other_voters = tuple(
+                Seat(
+                    id=other.member.id,
+                    disk_id=other.source.partition("@")[2],
+                    address=other.member.address,
+                    standing=Standing.VOTER,
                 )
+                for other in self._others
             )
+            self._membership.found(other_voters)
 
     def _may_begin_alone(self, now: float) -> bool:
-        """Check that no existing cluster is looking for this member (I7)."""
+        """Return whether a lone member may bootstrap: no cluster has contacted it in time (I7)."""
         parts = self._parts
         if (sought_by := parts.envelopes.sought_by) is not None:
-            self._note(replacement_of(parts.member, *sought_by, parts.directory), logging.ERROR)
+            self._set_obstacle(
+                replacement_of(parts.member, *sought_by, parts.directory), logging.ERROR
+            )
             return False
         if now < self._listen_until:
-            self._note("listening for an existing cluster before bootstrapping", logging.INFO)
+            self._set_obstacle(
+                "listening for an existing cluster before bootstrapping", logging.INFO
+            )
             return False
         return True
 
-    def _described(self, other: ExpectedMember, now: float) -> str:
+    def _describe_missing(self, other: ExpectedMember, now: float) -> str:
         """Describe a missing member and, if known, why it is missing."""
         reason = printable(self._messenger.reason(other.member))
         if reason and now - other.last_contact_at <= self._max_age:
@@ -213,7 +228,7 @@ class Bootstrap:
             )
         return f"{other.member}" + (f": {reason}" if reason else "")
 
-    def _note(self, obstacle: str, level: int) -> None:
+    def _set_obstacle(self, obstacle: str, level: int) -> None:
         self.obstacle = obstacle
         if obstacle and obstacle not in self._logged and len(self._logged) < MAX_LOGGED:
             self._logged.add(obstacle)
@@ -221,28 +236,27 @@ class Bootstrap:
 
     def _existing(self, other: ExpectedMember) -> tuple[int, str] | None:
         """Return a log level and a message if ``other`` already belongs to a cluster."""
-        response, own = other.response, self._parts.member
+        response = other.response
+        own = self._parts.member
         if response is None or not response.cluster_id:
             return None
-        known = f"member {other.member} belongs to cluster {response.cluster_id} already"
+        fact = f"member {other.member} belongs to cluster {response.cluster_id} already"
         if not response.configuration_seq:
             if self._has_lost_first_entry(response.cluster_id):
                 return None
-            return logging.INFO, f"{known}, but has no log entries yet; {LOST_BEGINNING}"
+            return logging.INFO, f"{fact}, but has no log entries yet; {LOST_BEGINNING}"
         if response.seat_disk == self._parts.envelopes.disk_id:
-            return logging.INFO, f"{known}, which will add this member"
+            return logging.INFO, f"{fact}, which will add this member"
         if response.seat_disk:
             text = replacement_of(own, other.member, response.cluster_id, self._parts.directory)
-            return logging.ERROR, text + self._lost_by_others(response)
-        why = (
-            "from which a member of this id was removed"
-            if response.removed
-            else "which has no entry"
-        )
-        why += "" if response.removed else f" for member {own.id!r}"
+            return logging.ERROR, text + self._advice_on_lost_disks(response)
+        if response.removed:
+            why = "from which a member of this id was removed"
+        else:
+            why = f"which has no entry for member {own.id!r}"
         return (
             logging.ERROR,
-            f"{known}, {why}. To add it, run `clusterconsensus member add {own.id} {own.address}` "
+            f"{fact}, {why}. To add it, run `clusterconsensus member add {own.id} {own.address}` "
             f"on the host of {other.member.id}, or call add_participant(Member({own.id!r}, "
             f"{own.address!r})) there, or join({other.member.address!r}) here",
         )
@@ -256,13 +270,13 @@ class Bootstrap:
         is_unused = not (local.promised.instance or local.recovering)
         return is_unused and self._parts.founding() and cluster_id == local.cluster_id
 
-    def _lost_by_others(self, response: FormTell) -> str:
+    def _advice_on_lost_disks(self, response: FormTell) -> str:
         """Return additional advice if other members have lost their disks too."""
-        known = {each.id for each in response.members}
+        member_ids = {each.id for each in response.members}
         lost = [
             other.member.id
             for other in self._others
-            if other.member.id in known
+            if other.member.id in member_ids
             and other.response is not None
             and not other.response.cluster_id
         ]
@@ -276,17 +290,19 @@ class Bootstrap:
 
     def _contradiction(self, other: ExpectedMember) -> str:
         """Describe how a peer's response conflicts with the local member list, if it does."""
-        found, response = member_id_of(other.source), other.response
+        responder_id = member_id_of(other.source)
+        response = other.response
         if other.source == self._parts.envelopes.name:
             return (
                 f"the list of members says {other.member.id!r} is at {other.member.address}, but "
-                f"that is this process, which was started as {found!r}: correct the list or the "
-                "name"
+                f"that is this process, which was started as {responder_id!r}: correct the list "
+                "or the name"
             )
-        if found != other.member.id:
+        if responder_id != other.member.id:
             return (
-                f"the list of members leads to member {found!r} at {other.member.address}, not to "
-                f"{other.member.id!r}: correct the list, or the name with which that one is started"
+                f"the list of members leads to member {responder_id!r} at {other.member.address}, "
+                f"not to {other.member.id!r}: correct the list, or the name with which that one is "
+                "started"
             )
         expected = self._parts.expected
         if response is None or response.members == expected:

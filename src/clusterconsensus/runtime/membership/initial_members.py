@@ -39,9 +39,10 @@ class Roster:
         """The send time and target of each outstanding probe, by nonce."""
         own = parts.member.id
         self._others = {each.id: ExpectedMember(each) for each in parts.expected if each.id != own}
+        """The other listed members and the results of probing them, by id."""
         self._bootstrap = Bootstrap(host, membership, tuple(self._others.values()), self._max_age)
         self._relocation = Relocation(host, self._max_age, self._probe)
-        self._non_members_at = 0.0
+        self._probe_non_members_at = 0.0
         self.deadline = math.inf
         """The time at which ``on_tick`` must run next."""
 
@@ -92,9 +93,9 @@ class Roster:
         """Evaluate the responses so far and send the next probes."""
         self.deadline = now + self._max_age / 2
         self._probes = {
-            nonce: (at, target)
-            for nonce, (at, target) in self._probes.items()
-            if now - at <= self._max_age
+            nonce: (sent_at, target)
+            for nonce, (sent_at, target) in self._probes.items()
+            if now - sent_at <= self._max_age
         }
         if self._bootstrap.is_open:
             self._bootstrap.evaluate(now)
@@ -103,8 +104,8 @@ class Roster:
             self._bootstrap.close()
             self._relocation.on_tick(now)
             # While the log is empty, only the list shows which peers need this member's address.
-            if now >= self._non_members_at or not self._parts.replica.local.log.last_seq:
-                self._non_members_at = now + UNKNOWN_PEER_SECONDS
+            if now >= self._probe_non_members_at or not self._parts.replica.local.log.last_seq:
+                self._probe_non_members_at = now + UNKNOWN_PEER_SECONDS
                 self._probe_non_members()
 
     def _probe_all(self) -> None:
@@ -122,6 +123,7 @@ class Roster:
                 self._probe(target)
 
     def _probe(self, target: ExpectedMember) -> None:
+        """Send a probe to a member's expected address, and remember it by its nonce."""
         if not self._last_nonce:  # random in each run, so late responses never match (C-25)
             self._last_nonce = self._parts.environment.chance.getrandbits(48)
         self._last_nonce += 1
@@ -159,25 +161,27 @@ class Roster:
             self._probe(target)
 
     def _response_for(self, source: Incarnation, nonce: int) -> FormTell:
-        log, member_id = self._parts.replica.local.log, member_id_of(source)
+        """Return the response to a probe: the local cluster, and what it knows of the sender."""
+        log = self._parts.replica.local.log
+        member_id = member_id_of(source)
         seat = log.configuration.seat_of_id(member_id)
-        reached = tuple(map(self._messenger.address, log.configuration.seats))
+        current_members = tuple(map(self._messenger.address, log.configuration.seats))
         return FormTell(
-            nonce,
-            self._parts.envelopes.cluster_id,
-            log.configuration_seq,
-            "" if seat is None else seat.disk_id,
-            any(member_id_of(name) == member_id for name in log.configuration.removed),
-            reached or self._parts.expected,
+            nonce=nonce,
+            cluster_id=self._parts.envelopes.cluster_id,
+            configuration_seq=log.configuration_seq,
+            seat_disk="" if seat is None else seat.disk_id,
+            removed=any(member_id_of(name) == member_id for name in log.configuration.removed),
+            members=current_members or self._parts.expected,
         )
 
     def on_probe_response(self, source: Incarnation, message: FormTell) -> None:
-        """Handle the response to a probe."""
+        """Record the response to a probe, and continue the bootstrap or the address search."""
         probe = self._probes.pop(message.nonce, None)
         if probe is None:
             return
-        target = probe[1]
-        target.on_response(source, message, probe[0])
+        sent_at, target = probe
+        target.on_response(source, message, sent_at)
         if self._bootstrap.is_open:
             self._bootstrap.evaluate(self._clock())
         else:

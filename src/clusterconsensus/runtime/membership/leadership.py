@@ -50,11 +50,11 @@ class Leadership:
         self._applier = host.parts.applier
         self._clock = host.clock
         self._requests = requests
-        self._elections: list[asyncio.Future[None]] = []
+        self._election_waiters: list[asyncio.Future[None]] = []
         """Callers waiting for this member to be elected."""
-        self._masters: list[asyncio.Future[None]] = []
+        self._master_waiters: list[asyncio.Future[None]] = []
         """Callers waiting for any master."""
-        self._successors: list[tuple[Ballot, asyncio.Future[None]]] = []
+        self._successor_waiters: list[tuple[Ballot, asyncio.Future[None]]] = []
         """Callers waiting for a master with a ballot above the given one."""
         self._announced_master = False
         """Whether the last leadership event published was ``BecameMaster``."""
@@ -87,7 +87,8 @@ class Leadership:
 
         It must be master, hold an unexpired lease, and have applied all committed entries.
         """
-        now, local = self._clock(), self._local
+        now = self._clock()
+        local = self._local
         return (
             local.now <= now < self._core_reads.lease_ends
             and local.role is _MASTER
@@ -99,40 +100,43 @@ class Leadership:
     def start_election(self) -> asyncio.Future[None]:
         """Start an election and return a future that completes when it is won or lost."""
         future: asyncio.Future[None] = self._loop.create_future()
-        self._elections = [waiter for waiter in self._elections if not waiter.done()]
-        self._elections.append(future)
+        self._election_waiters = [waiter for waiter in self._election_waiters if not waiter.done()]
+        self._election_waiters.append(future)
         self._host.post(events.StartElection())
         return future
 
     def wait_for_master(self) -> asyncio.Future[None]:
         """Return a future that completes when an active master is known."""
         future: asyncio.Future[None] = self._loop.create_future()
-        if self._is_known():
+        if self._is_master_known():
             future.set_result(None)
         else:
-            self._masters = [waiter for waiter in self._masters if not waiter.done()]
-            self._masters.append(future)
+            self._master_waiters = [waiter for waiter in self._master_waiters if not waiter.done()]
+            self._master_waiters.append(future)
         return future
 
     def wait_for_successor(self, ballot: Ballot) -> asyncio.Future[None]:
         """Return a future that completes when a master with a higher ballot is known."""
         future: asyncio.Future[None] = self._loop.create_future()
-        self._successors = [waiter for waiter in self._successors if not waiter[1].done()]
-        self._successors.append((ballot, future))
-        self._release()
+        self._successor_waiters = [
+            waiter for waiter in self._successor_waiters if not waiter[1].done()
+        ]
+        self._successor_waiters.append((ballot, future))
+        self._wake_waiters()
         return future
 
-    def _is_known(self) -> bool:
+    def _is_master_known(self) -> bool:
         local = self._local
         return local.role is Role.MASTER or (not local.leads and local.master != NO_MEMBER)
 
-    def _release(self) -> None:
+    def _wake_waiters(self) -> None:
         """Wake the callers whose awaited master is now known."""
-        if not self._is_known():
+        if not self._is_master_known():
             return
-        waiting, self._masters = self._masters, []
-        for before, future in self._successors:
-            if before < self._local.master_ballot:
+        waiting = self._master_waiters
+        self._master_waiters = []
+        for earlier_ballot, future in self._successor_waiters:
+            if earlier_ballot < self._local.master_ballot:
                 waiting.append(future)
         for future in waiting:
             if not future.done():
@@ -140,7 +144,8 @@ class Leadership:
 
     def on_election_ended(self, effect: effects.ElectionEnded) -> None:
         """Report the result of an election to the callers of ``start_election``."""
-        waiting, self._elections = self._elections, []
+        waiting = self._election_waiters
+        self._election_waiters = []
         for future in waiting:
             if future.done():
                 continue
@@ -151,15 +156,15 @@ class Leadership:
 
     def close(self, error: Exception) -> None:
         """Fail all callers that wait for a master or an election."""
-        successors = [future for _, future in self._successors]
-        for future in (*self._elections, *self._masters, *successors):
+        successors = [future for _, future in self._successor_waiters]
+        for future in (*self._election_waiters, *self._master_waiters, *successors):
             if not future.done():
                 future.set_exception(error)
 
     # -- effects of the core
 
     def on_role_changed(self, effect: effects.RoleChanged) -> None:
-        """Handle a change of this member's role or of its master."""
+        """Redirect requests, publish events and wake waiters after a change of role or master."""
         role = effect.role
         self._parts.logger.debug(
             "%s, ballot %s, master %s: %s",
@@ -168,12 +173,12 @@ class Leadership:
             member_id_of(effect.master) or "unknown",
             effect.reason,
         )
-        before = self._host.leader
+        previous_leader = self._host.leader
         leader: Incarnation | None = effect.master or None
         if role in (Role.MASTER, Role.PENDING_MASTER):
             leader = ITSELF
-        changed = leader != before
-        self._count(role, leader, changed)
+        changed = leader != previous_leader
+        self._update_statistics(role, leader, changed)
         if changed:
             self._host.follow(leader)
         if leader is not None:
@@ -182,16 +187,21 @@ class Leadership:
         if role is Role.MASTER:
             self._announced_master = True
             self._host.publish(BecameMaster(effect.ballot))
-        elif before == ITSELF and leader != ITSELF and self._announced_master:
+        elif previous_leader == ITSELF and leader != ITSELF and self._announced_master:
             self._announced_master = False
             self._host.publish(LostMaster(effect.reason))
         if changed and leader != ITSELF:
             self._host.publish(MasterChanged(self.master()))
-        self._release()
-        self._log_change(effect, led=before == ITSELF, changed=changed)
+        self._wake_waiters()
+        self._log_change(effect, led=previous_leader == ITSELF, changed=changed)
 
     def _log_change(self, effect: effects.RoleChanged, *, led: bool, changed: bool) -> None:
-        """Log a change of leadership."""
+        """Log that this member has become master, has stepped down, or follows a new master.
+
+        Arguments:
+            led: Whether this member was master, or pending master, before.
+            changed: Whether the destination of requests has changed.
+        """
         logger = self._parts.logger
         if effect.role is Role.MASTER:
             logger.info("became master with ballot %s", effect.ballot)
@@ -205,7 +215,8 @@ class Leadership:
                 "following master %s with ballot %s", member_id_of(effect.master), effect.ballot
             )
 
-    def _count(self, role: Role, leader: Incarnation | None, changed: bool) -> None:
+    def _update_statistics(self, role: Role, leader: Incarnation | None, changed: bool) -> None:
+        """Count candidacies, won elections and changes of master."""
         counts = self.elections
         counts["stood"] += role is Role.CANDIDATE
         counts["won"] += role is Role.MASTER
@@ -215,8 +226,7 @@ class Leadership:
             self.commit_times.on_lead(self._local.log.last_seq)
 
     async def hand_over(self) -> None:
-        """Transfer leadership before a clean shutdown, if this member is master and has a
-        successor.
+        """Transfer leadership before a clean shutdown, if this is a master with a successor.
 
         Waits for one election timeout, or longer while the successor is compared and repaired.
         """
@@ -224,23 +234,27 @@ class Leadership:
         if self._local.role is not Role.MASTER or replica.membership.handover.best() == NO_MEMBER:
             return
         transfer = MembershipChange(messages.Action.TRANSFER, Member("", ""))
-        seconds = self._parts.settings.election_timeout_seconds
+        election_timeout = self._parts.settings.election_timeout_seconds
         try:
             # The core ends each phase of the transfer by its own deadline.
-            request = self._requests.change(transfer, (COMPARE_TIMEOUTS + 2) * seconds)
-            await self._while_leading(asyncio.ensure_future(request), seconds / 4)
-            async with asyncio.timeout(seconds):
+            request = self._requests.change(transfer, (COMPARE_TIMEOUTS + 2) * election_timeout)
+            await self._wait_while_leading(asyncio.ensure_future(request), election_timeout / 4)
+            async with asyncio.timeout(election_timeout):
                 await self.wait_for_master()
         except (ConsensusError, TimeoutError) as error:
-            why = str(error) or f"timed out after {seconds} s"
+            why = str(error) or f"timed out after {election_timeout} s"
             responded = replica.master.responded_within
             voters = replica.local.log.voters
-            left = sum(responded(name, seconds) for name in voters if name != replica.local.name)
+            responsive_others = sum(
+                responded(name, election_timeout) for name in voters if name != replica.local.name
+            )
             # Do not warn if the remaining voters are too few to elect a master.
-            level = logging.WARNING if left >= majority_size(len(voters)) else logging.INFO
+            level = (
+                logging.WARNING if responsive_others >= majority_size(len(voters)) else logging.INFO
+            )
             self._parts.logger.log(level, "closing without handing over: %s", why)
 
-    async def _while_leading(self, request: asyncio.Future[None], interval: float) -> None:
+    async def _wait_while_leading(self, request: asyncio.Future[None], interval: float) -> None:
         """Wait for a request, but give it up if this member has stepped down."""
         try:
             while self._local.leads and not request.done():

@@ -63,13 +63,15 @@ class Relocation:
         self._parts = host.parts
         self._local = host.parts.replica.local
         self._messenger = host.messenger
-        self._patience = patience
+        self._min_search_seconds = patience
         self._probe = probe
         self._listed = {each.id: each for each in host.parts.expected}
+        """The members on the initial list, by id."""
         self._searches: dict[Incarnation, Search] = {}
+        """The search for each member that may have moved."""
         self.double: Member | None = None
         """The address that peers use for this member, if it differs from the local one."""
-        self._members = self._local.log.configuration.everyone
+        self._previous_members = self._local.log.configuration.everyone
         """The members of the previous configuration."""
         self.emptied: set[str] = set()
         """The ids of members that respond but have restarted with an empty directory."""
@@ -85,19 +87,22 @@ class Relocation:
             self.on_found()
 
     def on_configuration_changed(self, now: float) -> None:
-        """Drop outdated searches. A follower that is catching up may get addresses that its peers
-        have since left, and must find them to receive the rest of the log. A master does the same
-        for a new member, which may have moved while its addition was pending.
+        """Drop outdated searches, and search for members that advertise another address.
+
+        A follower that is catching up may get addresses that its peers have since left, and must
+        find them to receive the rest of the log. A master checks only new members, which may have
+        moved while their addition was pending.
         """
         seats = self._local.log.configuration.seats
         for seat in seats:
-            name, search = seat.incarnation, self._searches.get(seat.incarnation)
+            name = seat.incarnation
+            search = self._searches.get(seat.incarnation)
             if search is not None and search.here.member != self._messenger.address(seat):
                 del self._searches[name]
-            may_be_outdated = not self._local.leads or name not in self._members
+            may_be_outdated = not self._local.leads or name not in self._previous_members
             if may_be_outdated and (at := self._parts.envelopes.address_of(name)):
                 self.on_advertised(name, at, now)
-        self._members = self._local.log.configuration.everyone
+        self._previous_members = self._local.log.configuration.everyone
 
     def _is_in_contact(self, name: Incarnation) -> bool:
         """Return whether ``name`` responded recently or, on a follower, whether the master did."""
@@ -108,13 +113,14 @@ class Relocation:
         return self._parts.replica.master.responded_within(name, seconds)
 
     def on_tick(self, now: float) -> None:
-        """Probe every unreachable member."""
-        searches, self._searches = self._searches, {}
+        """Probe each member that is unreachable or advertises a new address, and report moves."""
+        previous_searches = self._searches
+        self._searches = {}
         for seat in self._local.log.configuration.seats:
             name = seat.incarnation
-            search = searches.get(name)
-            is_claimed = search is not None and "advertised" in search.candidates
-            if name == self._local.name or (self._is_in_contact(name) and not is_claimed):
+            search = previous_searches.get(name)
+            has_advertised = search is not None and "advertised" in search.candidates
+            if name == self._local.name or (self._is_in_contact(name) and not has_advertised):
                 continue
             search = self._searches[name] = search or Search(self._messenger.address(seat), now)
             if seat.id in self._listed:
@@ -139,10 +145,10 @@ class Relocation:
         seat = configuration.seat(source)
         if seat is None or source == self._local.name or not configuration.seat(self._local.name):
             return
-        here = self._messenger.address(seat)
-        if at == here or not self._can_reach(at):
+        known_address = self._messenger.address(seat)
+        if at == known_address or not self._can_reach(at):
             return
-        search = self._searches.setdefault(source, Search(here, now))
+        search = self._searches.setdefault(source, Search(known_address, now))
         if search.consider("advertised", at):
             self._probe_addresses(search)
 
@@ -156,7 +162,11 @@ class Relocation:
         return True
 
     def on_probe_response(self, target: ExpectedMember, now: float) -> None:
-        """Handle the response to a probe, and redirect messages if the member has moved."""
+        """Record what a probe's response shows, and redirect messages if the member has moved.
+
+        A response from the known address ends the search. One from a candidate address wins only
+        after the known address has had time to respond.
+        """
         response = target.response
         if response is None:
             return
@@ -166,10 +176,10 @@ class Relocation:
             self.emptied.add(target.member.id)
         if response.cluster_id == self._parts.envelopes.cluster_id:
             own = self._parts.member
-            reached = next((each for each in response.members if each.id == own.id), own)
-            self.double = None if reached == own else reached
+            own_as_seen = next((each for each in response.members if each.id == own.id), own)
+            self.double = None if own_as_seen == own else own_as_seen
             if response.configuration_seq > self._local.log.configuration_seq:
-                self._learn(response.members)
+                self._add_peer_candidates(response.members)
         elif response.cluster_id:
             return  # a new member, in contrast, has no cluster id until its first entry arrives
         search = self._searches.get(target.source)
@@ -178,12 +188,15 @@ class Relocation:
             return
         if target is search.here:
             del self._searches[target.source]  # the member has not moved
-        elif target in search.candidates.values() and now - search.began_at >= self._patience:
+        elif (
+            target in search.candidates.values()
+            and now - search.began_at >= self._min_search_seconds
+        ):
             del self._searches[target.source]
             self._redirect(seat, target.member)
             self._messenger.answer(target.source, target.member, FormAsk(0, found=True))
 
-    def _learn(self, reached: Sequence[Member]) -> None:
+    def _add_peer_candidates(self, reached: Sequence[Member]) -> None:
         """Take candidate addresses from a peer's newer configuration."""
         members = {each.id: each for each in reached}
         for name, search in self._searches.items():
@@ -192,6 +205,7 @@ class Relocation:
                 search.consider("peer", member)
 
     def _redirect(self, seat: Seat, member: Member) -> None:
+        """Send a member's messages to a new address; if that is a change, log and report it."""
         if self._messenger.redirect(seat, member):
             self._parts.logger.warning(
                 "member %r is now reached at %s instead of %s",
@@ -203,7 +217,8 @@ class Relocation:
 
     def report_moves(self) -> None:
         """Request that the discovered addresses be written to the configuration."""
-        moved, master = self._messenger.redirected(), self._local.master
+        moved = self._messenger.redirected()
+        master = self._local.master
         if self._local.leads:
             if moved:
                 self._host.post(events.Moved(moved))

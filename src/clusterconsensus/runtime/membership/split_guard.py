@@ -40,19 +40,25 @@ class SplitGuard:
         self._parts = host.parts
         self._report = report
         self._log = host.parts.replica.local.log
-        self._young_until = -math.inf if self._log.last_seq else host.clock() + YOUNG_SECONDS
+        self._yields_until = -math.inf if self._log.last_seq else host.clock() + YOUNG_SECONDS
+        """Until when this new member also yields to a cluster that has no master."""
         self._foreign_members: set[tuple[str, str]] = set()
         """Cluster id and member id of each peer that knows this member with another disk."""
         self._stopped = False
 
-    def _applies(self) -> bool:
+    def _has_always_been_alone(self) -> bool:
+        """Return whether this member has never had a peer; false once the guard has stopped it."""
         configuration = self._log.configuration
         alone = configuration.everyone == (self._parts.envelopes.name,)
         return alone and not configuration.removed and not self._stopped
 
     def on_sought(self, peer: Member, cluster_id: str, message: Message) -> None:
-        """Handle a message that another cluster addressed to this member's id and another disk."""
-        if not self._applies():
+        """Handle a message that another cluster sent to this member's id with another disk.
+
+        A message from its master stops a member that has always been alone. Any other leads to a
+        query.
+        """
+        if not self._has_always_been_alone():
             return
         if isinstance(message, Accept):
             self._stop(peer, cluster_id)  # a master has the support of a majority (E9)
@@ -67,27 +73,29 @@ class SplitGuard:
 
     def on_response(self, source: Incarnation, peer: Member, response: FormTell) -> None:
         """Stop once half of another cluster's members confirm that this member belongs there."""
-        if (
-            not self._should_record(response.cluster_id)
-            or response.seat_disk in ("", self._parts.envelopes.disk_id)
-            or self._parts.member not in response.members
-        ):
+        if not self._should_record(response.cluster_id):
+            return
+        knows_other_disk = response.seat_disk not in ("", self._parts.envelopes.disk_id)
+        if not knows_other_disk or self._parts.member not in response.members:
             return
         if len(self._foreign_members) < MAX_FOREIGN_MEMBERS:
             self._foreign_members.add((response.cluster_id, member_id_of(source)))
-        count = sum(
+        confirmations = sum(
             (response.cluster_id, each.id) in self._foreign_members for each in response.members
         )
-        if 2 * count >= len(response.members):
+        if 2 * confirmations >= len(response.members):
             self._stop(peer, response.cluster_id)
 
     def _should_record(self, cluster_id: str) -> bool:
+        """Return whether an id is that of another cluster, to which this member might yield."""
         foreign = cluster_id not in ("", self._parts.envelopes.cluster_id)
-        return foreign and self._host.clock() < self._young_until and self._applies()
+        return foreign and self._host.clock() < self._yields_until and self._has_always_been_alone()
 
     def _stop(self, peer: Member, cluster_id: str) -> None:
+        """Mark the directory as superseded by the cluster of ``peer``, and stop this member."""
         self._stopped = True
-        parts, own = self._parts, self._parts.member
+        parts = self._parts
+        own = self._parts.member
         reason = printable(
             f"member {own.id!r} bootstrapped a second cluster in {parts.directory}: {peer} belongs "
             f"to cluster {cluster_id}, which knows {own.id!r} with another disk. Start {own.id!r} "

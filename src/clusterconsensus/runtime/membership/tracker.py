@@ -58,6 +58,7 @@ class JoinSponsor:
         future.add_done_callback(lambda done: self._respond(key, done))
 
     def _respond(self, key: tuple[Incarnation, int], done: asyncio.Future[None]) -> None:
+        """Send a joining member the result of its request, unless this member has closed."""
         del self._pending[key]
         source, nonce = key
         error = done.exception()
@@ -83,12 +84,15 @@ class MembershipTracker:
         self._envelopes = host.parts.envelopes
         self._messenger = host.messenger
         self._joins = joins
-        self._sponsor = JoinSponsor(host, requests)
+        self._join_relay = JoinSponsor(host, requests)
         self.is_joining = False
         """Whether the directory is becoming part of a cluster, so that no other may add it."""
         self._founded = False
+        """Whether this member has passed a bootstrap event to the core."""
         self._new_cluster_id = ""
+        """The id for the cluster that this member bootstraps, kept across retries."""
         self._was_alone: bool | None = None
+        """Whether this member was last recorded as the only voter; None if not yet recorded."""
         self._catch_up_reported_at: dict[Incarnation, float] = {}
         self.removed: RemovedError | None = None
         """The error that calls fail with once this member has been removed (M8)."""
@@ -97,7 +101,7 @@ class MembershipTracker:
         """Restore the removed status, if any, and announce this member to its peers."""
         if self._local.removed:
             self.on_removed()
-        self._note_alone()
+        self._persist_is_alone()
         # The master may be in reconnect backoff. Any message from this member ends the backoff.
         for name in self._local.log.configuration.everyone:
             if name != self._local.name:
@@ -124,7 +128,7 @@ class MembershipTracker:
             self._messenger.send(source, response)
 
     def on_join_ask(self, source: Incarnation, message: messages.JoinAsk) -> None:
-        """Handle a new member's request to join this cluster."""
+        """Forward a new member's request to join this cluster to the master, or refuse it."""
         name = self._parts.member.id
         if source == self._envelopes.name:
             refusal = f"the address belongs to member {name!r} itself"
@@ -136,7 +140,7 @@ class MembershipTracker:
             refusal = f"member {name!r} belongs to no cluster yet"
             self._messenger.send(source, messages.MembershipReply(message.nonce, refusal, True))
         else:
-            self._sponsor.on_ask(source, message)
+            self._join_relay.on_ask(source, message)
 
     def join(self, cluster_id: str, then: events.Event | None = None) -> None:
         """Persist the id of the cluster that has added this member (D9, I1).
@@ -152,7 +156,7 @@ class MembershipTracker:
             self._parts.join(cluster_id)
             return then
 
-        self._become(cluster_id, join, f"joined cluster {cluster_id}")
+        self._adopt_cluster_id(cluster_id, join, f"joined cluster {cluster_id}")
 
     def found(self, others: tuple[Seat, ...]) -> None:
         """Bootstrap a cluster with this member and ``others`` as voters (I6).
@@ -176,9 +180,9 @@ class MembershipTracker:
             parts.found(cluster_id)
             return parts.initial.attach_to(bootstrap, parts.cluster, cluster_id)
 
-        self._become(cluster_id, found, message)
+        self._adopt_cluster_id(cluster_id, found, message)
 
-    def _become(
+    def _adopt_cluster_id(
         self, cluster_id: str, make_durable: Callable[[], events.Event | None], message: str
     ) -> None:
         """Persist and adopt a cluster id, then post the event that ``make_durable`` returned."""
@@ -187,6 +191,7 @@ class MembershipTracker:
         self.is_joining = True
 
         def done(then: events.Event | None, error: Exception | None) -> None:
+            """Adopt the cluster id once it is durable."""
             self.is_joining = False
             if isinstance(error, DiskFullError):
                 self._host.note_shortage(error)  # the step is retried
@@ -211,19 +216,19 @@ class MembershipTracker:
         self._messenger.forget_routes()
         configuration = msgspec.structs.replace(self._local.log.configuration, initial=None)
         members = ", ".join(f"{seat.id} ({seat.standing})" for seat in configuration.seats)
-        is_passing = any(seat.promoting for seat in configuration.seats)
-        if effect.committed and not is_passing:
+        is_transitional = any(seat.promoting for seat in configuration.seats)
+        if effect.committed and not is_transitional:
             self._parts.logger.info("the members are %s (configuration %d)", members, effect.seq)
         else:
             state = "committed" if effect.committed else "in force"
             self._parts.logger.debug("configuration %d is %s: %s", effect.seq, state, members)
         self._host.publish(MembershipChanged(configuration, effect.committed))
         if effect.committed:
-            self._note_alone()
+            self._persist_is_alone()
         if self._local.log.promoting:
             self.report_catch_up(self._host.clock())
 
-    def _note_alone(self) -> None:
+    def _persist_is_alone(self) -> None:
         """Persist whether this member is the only voter, in case the log becomes corrupt (W4)."""
         voters = self._local.log.voters
         alone = voters == (self._envelopes.name,)
@@ -243,8 +248,10 @@ class MembershipTracker:
         """On the master, periodically publish the progress of learners awaiting promotion."""
         if self._local.role is not Role.MASTER:
             return
-        log, progress = self._local.log, self._parts.replica.master.progress
-        previous, self._catch_up_reported_at = self._catch_up_reported_at, {}
+        log = self._local.log
+        progress = self._parts.replica.master.progress
+        previous = self._catch_up_reported_at
+        self._catch_up_reported_at = {}
         for seat in log.configuration.seats:
             name = seat.incarnation
             if not seat.promoting or name not in progress:

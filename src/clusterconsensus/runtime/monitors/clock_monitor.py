@@ -15,21 +15,32 @@ SKEWED_SECONDS = 2.0
 
 
 def describe_skews(skews: Mapping[str, float], voters: Collection[str]) -> list[str]:
-    """Return a sentence with the remedy for each problem that ``Status.clock_skews`` shows."""
+    """Return a sentence with the remedy for each problem that ``Status.clock_skews`` shows.
+
+    If a majority of the voters lag, the replicated clock itself is ahead. The members are then
+    compared with that majority instead.
+    """
     wrong = {name: skew for name, skew in skews.items() if abs(skew) > MAX_SKEW_SECONDS}
-    leads = sorted(-skew for name, skew in wrong.items() if skew < 0 and name in voters)
-    found = []
-    if len(leads) >= (needed := majority_size(len(voters))):
-        lead = leads[-needed]
-        found.append(
-            f"the replicated clock is {duration(lead)} ahead of the members' clocks. If those are "
-            "right, run `clusterconsensus master reset-clock`"
+    voter_lags = sorted(-skew for name, skew in wrong.items() if skew < 0 and name in voters)
+    problems = []
+    majority = majority_size(len(voters))
+    if len(voter_lags) >= majority:
+        majority_lag = voter_lags[-majority]
+        problems.append(
+            f"the replicated clock is {duration(majority_lag)} ahead of the members' clocks. "
+            "If those are right, run `clusterconsensus master reset-clock`"
         )
-        wrong = {name: skew for name, skew in skews.items() if abs(skew + lead) > MAX_SKEW_SECONDS}
+        wrong = {
+            name: skew
+            for name, skew in skews.items()
+            if abs(skew + majority_lag) > MAX_SKEW_SECONDS
+        }
     for name, skew in wrong.items():
         how = f"{duration(abs(skew))} {'ahead of' if skew > 0 else 'behind'}"
-        found.append(f"the clock of {name} is {how} the replicated clock: synchronize the clocks")
-    return found
+        problems.append(
+            f"the clock of {name} is {how} the replicated clock: synchronize the clocks"
+        )
+    return problems
 
 
 class ClockMonitor:
@@ -43,37 +54,42 @@ class ClockMonitor:
         self._parts = host.parts
         self._local = host.parts.replica.local
         self._clock = host.clock
-        self._since = 0.0
-        self._reminder: LogBackoff | None = None
+        self._skewed_since = 0.0
+        self._log_backoff: LogBackoff | None = None
 
     def skews(self) -> dict[str, float]:
-        """Return ``Status.clock_skews``."""
+        """On the master, return how far each member's clock is ahead of the replicated clock."""
         local = self._local
         if not local.is_established:
             return {}
-        now, own = self._clock(), self._parts.environment.wall_seconds()
-        time = local.time.peek(
-            now, own, *local.clocks.bounds(local.log.voters, now, local.name, own)
+        now = self._clock()
+        own_wall_time = self._parts.environment.wall_seconds()
+        replicated_time = local.time.peek(
+            now,
+            own_wall_time,
+            *local.clocks.bounds(local.log.voters, now, local.name, own_wall_time),
         )
-        clocks = {local.name: own, **local.clocks.read(now)}
+        clocks = {local.name: own_wall_time, **local.clocks.read(now)}
         return {
-            member_id_of(name): round(clock - time, 3)
+            member_id_of(name): round(clock - replicated_time, 3)
             for name, clock in clocks.items()
             if clock and name in local.log.seats
         }
 
     def look(self) -> None:
         """Log wrong clocks at growing intervals, and once more when they agree."""
-        logger, skews = self._parts.logger, self.skews()
+        logger = self._parts.logger
+        skews = self.skews()
         problems = describe_skews(skews, [member_id_of(name) for name in self._local.log.voters])
         if not problems:
-            if skews and self._reminder is not None and self._reminder.logged:
+            if skews and self._log_backoff is not None and self._log_backoff.logged:
                 logger.warning(
                     "the clocks of all reachable members agree with the replicated clock"
                 )
-            self._reminder = None
-        elif self._reminder is None:
-            self._since, self._reminder = self._clock(), LogBackoff(SKEWED_SECONDS)
-        elif self._reminder.is_due(self._clock() - self._since):
+            self._log_backoff = None
+        elif self._log_backoff is None:
+            self._skewed_since = self._clock()
+            self._log_backoff = LogBackoff(SKEWED_SECONDS)
+        elif self._log_backoff.is_due(self._clock() - self._skewed_since):
             for problem in problems:
                 logger.warning("%s", problem)

@@ -32,16 +32,16 @@ class LoopMonitor:
     ) -> None:
         self._logger = logger
         self._clock = clock
-        self._long_seconds = max(AT_LEAST_SECONDS, ELECTIONS * election_timeout_seconds)
+        self._threshold_seconds = max(AT_LEAST_SECONDS, ELECTIONS * election_timeout_seconds)
         self._reported: dict[str, tuple[float, float]] = {}
         """For each warning, when it was last logged and the delay that it reported."""
-        self._applied_at = -math.inf
+        self._slow_apply_ended_at = -math.inf
         """The time at which the latest slow ``apply`` call ended."""
 
     def on_slice(self, seconds: float, sequence: int) -> None:
         """Warn if applying the entries up to ``sequence`` took long, which means a slow change."""
-        if seconds >= self._long_seconds:
-            self._applied_at = self._clock()
+        if seconds >= self._threshold_seconds:
+            self._slow_apply_ended_at = self._clock()
             self._warn(
                 seconds,
                 "State.apply blocked this process for %s (sequence %d): it could not respond "
@@ -52,9 +52,9 @@ class LoopMonitor:
 
     def on_timer(self, late_seconds: float) -> None:
         """Warn if a timer fired much too late."""
-        if late_seconds < self._long_seconds:
+        if late_seconds < self._threshold_seconds:
             return
-        if self._clock() - self._applied_at <= late_seconds:
+        if self._clock() - self._slow_apply_ended_at <= late_seconds:
             return  # already reported as a slow apply
         self._warn(
             late_seconds,
@@ -64,6 +64,7 @@ class LoopMonitor:
         )
 
     def _warn(self, seconds: float, text: str, *more: object) -> None:
+        """Log a delay, unless the same warning is recent and the delay has not doubled since."""
         now = self._clock()
         reported_at, reported_seconds = self._reported.get(text, (-math.inf, 0.0))
         if now - reported_at >= AGAIN_SECONDS or seconds >= 2 * reported_seconds:

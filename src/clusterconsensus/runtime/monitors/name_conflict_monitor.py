@@ -27,8 +27,8 @@ class RivalMonitor:
         self._clock = host.clock
         self._contacts: dict[str, tuple[str, str, float]] = {}
         """The address, cluster id and last contact of each foreign member, by id."""
-        self._since = 0.0
-        self._reminder: LogBackoff | None = None
+        self._conflict_since = 0.0
+        self._log_backoff: LogBackoff | None = None
 
     def look(self) -> None:
         """Update the known foreign members, and log the conflict at growing intervals."""
@@ -40,18 +40,19 @@ class RivalMonitor:
                 self._contacts[member.id] = (member.address, cluster_id, now)
         if self._contacts:
             self._contacts = {
-                name: contact
-                for name, contact in self._contacts.items()
-                if now - contact[2] < SILENT_SECONDS
+                name: (address, other_id, contact_at)
+                for name, (address, other_id, contact_at) in self._contacts.items()
+                if now - contact_at < SILENT_SECONDS
             }
         if not self._contacts:
-            if self._reminder is not None:
+            if self._log_backoff is not None:
                 self._parts.logger.warning("the other cluster with this name is no longer detected")
-            self._reminder = None
+            self._log_backoff = None
         else:
-            if self._reminder is None:
-                self._since, self._reminder = now, LogBackoff(0.0)
-            if self._reminder.is_due(now - self._since):
+            if self._log_backoff is None:
+                self._conflict_since = now
+                self._log_backoff = LogBackoff(0.0)
+            if self._log_backoff.is_due(now - self._conflict_since):
                 self._parts.logger.error("%s", self.trouble)
 
     @property

@@ -88,10 +88,13 @@ class QuorumMonitor:
         self._roster = roster
         timeout = host.settings.election_timeout_seconds
         self._silent_seconds = max(SILENT_SECONDS, SILENT_ELECTIONS * timeout)
+        """How long without contact makes a member count as unreachable."""
         self._contact_at: dict[Incarnation, float] = {}
         """The last contact with each member while there is no master."""
         self._absences: dict[Incarnation, Absence] = {}
-        self._leaderless: LogBackoff | None = None
+        """On the master, the members that are currently unreachable."""
+        self._no_master_backoff: LogBackoff | None = None
+        """Spaces the warnings while there is no master."""
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -139,12 +142,14 @@ class QuorumMonitor:
         if since is None or local.removed:
             return ""
         seats = local.log.configuration.seats
-        if not seats:
+        if not seats:  # this member has no configuration yet
             if self._parts.replica.receiver.snapshot is not None:
                 return "its snapshot transfer is waiting for a master: check the voters"
-            known = self._joins.obstacle or self._roster.obstacle or self._missed_elsewhere()
-            if known or self._parts.expected:
-                return known or "the cluster forms when all of its members are there"
+            known_obstacle = (
+                self._joins.obstacle or self._roster.obstacle or self._advice_if_disk_lost()
+            )
+            if known_obstacle or self._parts.expected:
+                return known_obstacle or "the cluster forms when all of its members are there"
             if cluster_id := self._parts.envelopes.cluster_id:
                 return f"adding this member to cluster {cluster_id} did not complete: add it again"
             return (
@@ -160,43 +165,51 @@ class QuorumMonitor:
             return f"{shortage}; {GOES_ON}"
         voters = [seat for seat in seats if seat.is_voter]
         missing = [seat for seat in voters if not self._is_reachable(seat, now)]
-        left, needed = len(voters) - len(missing), majority_size(len(voters))
-        if left >= needed and (double := self._roster.double):
+        reachable = len(voters) - len(missing)
+        needed = majority_size(len(voters))
+        reaches_majority = reachable >= needed
+        if reaches_majority and (double := self._roster.double):
             return (
                 f"the others reach member {double.id!r} at {double.address}, and this process is "
                 f"at {self._member.address}. If a process with its name runs there, end this one, "
                 "which has a copy of its directory, and delete the copy; if not, start all members "
                 "with a list of their present addresses"
             )
-        if left >= needed and local.quarantined:
+        if reaches_majority and local.quarantined:
             return (
                 "this member's copy of the state is quarantined, and no member with an intact copy "
                 "has taken over. Start the former master with the version of the program that it "
                 "ran last. If its data is lost, run `master elect` on a diverged member"
             )
-        if left >= needed:
-            here = f"{left} of {len(voters)} voters are reachable, but"
-            if wrong := [seat for seat in voters if self._is_misaddressed(seat, now)]:
-                who = "; ".join(self._described(self._messenger.address(seat)) for seat in wrong)
+        if reaches_majority:
+            summary = f"{reachable} of {len(voters)} voters are reachable, but"
+            if misaddressed := [seat for seat in voters if self._is_misaddressed(seat, now)]:
+                who = "; ".join(
+                    self._describe(self._messenger.address(seat)) for seat in misaddressed
+                )
                 return f"messages do not reach {who}. Check those addresses and their host names"
             if any(seat.priority for seat in voters if seat not in missing):
-                return f"{here} have not elected a master yet: check their disks and logs"
+                return f"{summary} have not elected a master yet: check their disks and logs"
             eligible = "; ".join(
-                self._described(self._messenger.address(seat)) for seat in missing if seat.priority
+                self._describe(self._messenger.address(seat)) for seat in missing if seat.priority
             )
             return (
-                f"{here} have priority 0 and do not start elections. Start a member with a higher "
-                f"priority: {eligible}. If that takes too long: clusterconsensus master elect"
+                f"{summary} have priority 0 and do not start elections. Start a member with a "
+                f"higher priority: {eligible}. If that takes too long: "
+                "clusterconsensus master elect"
             )
         if not any(seat.incarnation == local.name for seat in voters):
             return "this member has no vote, and no master has contacted it: check the voters"
-        found = [self._messenger.address(seat) for seat in missing]
-        who = "; ".join(map(self._described, found))
-        count = f"{left} of {len(voters)} voters {'is' if left == 1 else 'are'} left, {needed} are"
-        own = local.log.configuration.seat(local.name)
-        has_moved = own is not None and own.address != self._member.address
+        missing_members = [self._messenger.address(seat) for seat in missing]
+        who = "; ".join(map(self._describe, missing_members))
+        verb = "is" if reachable == 1 else "are"
+        count = f"{reachable} of {len(voters)} voters {verb} left, {needed} are"
+        own_seat = local.log.configuration.seat(local.name)
+        has_moved = own_seat is not None and own_seat.address != self._member.address
         if emptied := [seat.id for seat in missing if seat.id in self._roster.emptied]:
-            others = "; ".join(self._described(each) for each in found if each.id not in emptied)
+            others = "; ".join(
+                self._describe(each) for each in missing_members if each.id not in emptied
+            )
             remedy = (
                 f"Start the others: {others}. Then replace the members that lost their data"
                 if others
@@ -204,32 +217,36 @@ class QuorumMonitor:
                 "clusterconsensus recover, and add them to it"
             )
             return f"{count} needed; {', '.join(emptied)} started with an empty directory. {remedy}"
-        if left == 1 and not has_moved and not any(map(self._messenger.reason, found)):
+        if (
+            reachable == 1
+            and not has_moved
+            and not any(map(self._messenger.reason, missing_members))
+        ):
             return (
                 f"{count} needed, and there is no response from {who}. Responses are sent to "
                 f"{self._member.address}: check that this address reaches this process, then "
                 "check the other members and the network"
             )
-        moved = ""
-        if own is not None and has_moved and not self._parts.expected:
-            moved = (
-                f" This member has moved from {own.address} to {self._member.address}: tell the "
-                f"others (clusterconsensus member move {own.id} {self._member.address}), or, if "
-                "they have moved, too, start all with a list of the new addresses (members=, "
-                "--members)."
+        move_advice = ""
+        if own_seat is not None and has_moved and not self._parts.expected:
+            move_advice = (
+                f" This member has moved from {own_seat.address} to {self._member.address}: tell "
+                f"the others (clusterconsensus member move {own_seat.id} {self._member.address}), "
+                "or, if they have moved, too, start all with a list of the new addresses "
+                "(members=, --members)."
             )
         advice = (
-            f"{count} needed.{moved} Start those that are missing: {who}. If they are running, "
-            "this member cannot reach them: check the network"
+            f"{count} needed.{move_advice} Start those that are missing: {who}. If they are "
+            "running, this member cannot reach them: check the network"
         )
         if not for_operator:
             return advice
-        refusing = sum(REFUSED in self._messenger.reason(member) for member in found)
+        refusing = sum(REFUSED in self._messenger.reason(member) for member in missing_members)
         if len(voters) - refusing >= needed:  # the silent voters may have a master
             return f'{advice}. If their hosts are gone, see "The majority is lost" in the runbook'
         return f"{advice}. Only if they are permanently lost: clusterconsensus recover"
 
-    def _missed_elsewhere(self) -> str:
+    def _advice_if_disk_lost(self) -> str:
         """Return advice if an existing cluster knows this member with a different disk."""
         sought_by = self._parts.envelopes.sought_by
         if sought_by is None:
@@ -248,13 +265,14 @@ class QuorumMonitor:
         reason = self._messenger.reason(self._messenger.address(seat))
         return reason.startswith(WRONG_MEMBER) or (bool(reason) and self._is_reachable(seat, now))
 
-    def _described(self, member: Member) -> str:
+    def _describe(self, member: Member) -> str:
         reason = self._messenger.reason(member)
         return f"{member}: {printable(reason)}" if reason else str(member)
 
     # -- logging
 
     def _check(self) -> None:
+        """Run all monitors, log a missing master or unreachable members, and schedule a repeat."""
         self._timer = self._loop.call_later(LOOK_SECONDS, self._check)
         self.certificate.look()
         self.clocks.look()
@@ -267,29 +285,30 @@ class QuorumMonitor:
             self._log_no_master(now - since)
         else:
             self._contact_at.clear()
-            if self._leaderless is not None and self._leaderless.logged:
+            if self._no_master_backoff is not None and self._no_master_backoff.logged:
                 self._logger.warning("there is a master again")
-            self._leaderless = None
+            self._no_master_backoff = None
         if self._local.leads:
             self._log_absences(now)
 
     def _log_no_master(self, seconds: float) -> None:
-        if self._leaderless is None:
-            self._leaderless = LogBackoff(LEADERLESS_SECONDS)
-        if not self._local.removed and self._leaderless.is_due(seconds):
+        if self._no_master_backoff is None:
+            self._no_master_backoff = LogBackoff(LEADERLESS_SECONDS)
+        if not self._local.removed and self._no_master_backoff.is_due(seconds):
             obstacle = self.obstacle()
             why = f": {obstacle}" if obstacle else ""
             self._logger.warning("no master for %s%s", duration(seconds), why)
 
     def _log_absences(self, now: float) -> None:
         """On the master, log the members that are unreachable or have come back."""
-        absences, self._absences = self._absences, {}
+        previous_absences = self._absences
+        self._absences = {}
         for seat in self._local.log.configuration.seats:
             name = seat.incarnation
             progress = self._master.progress.get(name)
             if progress is None:
                 continue
-            absence = absences.get(name)
+            absence = previous_absences.get(name)
             member = self._messenger.address(seat)
             if absence is None:
                 if now - progress.contact_at <= self._silent_seconds:

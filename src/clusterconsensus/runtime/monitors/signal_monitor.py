@@ -23,6 +23,7 @@ def look_for_handler(logger: MemberLog) -> None:
 
 
 def _look(logger: MemberLog) -> None:
+    """Log a warning if SIGTERM still has no handler."""
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         logger.warning(
             "this program is process 1 of its container and has no handler for SIGTERM, so that "

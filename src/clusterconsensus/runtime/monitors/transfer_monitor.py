@@ -21,7 +21,9 @@ class Measurement:
     snapshot: SnapshotId
     began_at: float
     first_bytes: int
+    """The offset at ``began_at``."""
     moved_at: float
+    """When the offset last changed."""
     done_bytes: int
     log_at: float = -math.inf
 
@@ -41,11 +43,14 @@ class TransferMonitor:
         self._stalled_seconds = (
             PATIENCE * settings.election_timeout_seconds + settings.piece_bytes / self._rate_limit
         )
+        """How long without progress makes a transfer count as stalled."""
         self._measurements: dict[str, Measurement] = {}
+        """The measurement of each current transfer, by the receiver's id."""
 
     def read(self) -> dict[str, TransferProgress]:
         """Sample the transfers, and return ``Status.transfers``."""
-        replica, now = self._parts.replica, self._clock()
+        replica = self._parts.replica
+        now = self._clock()
         offsets = {
             member_id_of(name): (sending.snapshot, sending.acked)
             for name, sending in replica.master.catch_up.sending.items()
@@ -53,34 +58,41 @@ class TransferMonitor:
         }
         if (receiving := replica.receiver.snapshot) and not replica.local.leads:
             offsets[self._parts.member.id] = (receiving, replica.receiver.received_bytes)
-        previous, self._measurements = self._measurements, {}
+        previous = self._measurements
+        self._measurements = {}
         transfers = {}
-        for name, (snapshot, done) in offsets.items():
+        for name, (snapshot, done_bytes) in offsets.items():
             measured = previous.get(name)
             if measured is None or measured.snapshot != snapshot:
-                measured = Measurement(snapshot, now, done, now, done)
-            transfers[name] = self._update(measured, done, now)
+                measured = Measurement(snapshot, now, done_bytes, now, done_bytes)
+            transfers[name] = self._update(measured, done_bytes, now)
             self._measurements[name] = measured
         return transfers
 
-    def _update(self, measured: Measurement, done: int, now: float) -> TransferProgress:
-        total = measured.snapshot.size_bytes
+    def _update(self, measured: Measurement, done_bytes: int, now: float) -> TransferProgress:
+        """Record a transfer's offset, and return its progress with an estimate of the time left."""
+        total_bytes = measured.snapshot.size_bytes
         is_stalled = now - measured.moved_at >= self._stalled_seconds
-        if done != measured.done_bytes:
+        if done_bytes != measured.done_bytes:
             # The first chunks arrive in a burst, which would overstate the rate.
-            if is_stalled or not 0 < measured.done_bytes < done:
-                measured.began_at, measured.first_bytes = now, done
-            measured.moved_at, measured.done_bytes = now, done
+            has_begun_or_restarted = not 0 < measured.done_bytes < done_bytes
+            if is_stalled or has_begun_or_restarted:
+                measured.began_at = now
+                measured.first_bytes = done_bytes
+            measured.moved_at = now
+            measured.done_bytes = done_bytes
         elif is_stalled:
-            return TransferProgress(done, total, None)
-        moved, seconds = done - measured.first_bytes, now - measured.began_at
-        rate = moved / seconds if moved and seconds else self._rate_limit
-        return TransferProgress(done, total, (total - done) / rate)
+            return TransferProgress(done_bytes, total_bytes, None)
+        measured_bytes = done_bytes - measured.first_bytes
+        seconds = now - measured.began_at
+        rate = measured_bytes / seconds if measured_bytes and seconds else self._rate_limit
+        return TransferProgress(done_bytes, total_bytes, (total_bytes - done_bytes) / rate)
 
     def look(self) -> None:
         """Log each transfer when it is first seen, and then at intervals unless it has stalled."""
         for name, progress in self.read().items():
-            measured, now = self._measurements[name], self._clock()
+            measured = self._measurements[name]
+            now = self._clock()
             if now >= measured.log_at and progress.seconds_left is not None:
                 measured.log_at = now + LOG_SECONDS
                 self._parts.logger.info("snapshot transfer to member %s: %s", name, progress)

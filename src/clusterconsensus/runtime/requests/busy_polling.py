@@ -28,30 +28,31 @@ class BusyPolling:
         self._loop = asyncio.get_running_loop()
         self._clock = clock
         self._limit_seconds = limit_seconds
-        self._is_quick = limit_seconds > 0
-        self._until = -math.inf
-        self._looked_at = -math.inf
+        self._was_response_fast = limit_seconds > 0
+        self._poll_until = -math.inf
+        self._polled_at = -math.inf
         self._running = False
 
     def expect(self, now: float) -> None:
         """Start polling for the response to a request that was just sent."""
-        if self._is_quick:
-            self._until = now + self._limit_seconds
+        if self._was_response_fast:
+            self._poll_until = now + self._limit_seconds
             if not self._running:
                 self._running = True
-                self._loop.call_soon(self._look)
+                self._loop.call_soon(self._poll)
 
     def on_answer(self, seconds: float, *, expects_more: bool) -> None:
         """Record a response time, and stop polling unless more responses are expected."""
-        self._is_quick = seconds < self._limit_seconds
+        self._was_response_fast = seconds < self._limit_seconds
         if not expects_more:
-            self._until = -math.inf
+            self._poll_until = -math.inf
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
+        """Schedule this method again until polling ends, which keeps the event loop awake."""
         now = self._clock()
         # A virtual clock does not advance while the loop is busy, so polling would never end.
-        if now < self._until and now != self._looked_at:
-            self._looked_at = now
-            self._loop.call_soon(self._look)
+        if now < self._poll_until and now != self._polled_at:
+            self._polled_at = now
+            self._loop.call_soon(self._poll)
         else:
             self._running = False

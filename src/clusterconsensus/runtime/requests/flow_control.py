@@ -51,24 +51,25 @@ class SendWindow:
         settings = host.settings
         self._host = host
         self._deliver = deliver or self._deliver_directly
-        self._least = min(LEAST_BYTES, settings.window_bytes)
-        self._most = settings.window_bytes
-        self._size = self._least
-        self._quick_seconds = settings.election_timeout_seconds / QUICK_PART
-        self._sent = 0
-        self._is_awaited = False
+        self._min_size = min(LEAST_BYTES, settings.window_bytes)
+        self._max_size = settings.window_bytes
+        self._size = self._min_size
+        """The current limit on the bytes in flight."""
+        self._fast_response_seconds = settings.election_timeout_seconds / QUICK_PART
+        self._in_flight_size = 0
+        self._has_blocked_sender = False
 
     def is_open(self) -> bool:
         """Return whether another message may be sent; if not, wake the driver once it may."""
-        if self._sent < self._size:
+        if self._in_flight_size < self._size:
             return True
-        self._is_awaited = True
+        self._has_blocked_sender = True
         return False
 
     def send(self, leader: Incarnation, attempt: int, group: messages.Group, size: int) -> None:
         """Send a group of requests to the master, which may be the local core."""
         self._deliver(leader, attempt, group)
-        self._sent += size
+        self._in_flight_size += size
 
     def _deliver_directly(self, leader: Incarnation, attempt: int, group: messages.Group) -> None:
         if leader == ITSELF:
@@ -78,22 +79,22 @@ class SendWindow:
 
     def on_answered(self, size: int, seconds: float) -> None:
         """Release ``size`` acknowledged bytes, and adapt the window to the response time."""
-        if seconds <= self._quick_seconds:
-            self._size = min(self._most, self._size + size)
+        if seconds <= self._fast_response_seconds:
+            self._size = min(self._max_size, self._size + size)
         else:
-            self._size = max(self._least, self._size - size)
+            self._size = max(self._min_size, self._size - size)
         self.on_ended(size)
 
     def on_ended(self, size: int) -> None:
         """Release ``size`` bytes that are no longer in flight."""
-        self._sent -= size
-        if self._is_awaited:
-            self._is_awaited = False
+        self._in_flight_size -= size
+        if self._has_blocked_sender:
+            self._has_blocked_sender = False
             self._host.wake()
 
     def narrow(self) -> None:
         """Halve the window after a rejection or a timeout."""
-        self._size = max(self._least, self._size // 2)
+        self._size = max(self._min_size, self._size // 2)
 
 
 class RetransmissionTimer:
@@ -108,7 +109,7 @@ class RetransmissionTimer:
         self._seconds = seconds
         self._clock = clock
         self._oldest = 0
-        self._since = 0.0
+        self._started_at = 0.0
 
     def expires(self, oldest: int, sent_at: float) -> float:
         """Return when the request ``oldest`` is due for retransmission.
@@ -118,9 +119,9 @@ class RetransmissionTimer:
         """
         if oldest != self._oldest:
             self._oldest = oldest
-            self._since = self._clock()
-        return max(sent_at, self._since) + self._seconds
+            self._started_at = self._clock()
+        return max(sent_at, self._started_at) + self._seconds
 
     def restart(self) -> None:
         """Restart the timer after a retransmission."""
-        self._since = self._clock()
+        self._started_at = self._clock()

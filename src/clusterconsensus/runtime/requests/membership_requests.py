@@ -71,8 +71,11 @@ class MembershipRequests(PendingRequests[MembershipRequest]):
                 self._settle(number)
 
     def _send(self, number: int, request: MembershipRequest) -> None:
-        change, leader = request.change, self._host.leader
-        action, member = change.action, change.member
+        """Send a membership change to the master, which may be the local core."""
+        change = request.change
+        leader = self._host.leader
+        action = change.action
+        member = change.member
         if request.first_master is None:
             request.first_master = leader
         if leader == ITSELF:
@@ -96,6 +99,7 @@ class MembershipRequests(PendingRequests[MembershipRequest]):
         self._on_response(message.nonce, message.refusal, message.retryable)
 
     def _on_response(self, number: int, refusal: str, retryable: bool) -> None:
+        """Complete or fail a request, or retry it soon after a temporary refusal."""
         request = self._waiting.get(number)
         if request is None:
             return
@@ -106,20 +110,21 @@ class MembershipRequests(PendingRequests[MembershipRequest]):
             self._settle(number, MembershipError(refusal) if refusal else None)
 
     def _late(self, request: MembershipRequest) -> ConsensusError:
+        """Return the error for a membership change that has timed out, with the likely cause."""
         leader = self._host.leader
         if leader is None and request.first_master is None:
             message = f"timed out with no master to {request.change}"
             return NoMasterError(because(message, self._host.why_no_master()))
         if leader is None:
-            missing = "there is no master"
+            cause = "there is no master"
         elif request.change.action in CATCHES_UP:
-            missing = "it has not answered, or not caught up yet"
+            cause = "it has not answered, or not caught up yet"
         elif request.change.action is Action.RESET_CLOCK:
-            missing = f"the master has not confirmed it, or is below feature level {RESET_LEVEL}"
+            cause = f"the master has not confirmed it, or is below feature level {RESET_LEVEL}"
         else:
-            missing = "the master has not confirmed it"
+            cause = "the master has not confirmed it"
         return MembershipPendingError(
-            f"timed out trying to {request.change}: {request.last_refusal or missing}; it may "
+            f"timed out trying to {request.change}: {request.last_refusal or cause}; it may "
             "still complete, and retrying is harmless"
         )
 
@@ -127,8 +132,8 @@ class MembershipRequests(PendingRequests[MembershipRequest]):
         """Complete the requests for this member's own removal, and fail all others."""
         for number, request in tuple(self._waiting.items()):
             change = request.change
-            wanted = change.action is Action.REMOVE and change.member.id == member_id
-            self._settle(number, None if wanted else error)
+            is_own_removal = change.action is Action.REMOVE and change.member.id == member_id
+            self._settle(number, None if is_own_removal else error)
 
 
 class JoinRequest(AwaitedRequest):
@@ -176,7 +181,8 @@ class JoinRequests(PendingRequests[JoinRequest]):
         if not self._waiting:
             return
         local = self._local
-        seat = local.log.committed_configuration(local.commit)[1].seat(local.name)
+        _, configuration = local.log.committed_configuration(local.commit)
+        seat = configuration.seat(local.name)
         if seat is not None:
             for number, request in tuple(self._waiting.items()):
                 if request.is_confirmed and (seat.is_voter or request.learner):

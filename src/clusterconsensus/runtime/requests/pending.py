@@ -133,7 +133,8 @@ class PendingRequests(ABC, Generic[RequestT]):
     def deadline(self) -> float:
         """The time of the next retry or timeout; infinite if no request is pending."""
         soonest = math.inf
-        may_send, retry_seconds = self._may_send(), self._settings.retry_seconds
+        may_send = self._may_send()
+        retry_seconds = self._settings.retry_seconds
         for request in self._waiting.values():
             soonest = min(soonest, request.deadline)
             if may_send:

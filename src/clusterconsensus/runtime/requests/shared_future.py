@@ -38,10 +38,12 @@ class SharedFuture:
     def settle(self, error: Exception | None = None) -> None:
         """Complete or fail the future. Waiters resume in the next event loop iteration."""
         if not self.done:
-            self.done, self.error = True, error
+            self.done = True
+            self.error = error
             self._wake_soon()
 
     def __await__(self) -> Generator[SharedFuture, None, None]:
+        """Suspend the task until the future is settled, and raise its error if it has one."""
         while not self.done:
             self._asyncio_future_blocking = True
             yield self
@@ -57,6 +59,7 @@ class SharedFuture:
             self._loop.call_soon(self._wake)
 
     def _wake(self) -> None:
+        """Resume each task that is waiting now, in its own context."""
         self._is_waking = False
         waiters = self._waiters
         try:

@@ -91,34 +91,43 @@ class SubmitQueue:
         self._timer = RetransmissionTimer(settings.retry_seconds, clock)
         self._loop = asyncio.get_running_loop()
         self._pending: dict[int, PendingSubmit] = {}
+        """The requests that await an outcome, by request number."""
         self.pending_bytes = 0
         self._unknown = UnknownOutcomes(settings.max_pending_bytes, settings.max_session_bytes)
+        """The timed-out requests that ``retry`` can resend."""
         self._retried: set[int] = set()
-        self._skipped: set[int] = set()
+        """The numbers of the pending requests that were passed to ``retry``."""
+        self._maybe_executed: set[int] = set()
         """Requests that may have been executed in an entry that this member never applied."""
         self._executed_below = 0
         """Lower numbers may have been executed, although the master's response is outstanding."""
         self._queue: list[int] = []
+        """The numbers of the requests that are to be sent."""
         self._attempts: dict[int, Attempt] = {}
         """All attempts that may still receive a response."""
         self._in_flight: dict[int, Attempt] = {}
         """The attempts in flight, oldest first, excluding those superseded by a resend."""
         self._attempt_of: dict[int, int] = {}
+        """The latest attempt number for each group, by the group's first request number."""
         self._next_number = 1
-        self._lowest = 1
+        self._lowest_number = 1
         """A lower bound on the pending request numbers, updated lazily."""
         self._next_attempt = host.first_number
         self._next_deadline = math.inf
+        """No request times out before this."""
         self._resend_at = math.inf
+        """When the pause after a refusal ends; infinite if there is no pause."""
         self._last_refusal = Refusal.NOT_APPENDED
         self.session = 0
+        """The number of this member's session, or 0 if none is open."""
         self.nonce = int(host.parts.environment.wall_seconds() * 1e9)
         """Identifies the request to open a session. It increases across restarts."""
         self._nonce_step = FIRST_NONCE_STEP
+        """How much the nonce rises if the master refuses it."""
         self._session_requested_at = -math.inf
         self._session_used_at = -math.inf
         self._samples: deque[tuple[int, float]] = deque(maxlen=MAX_SAMPLES)
-        """Ascending numbers of requests, and when each was made."""
+        """The requests whose latency is measured: ascending numbers, and when each was made."""
         self.run = object()
         """A token for this run of the member; request numbers are valid only within it."""
         self.failed = 0
@@ -148,25 +157,25 @@ class SubmitQueue:
                 f"max_pending_bytes ({settings.max_pending_bytes})"
             )
         number = self._next_number
-        if number - self._lowest > 2 * settings.max_pending_changes:
-            self._make_room(number)
+        if number - self._lowest_number > 2 * settings.max_pending_changes:
+            self._limit_unacknowledged(number)
         self._next_number = number + 1
         if not self._queue:
             self._samples.append((number, self._clock()))
-        return self._wait_for(number, request, size, timeout)
+        return self._enqueue(number, request, size, timeout)
 
-    def _make_room(self, number: int) -> None:
+    def _limit_unacknowledged(self, number: int) -> None:
         """Limit how many later results one old request can keep unacknowledged.
 
         Drop the old request if it has already timed out; otherwise reject the new one.
         """
         limit = 2 * self._settings.max_pending_changes
-        self._lowest = self._acked_below()
-        if number - self._lowest <= limit:
+        self._lowest_number = self._acked_below()
+        if number - self._lowest_number <= limit:
             return
         if not self._unknown:
             raise OverloadedError(
-                f"a change is still pending after {number - self._lowest} requests "
+                f"a change is still pending after {number - self._lowest_number} requests "
                 "(max_pending_changes)"
             )
         self._unknown.pop(self._unknown.lowest)
@@ -186,11 +195,12 @@ class SubmitQueue:
             )
         self._retried.add(number)
         size = len(request) if isinstance(request, bytes) else sum(map(len, request))
-        return self._wait_for(number, request, size, timeout)
+        return self._enqueue(number, request, size, timeout)
 
-    def _wait_for(
+    def _enqueue(
         self, number: int, request: Request, size: int, timeout: float | None
     ) -> asyncio.Future[bytes]:
+        """Register a request under ``number``, queue it, and return the future of its outcome."""
         future: asyncio.Future[bytes] = self._loop.create_future()
         if timeout is None:
             timeout = self._settings.submit_timeout_seconds
@@ -211,6 +221,7 @@ class SubmitQueue:
         return future
 
     def _acked_below(self) -> int:
+        """Return the lowest request number whose outcome this member may still need."""
         lowest = self._next_number
         if self._pending:
             lowest = min(lowest, next(iter(self._pending)))
@@ -231,44 +242,52 @@ class SubmitQueue:
             self._queue = list(self._pending)  # the old master may have lost those in flight
 
     def flush(self) -> None:
-        """Send queued requests to the master, if there is one, as far as the window allows."""
+        """Send queued requests to the master, if there is one, as far as the window allows.
+
+        Each group holds consecutive request numbers, up to a limit in bytes and in requests.
+        """
         if not self._queue or self._host.leader is None:
             return
         now = self._clock()
-        if now < self._resend_at < math.inf:
+        is_paused = now < self._resend_at < math.inf
+        if is_paused:
             return
         self._resend_at = math.inf
-        if not self._have_session(now):
+        if not self._ensure_session(now):
             return
         self._session_used_at = now
-        queue, self._queue = self._queue, []
+        queue = self._queue
+        self._queue = []
         acked_below = self._acked_below()
-        limit = self._max_group_bytes
+        max_group_bytes = self._max_group_bytes
         requests: list[Request] = []
-        first = size = 0
+        first = 0
+        group_bytes = 0
         pending = self._pending
         for index, number in enumerate(queue):
-            waiting = pending.get(number)
-            if waiting is None:
+            submit = pending.get(number)
+            if submit is None:
                 continue
             if requests and (
                 number != first + len(requests)
-                or size + waiting.size > limit
+                or group_bytes + submit.size > max_group_bytes
                 or len(requests) >= MAX_REQUESTS_PER_GROUP
             ):
-                self._send_group(acked_below, first, requests, size)
-                requests, size = [], 0
+                self._send_group(acked_below, first, requests, group_bytes)
+                requests = []
+                group_bytes = 0
             if not requests:
                 if not self._window.is_open():
                     self._queue = queue[index:]
                     break
                 first = number
-            requests.append(waiting.request)
-            size += waiting.size
+            requests.append(submit.request)
+            group_bytes += submit.size
         if requests:
-            self._send_group(acked_below, first, requests, size)
+            self._send_group(acked_below, first, requests, group_bytes)
 
     def _send_group(self, acked_below: int, first: int, requests: list[Request], size: int) -> None:
+        """Send consecutive requests, numbered from ``first``, to the master as one new attempt."""
         leader = self._host.leader
         if leader is None:
             return
@@ -289,12 +308,12 @@ class SubmitQueue:
             if attempt is not None:
                 self._window.on_ended(attempt.size)
 
-    def _have_session(self, now: float) -> bool:
+    def _ensure_session(self, now: float) -> bool:
         """Return whether a session is open; if not, request one (X1)."""
-        expiry = self._settings.session_expiry_seconds
-        idle = now - self._session_used_at
-        needed = self._attempts or self._unknown or self._retried
-        if self.session and idle > expiry / 2 and not needed:
+        expiry_seconds = self._settings.session_expiry_seconds
+        idle_seconds = now - self._session_used_at
+        is_needed = self._attempts or self._unknown or self._retried
+        if self.session and idle_seconds > expiry_seconds / 2 and not is_needed:
             self.forget_session()  # it may have expired; nothing depends on it
         if self.session:
             return True
@@ -314,7 +333,7 @@ class SubmitQueue:
         self._session_requested_at = -math.inf
 
     def on_session(self, nonce: int, session: int) -> None:
-        """Handle the response to a session request; ``session`` is 0 if it was rejected."""
+        """Adopt a newly opened session, or raise the nonce if the request was refused (0)."""
         if nonce != self.nonce or self.session:
             return
         if session:
@@ -330,31 +349,33 @@ class SubmitQueue:
     # -- outcomes
 
     def on_outcomes(self, first: int, outcomes: Sequence[bytes | None]) -> None:
-        """Deliver the outcomes of consecutive requests, starting at ``first``. Ignore
-        duplicates.
+        """Deliver the outcomes of consecutive requests from ``first`` on, ignoring duplicates.
+
+        An outcome of None means that the session has expired.
         """
+        end = first + len(outcomes)
         attempt = self._attempt_of.get(first, 0)
         sent = self._attempts.get(attempt)
-        if sent is not None and sent.last < first + len(outcomes):
+        if sent is not None and sent.last < end:
             del self._attempts[attempt], self._attempt_of[first]
             if self._in_flight.pop(attempt, None) is not None:
                 self._window.on_answered(sent.size, self._clock() - sent.sent_at)
         if self._unknown:
             self._unknown.on_results(sum(len(outcome) for outcome in outcomes if outcome))
         if self._retried:
-            self._retried.difference_update(range(first, first + len(outcomes)))
+            self._retried.difference_update(range(first, end))
         pending = self._pending
         samples = self._samples
-        while samples and samples[0][0] < first + len(outcomes):
-            number, since = samples.popleft()
+        while samples and samples[0][0] < end:
+            number, submitted_at = samples.popleft()
             if number in pending:
-                self.latency_seconds.add(self._clock() - since)
+                self.latency_seconds.add(self._clock() - submitted_at)
         number = first
         for outcome in outcomes:
-            waiting = pending.pop(number, None)
-            if waiting is not None:
-                self.pending_bytes -= waiting.size
-                future = waiting.future
+            submit = pending.pop(number, None)
+            if submit is not None:
+                self.pending_bytes -= submit.size
+                future = submit.future
                 if not future.done():
                     if outcome is None:
                         self.failed += 1
@@ -363,7 +384,7 @@ class SubmitQueue:
                         future.set_result(outcome)
             number += 1
         if outcomes and outcomes[0] is None:
-            self._expire()
+            self._expire_session()
         if not pending:
             self._reset()
 
@@ -374,7 +395,7 @@ class SubmitQueue:
         self._attempts.clear()
         self._attempt_of.clear()
         self._queue.clear()
-        self._skipped.clear()
+        self._maybe_executed.clear()
 
     def on_executed(self, below: int) -> None:
         """Note that requests up to ``below`` were applied here. The master has their outcomes."""
@@ -388,12 +409,12 @@ class SubmitQueue:
         may be covered by an installed snapshot fail with an unknown outcome instead.
         """
         unexecuted = {number for number in self._pending if number >= self._executed_below}
-        self._expire(unexecuted - self._retried - self._skipped)
+        self._expire_session(unexecuted - self._retried - self._maybe_executed)
 
     def on_installed(self) -> None:
         """Mark the sent requests as possibly executed in entries that a snapshot has replaced."""
         for attempt in self._attempts.values():
-            self._skipped.update(range(attempt.first, attempt.last + 1))
+            self._maybe_executed.update(range(attempt.first, attempt.last + 1))
 
     def on_session_opened(self, message: messages.SessionOpened) -> None:
         """Handle a remote master's response to a session request."""
@@ -406,12 +427,16 @@ class SubmitQueue:
         outcomes: Sequence[bytes | None] = (),
         offset: int = 0,
     ) -> None:
-        """Handle the master's response to an attempt, whose outcomes start at ``offset``."""
+        """Deliver the outcomes in the master's response, or requeue an attempt that it refused.
+
+        ``offset`` is the position of the first outcome within the attempt's group.
+        """
         sent = self._attempts.get(attempt)
         if sent is None:
             return
         if refusal is Refusal.NONE:
-            if 0 <= offset <= sent.last - sent.first + 1 - len(outcomes):
+            group_size = sent.last - sent.first + 1
+            if 0 <= offset <= group_size - len(outcomes):
                 self.on_outcomes(sent.first + offset, outcomes)
             return
         del self._attempts[attempt]  # nothing of it was appended
@@ -425,7 +450,7 @@ class SubmitQueue:
         )
         self._resend_at = self._clock() + pause_seconds(sent.size)
 
-    def _expire(self, unexecuted: Collection[int] = ()) -> None:
+    def _expire_session(self, unexecuted: Collection[int] = ()) -> None:
         """Drop the expired session, and fail the requests sent in it as unknown (X2).
 
         Requests in ``unexecuted`` are known not to have been executed, and are resent.
@@ -433,28 +458,29 @@ class SubmitQueue:
         for attempt in tuple(self._attempts.values()):
             for number in range(attempt.first, attempt.last + 1):
                 if number not in unexecuted:
-                    self._settle(number, _expired(number))
+                    self._fail(number, _expired(number))
         for number in tuple(self._retried):
-            self._settle(number, _expired(number))  # must never be resent in another session
+            self._fail(number, _expired(number))  # must never be resent in another session
         self._release(*self._in_flight)
         self._attempts.clear()
         self._attempt_of.clear()
         self._unknown.clear()
         self._retried.clear()
-        self._skipped.clear()
+        self._maybe_executed.clear()
         self.forget_session()
         self._queue = list(self._pending)  # a stale number would suppress the next wake-up
         if self._pending:
             self._wake()
 
-    def _settle(self, number: int, error: ConsensusError) -> None:
-        waiting = self._pending.pop(number, None)
+    def _fail(self, number: int, error: ConsensusError) -> None:
+        """Remove a pending request, and fail its caller with ``error``."""
+        submit = self._pending.pop(number, None)
         self._retried.discard(number)
-        if waiting is not None:
-            self.pending_bytes -= waiting.size
-            if not waiting.future.done():
+        if submit is not None:
+            self.pending_bytes -= submit.size
+            if not submit.future.done():
                 self.failed += 1
-                waiting.future.set_exception(error)
+                submit.future.set_exception(error)
 
     # -- time
 
@@ -464,13 +490,13 @@ class SubmitQueue:
         if not self._pending:
             return math.inf
         soonest = min(self._next_deadline, self._resend_at)
-        soonest = min(soonest, self._sent_again_at)
+        soonest = min(soonest, self._retransmit_at)
         if not self.session and self._host.leader is not None:
             soonest = min(soonest, self._session_requested_at + self._settings.retry_seconds)
         return soonest
 
     @property
-    def _sent_again_at(self) -> float:
+    def _retransmit_at(self) -> float:
         """The time of the next retransmission."""
         for number, oldest in self._in_flight.items():
             return self._timer.expires(number, oldest.sent_at)
@@ -478,30 +504,30 @@ class SubmitQueue:
 
     def on_tick(self, now: float) -> None:
         """Resend unanswered requests, and fail those that have timed out."""
-        self._forget_attempts()
-        if now >= self._sent_again_at:
-            self._send_again(now)
+        self._drop_finished_attempts()
+        if now >= self._retransmit_at:
+            self._requeue_unanswered(now)
         elif not (self._in_flight or self._queue):
             self._queue = list(self._pending)
         if now >= self._next_deadline:
-            self._end_overdue(now)
+            self._fail_overdue(now)
             if not self._pending:
                 self._reset()
 
-    def _send_again(self, now: float) -> None:
+    def _requeue_unanswered(self, now: float) -> None:
         """Requeue overdue requests, except those still in the transport's send buffer."""
         leader = self._host.leader
-        waits = 0.0 if leader is None else self._host.messenger.backlog_seconds(leader)
-        again = set(self._queue)
+        backlog_seconds = 0.0 if leader is None else self._host.messenger.backlog_seconds(leader)
+        to_send = set(self._queue)
         for number, attempt in tuple(self._in_flight.items()):
-            if now - attempt.sent_at >= max(self._settings.retry_seconds, waits):
+            if now - attempt.sent_at >= max(self._settings.retry_seconds, backlog_seconds):
                 self._release(number)
-                again.update(range(attempt.first, attempt.last + 1))
-        self._queue = [number for number in self._pending if number in again]
+                to_send.update(range(attempt.first, attempt.last + 1))
+        self._queue = [number for number in self._pending if number in to_send]
         self._window.narrow()
         self._timer.restart()
 
-    def _forget_attempts(self) -> None:
+    def _drop_finished_attempts(self) -> None:
         """Drop the attempts that contain no pending request."""
         pending = self._pending
         for number, attempt in tuple(self._attempts.items()):
@@ -511,41 +537,41 @@ class SubmitQueue:
                 if self._attempt_of.get(attempt.first) == number:
                     del self._attempt_of[attempt.first]
 
-    def _end_overdue(self, now: float) -> None:
+    def _fail_overdue(self, now: float) -> None:
+        """Fail the requests that have timed out, and find the next deadline."""
         self._next_deadline = math.inf
-        for number, waiting in tuple(self._pending.items()):
-            if waiting.deadline > now:
-                self._next_deadline = min(self._next_deadline, waiting.deadline)
+        for number, submit in tuple(self._pending.items()):
+            if submit.deadline > now:
+                self._next_deadline = min(self._next_deadline, submit.deadline)
                 continue
-            self._end(number, waiting)
+            self._fail_timed_out(number, submit)
 
-    def _end(self, number: int, waiting: PendingSubmit) -> None:
-        again = number in self._retried  # an earlier attempt may have been applied
-        if again or any(sent.first <= number <= sent.last for sent in self._attempts.values()):
-            if again or not waiting.future.done():  # a cancelled call cannot be retried
-                self._unknown.add(number, waiting.request, waiting.size)
+    def _fail_timed_out(self, number: int, submit: PendingSubmit) -> None:
+        """Fail a timed-out request: as unknown if it may have been applied, else as not applied."""
+        retried = number in self._retried  # an earlier attempt may have been applied
+        if retried or any(sent.first <= number <= sent.last for sent in self._attempts.values()):
+            if retried or not submit.future.done():  # a cancelled call cannot be retried
+                self._unknown.add(number, submit.request, submit.size)
             error = OutcomeUnknownError(
                 f"request {number} timed out; it may have been applied, or may yet be",
                 number,
             )
             error.asked = self.run
-            self._settle(number, error)
+            self._fail(number, error)
         elif self._host.leader is None:
             message = because(
                 f"request {number} timed out with no master", self._host.why_no_master()
             )
-            self._settle(number, NoMasterError(message))
+            self._fail(number, NoMasterError(message))
         elif self._last_refusal is Refusal.OVERLOADED:
-            self._settle(
+            self._fail(
                 number,
                 OverloadedError(
                     f"the master refused request {number}: max_staged_bytes is reached"
                 ),
             )
         else:
-            self._settle(
-                number, NoMasterError(f"request {number} timed out: no master accepted it")
-            )
+            self._fail(number, NoMasterError(f"request {number} timed out: no master accepted it"))
 
     def close(self, error: NotAppliedError, reason: str) -> None:
         """Fail all pending requests: unsent ones as not applied, the others as unknown."""
@@ -556,9 +582,9 @@ class SubmitQueue:
         }
         for number in tuple(self._pending):
             if number in sent or number in self._retried:
-                self._settle(number, OutcomeUnknownError(f"request {number}: {reason}"))
+                self._fail(number, OutcomeUnknownError(f"request {number}: {reason}"))
             else:
-                self._settle(number, error)
+                self._fail(number, error)
         self._reset()
 
 

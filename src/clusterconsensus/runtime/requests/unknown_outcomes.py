@@ -20,12 +20,12 @@ class UnknownOutcomes:
     """
 
     def __init__(self, most_bytes: int, most_results: int) -> None:
-        self._most = most_bytes
-        self._most_results = most_results
+        self._max_bytes = most_bytes
+        self._max_result_bytes = most_results
         self._requests: dict[int, tuple[Request, int, int]] = {}
         """Each request, its size, and the result bytes received before it was added."""
         self._size = 0
-        self._received = 0
+        self._total_result_size = 0
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -37,9 +37,11 @@ class UnknownOutcomes:
 
     def add(self, number: int, request: Request, size: int) -> None:
         """Remember a request."""
-        self._requests[number] = (request, size, self._received)
+        self._requests[number] = (request, size, self._total_result_size)
         self._size += size
-        while len(self._requests) > MAX_UNKNOWN or (self._size > self._most and self._requests):
+        while len(self._requests) > MAX_UNKNOWN or (
+            self._size > self._max_bytes and self._requests
+        ):
             self.pop(next(iter(self._requests)))
 
     def pop(self, number: int) -> Request | None:
@@ -50,10 +52,11 @@ class UnknownOutcomes:
 
     def on_results(self, size: int) -> None:
         """Count ``size`` bytes of new results, and evict requests that are now too old."""
-        self._received += size
+        self._total_result_size += size
         while self._requests:
             oldest = next(iter(self._requests))
-            if self._received - self._requests[oldest][2] <= self._most_results:
+            _, _, received_before = self._requests[oldest]
+            if self._total_result_size - received_before <= self._max_result_bytes:
                 break
             self.pop(oldest)
 

@@ -19,7 +19,7 @@ class PauseWarning:
         self._due_at = -math.inf
 
     def on_pause(self, seconds: float) -> None:
-        """Handle a snapshot that has held calls for this long."""
+        """Warn, at most daily, if a snapshot of a custom state has held calls for too long."""
         applier = self._parts.applier
         if seconds <= LONG_PAUSE_SECONDS or applier.is_built_in or applier.clock() < self._due_at:
             return
@@ -29,6 +29,7 @@ class PauseWarning:
         )
 
     def _remedy(self) -> str:
+        """Return the advice for shortening the pause, which depends on the kind of state."""
         if not self._parts.applier.is_encoded_in_steps:
             return (
                 "let the state's snapshot method return a generator over a cheap copy, because "

@@ -69,7 +69,10 @@ class Restored(msgspec.Struct, frozen=True):
 def restore(
     files: Files, path: str, identity: Identity, settings: Settings, store: SnapshotStore
 ) -> Restored:
-    """Open the snapshots and the journal of a locked directory.
+    """Open the snapshots and the journal of a locked directory, and make them consistent.
+
+    A corrupt journal is replaced if peers can repair it. A log that does not contain the newest
+    snapshot's last entry is discarded.
 
     Raises:
         DamagedError: acknowledged data is corrupt, and repair from peers is impossible or disabled.
@@ -98,31 +101,35 @@ def restore(
             base=newest.position if newest is not None else NOWHERE,
             paranoid=settings.paranoid,
         )
-    found = journal.recovered
-    if newest is not None and found.promised < (ballot := newest.position.ballot):
+    scan = journal.recovered
+    if newest is not None and scan.promised < (ballot := newest.position.ballot):
         # The snapshot became durable before the matching promise. Storing a master's data implies a
         # promise to its ballot (R1b).
         journal.append([Persist(0, promised=ballot)])
-        found = msgspec.structs.replace(found, promised=ballot)
-    if newest is not None and ballot_at(found, newest.seq) != newest.position.ballot:
-        if newest.seq <= found.commit_hint:
+        scan = msgspec.structs.replace(scan, promised=ballot)
+    if newest is not None and ballot_at(scan, newest.seq) != newest.position.ballot:
+        if newest.seq <= scan.commit_hint:
             raise DamagedError(
                 f"{path}: the log and the snapshot of sequence {newest.seq} are of different "
                 "histories, although both mark it as committed"
             )
         journal.append([Persist(0, base=newest.position, commit=newest.seq)])
-        found = msgspec.structs.replace(
-            found,
+        scan = msgspec.structs.replace(
+            scan,
             base=newest.position,
             last_seq=newest.seq,
             commit_hint=newest.seq,
             runs=[],
             configurations=[],
         )
-    remains = _remains(files, path, identity) if found.recovering else SalvageResult()
-    entry = remains.configuration
-    remembered = () if entry is None else decode_configuration(entry.payload).seats
-    return Restored(journal, found, newest, older_seq, tuple(damage), remembered, remains.log)
+    remains = _remains(files, path, identity) if scan.recovering else SalvageResult()
+    configuration_entry = remains.configuration
+    remembered_seats = (
+        ()
+        if configuration_entry is None
+        else decode_configuration(configuration_entry.payload).seats
+    )
+    return Restored(journal, scan, newest, older_seq, tuple(damage), remembered_seats, remains.log)
 
 
 def _remains(files: Files, path: str, identity: Identity) -> SalvageResult:
@@ -147,13 +154,13 @@ def open_journal(
         segment_bytes=settings.segment_bytes,
         paranoid=settings.paranoid,
     )
-    found = journal.recovered
-    covered = newest.seq if newest is not None else 0
-    if found.base.seq > covered:
-        journal.close(found.commit_hint)
+    scan = journal.recovered
+    snapshot_seq = newest.seq if newest is not None else 0
+    if scan.base.seq > snapshot_seq:
+        journal.close(scan.commit_hint)
         raise DamagedError(
             f"{path}: log entries are missing: the journal starts after sequence "
-            f"{found.base.seq}, but the newest valid snapshot ends with sequence {covered}"
+            f"{scan.base.seq}, but the newest valid snapshot ends with sequence {snapshot_seq}"
         )
     return journal
 
@@ -164,12 +171,12 @@ def ballot_at(found: ScanResult, seq: int) -> Ballot | None:
         return found.base.ballot
     if not found.base.seq < seq <= found.last_seq:
         return None
-    held = found.base.ballot
-    for first, ballot in found.runs:
-        if first > seq:
+    ballot_so_far = found.base.ballot
+    for first_seq, ballot in found.runs:
+        if first_seq > seq:
             break
-        held = ballot
-    return held
+        ballot_so_far = ballot
+    return ballot_so_far
 
 
 def _check_may_recover(
@@ -204,14 +211,17 @@ def _is_alone(
     if identity.alone is not None:
         return identity.alone
     name = incarnation(identity.member_id, identity.disk_id)
-    found = Configuration()
-    seq = 0
+    configuration = Configuration()
+    configuration_seq = 0
     if newest is not None:
         head = store.head(newest)
-        found, seq = head.configuration, head.configuration_seq
+        configuration = head.configuration
+        configuration_seq = head.configuration_seq
     entry = None
     with contextlib.suppress(OSError):
         entry = read_in_place(files, path, identity.disk_id).configuration
-    if entry is not None and entry.seq > seq:
-        found = decode_configuration(entry.payload)
-    return found.voters == (name,) or (found.seat(name) is None and identity.founder)
+    if entry is not None and entry.seq > configuration_seq:
+        configuration = decode_configuration(entry.payload)
+    return configuration.voters == (name,) or (
+        configuration.seat(name) is None and identity.founder
+    )

@@ -72,26 +72,33 @@ class Scrubber:
         self._pass_pause_seconds = pass_pause_seconds
         self._slice_bytes = min(SLICE_BYTES, bytes_per_second)
         self._timer: asyncio.TimerHandle | None = None
-        self._left: list[SnapshotId] = []
+        self._remaining: list[SnapshotId] = []
         """The snapshots that remain to be verified in this pass."""
         self._reading: SnapshotId | None = None
         """Which snapshot is being read; None for the journal."""
         self._slices: Iterator[int] | None = None
+        """Reads the current file: each step verifies one slice, and yields its size."""
         self._stopped = False
         self._on_verified: Callable[[], None] | None = None
-        self._least_rate = 0.0
+        """The callback of ``start_with_snapshots``, until it has been called."""
+        self._min_read_rate = 0.0
+        """The bytes per second that override a lower configured rate during that first pass."""
         self._is_interrupted = False
+        """Whether a lack of memory or threads has cut the current pass short."""
         self.passes = 0
         self.bytes = 0
+        """The number of bytes read so far."""
         self.found = 0
+        """How often corruption was found."""
 
     def start(self) -> None:
         """Schedule the first pass."""
-        self._after(self._pass_pause_seconds, self._begin_pass)
+        self._call_later(self._pass_pause_seconds, self._begin_pass)
 
     def start_with_snapshots(self, on_verified: Callable[[], None]) -> None:
         """Verify the snapshots now, call ``on_verified``, and then continue as after ``start``."""
-        self._on_verified, self._least_rate = on_verified, RESUMED_BYTES_PER_SECOND
+        self._on_verified = on_verified
+        self._min_read_rate = RESUMED_BYTES_PER_SECOND
         self._begin_pass()
 
     @property
@@ -102,7 +109,7 @@ class Scrubber:
     def hurry(self) -> None:
         """Read the rest of those snapshots without pauses."""
         if self.is_verifying:
-            self._least_rate = math.inf
+            self._min_read_rate = math.inf
 
     def stop(self) -> None:
         """Stop scrubbing, and ignore the result of a read in progress."""
@@ -114,12 +121,12 @@ class Scrubber:
         """Counters since the start."""
         return {"passes": self.passes, "bytes": self.bytes, "found": self.found}
 
-    def _after(self, seconds: float, function: Callable[[], None]) -> None:
+    def _call_later(self, seconds: float, function: Callable[[], None]) -> None:
         if not self._stopped:
             self._timer = self._loop.call_later(seconds, function)
 
     def _begin_pass(self) -> None:
-        self._left = list(self._store.ids)
+        self._remaining = list(self._store.ids)
         self._reading = None
         self._is_interrupted = False
         self._slices = iter(()) if self.is_verifying else self._scrub()
@@ -130,21 +137,29 @@ class Scrubber:
         if slices is not None:
             self._worker.call(lambda: next(slices, None), self._on_read)
 
-    def _on_read(self, count: int | None, error: Exception | None) -> None:
+    def _on_read(self, size_bytes: int | None, error: Exception | None) -> None:
+        """Continue after one read: with the next slice, the next file, or the next pass.
+
+        Arguments:
+            size_bytes: The number of bytes read, or None at the end of a file.
+        """
         if self._stopped:
             return
         if isinstance(error, MemoryError | RuntimeError):
-            self._left = []  # a lack of memory or threads is not corruption; the next pass retries
+            # A lack of memory or threads is not corruption; the next pass retries.
+            self._remaining = []
             self._is_interrupted = True
         elif error is not None:
-            self._note(error)
-        elif count is not None:
-            self.bytes += count
-            self._after(count / max(self._bytes_per_second, self._least_rate), self._read)
+            self._report_damage(error)
+        elif size_bytes is not None:
+            self.bytes += size_bytes
+            self._call_later(
+                size_bytes / max(self._bytes_per_second, self._min_read_rate), self._read
+            )
             return
         # This file is finished; continue with the next one that still exists.
-        while self._left:
-            snapshot = self._left.pop(0)
+        while self._remaining:
+            snapshot = self._remaining.pop(0)
             if snapshot in self._store.ids:
                 self._reading = snapshot
                 self._slices = self._verify(snapshot)
@@ -152,9 +167,11 @@ class Scrubber:
                 return
         self._slices = None
         self.passes += 1
-        self._after(self._pass_pause_seconds, self._begin_pass)
+        self._call_later(self._pass_pause_seconds, self._begin_pass)
         if self._on_verified is not None and not self._is_interrupted:
-            on_verified, self._on_verified, self._least_rate = self._on_verified, None, 0.0
+            on_verified = self._on_verified
+            self._on_verified = None
+            self._min_read_rate = 0.0
             on_verified()
 
     # These are generators so that all of their code runs on the worker thread.
@@ -163,6 +180,7 @@ class Scrubber:
         yield from self._journal.scrub(self._slice_bytes)
 
     def _verify(self, snapshot: SnapshotId) -> Iterator[int]:
+        """Verify a snapshot in slices, yielding their sizes. A corrupt one is set aside."""
         try:
             yield from self._store.verify(
                 snapshot, SLICE_BYTES if self.is_verifying else self._slice_bytes
@@ -172,9 +190,9 @@ class Scrubber:
                 self._store.set_aside(snapshot)
             raise
 
-    def _note(self, error: Exception) -> None:
+    def _report_damage(self, error: Exception) -> None:
+        """Report an error from reading the current file as corruption."""
         snapshot = self._reading
-        # Treat any other read error as corruption.
         detail = str(error)
         if not isinstance(error, ConsensusError):
             detail = f"{type(error).__name__}: {error}"

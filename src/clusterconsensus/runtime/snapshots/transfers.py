@@ -47,7 +47,7 @@ class SnapshotTransfers:
         """The snapshot that may be partially received on disk."""
         self.has_failed = False
         """Whether the state machine failed to install the latest snapshot."""
-        self._trouble = ""
+        self._reported_error_code = ""
         """The last reported error code; cleared when a snapshot is fully received."""
 
     @property
@@ -60,10 +60,12 @@ class SnapshotTransfers:
         self._stopped = True
 
     def load(self, effect: effects.LoadChunk) -> None:
-        """Perform ``LoadChunk``."""
-        snapshot, offset = effect.snapshot, effect.offset
+        """Read a snapshot chunk on a worker and post it to the core; renew a missing snapshot."""
+        snapshot = effect.snapshot
+        offset = effect.offset
 
         def done(chunk: bytes | None, error: Exception | None) -> None:
+            """Post the chunk. An empty one means that the snapshot is missing or corrupt."""
             if self._stopped:
                 return
             if error is not None:
@@ -76,37 +78,40 @@ class SnapshotTransfers:
         self._reader.call(lambda: self._store.read_chunk(snapshot, offset, effect.max_bytes), done)
 
     def keep_chunk(self, effect: effects.StoreChunk) -> None:
-        """Perform ``StoreChunk``.
+        """Store a received chunk on a worker, and report the progress to the core.
 
         A failure is not reported to the core: the master resends after a timeout and then learns
         the expected offset.
         """
-        store, snapshot = self._store, effect.snapshot
+        store = self._store
+        snapshot = effect.snapshot
         self._snapshotter.abandon()
         self._receiving = snapshot
 
         def keep() -> int | SnapshotHead:
-            wanted = store.receive(snapshot, effect.offset, effect.chunk)
-            return wanted if wanted < snapshot.size_bytes else store.finish(snapshot)
+            """Return the next expected offset, or the header once the snapshot is complete."""
+            next_offset = store.receive(snapshot, effect.offset, effect.chunk)
+            return next_offset if next_offset < snapshot.size_bytes else store.finish(snapshot)
 
-        def done(found: int | SnapshotHead | None, error: Exception | None) -> None:
+        def done(progress: int | SnapshotHead | None, error: Exception | None) -> None:
+            """Post the progress to the core, or report the error."""
             if self._stopped:
                 return
             if isinstance(error, SnapshotError | DiskFullError):
-                if error.code != self._trouble:
-                    self._trouble = error.code
+                if error.code != self._reported_error_code:
+                    self._reported_error_code = error.code
                     self._listener.on_trouble(error.code, str(error))
             elif error is not None:
                 self._host.fail(error)
-            elif isinstance(found, SnapshotHead):
-                self._trouble = ""
+            elif isinstance(progress, SnapshotHead):
+                self._reported_error_code = ""
                 self._host.post(
                     events.SnapshotStored(
-                        snapshot, found.configuration_seq, found.configuration, found.time
+                        snapshot, progress.configuration_seq, progress.configuration, progress.time
                     )
                 )
-            elif found is not None:
-                self._host.post(events.ChunkStored(snapshot, found))
+            elif progress is not None:
+                self._host.post(events.ChunkStored(snapshot, progress))
 
         self._worker.call(keep, done)
 
@@ -117,8 +122,9 @@ class SnapshotTransfers:
             self._worker.call(self._store.drop_received, lambda *_: None)
 
     def install(self, effect: effects.Install) -> None:
-        """Perform ``Install``. If the state machine fails, the copy is quarantined (V2)."""
-        store, applier = self._store, self._applier
+        """Install a received snapshot on a worker. If the state fails, it is quarantined (V2)."""
+        store = self._store
+        applier = self._applier
         applier.begin_install()
         self._installs += 1
         self._snapshotter.abandon()
@@ -138,7 +144,9 @@ class SnapshotTransfers:
     def _end_install(
         self, snapshot: SnapshotId, installed: Installed | None, error: ReplayError | None
     ) -> None:
-        applier, host = self._applier, self._host
+        """Resume applying after an installation, and report its success or failure to the core."""
+        applier = self._applier
+        host = self._host
         is_repair = self._snapshotter.is_suspended or bool(applier.failure)
         self.has_failed = error is not None
         if error is not None:
@@ -148,7 +156,9 @@ class SnapshotTransfers:
         self._snapshotter.on_installed()
         self._listener.on_installed()
         host.post(
-            events.Applied(applier.applied, applier.checksum, applier.level, 0, applier.version)
+            events.Applied(
+                applier.applied, applier.checksum, applier.level, changed=0, version=applier.version
+            )
         )
         if error is not None:
             host.post(events.CopyFailed(str(error)))

@@ -34,17 +34,26 @@ class Drain:
         """Whether accepts must pass through ``without_entries``."""
 
     async def run(self) -> None:
-        """Accept no more entries, wait briefly for the last results, and announce or check them."""
-        host, local = self._host, self._local
+        """Accept no more entries, and wait briefly until the last ones are applied.
+
+        A master then announces the checksum of its results, and a follower checks its own against
+        it. The library's own states need neither.
+        """
+        host = self._host
+        local = self._local
         if local.program <= LIBRARY_PROGRAM:
             return
         if host.leader is not None:
             self.is_active = True
             self._master.holding = local.leads
             await self._wait_for(self._has_last_results)
-            record = local.trust.acknowledged  # an earlier master may have crashed
-            if local.log.ballot_at(record.seq) in (None, local.master_ballot):
-                local.trust.acknowledged = msgspec.structs.replace(record, is_final=True)
+            acknowledged = local.trust.acknowledged  # an earlier master may have crashed
+            is_of_current_master = local.log.ballot_at(acknowledged.seq) in (
+                None,
+                local.master_ballot,
+            )
+            if is_of_current_master:
+                local.trust.acknowledged = msgspec.structs.replace(acknowledged, is_final=True)
         if local.leads:
             await self._announce()
         if not check_acknowledged(host):
@@ -59,14 +68,21 @@ class Drain:
 
     def _has_last_results(self) -> bool:
         """Return whether the log is applied, and the results to check it against have arrived."""
-        local, record = self._local, self._local.trust.acknowledged
-        is_same = (record.program, record.build.packages) == (local.program, local.build.packages)
-        has_record = local.leads or is_same or record.seq >= self._host.parts.applier.changed
+        local = self._local
+        acknowledged = self._local.trust.acknowledged
+        is_same_code = (acknowledged.program, acknowledged.build.packages) == (
+            local.program,
+            local.build.packages,
+        )
+        has_record = (
+            local.leads or is_same_code or acknowledged.seq >= self._host.parts.applier.changed
+        )
         return local.quarantined or (local.applied >= local.log.last_seq and has_record)
 
     async def _announce(self) -> None:
         """Send the commit and the last results, and wait until the followers have them."""
-        since, master = self._host.clock(), self._master
+        since = self._host.clock()
+        master = self._master
         master.beat_soon()
         self._host.post(events.Tick())
         await self._wait_for(
@@ -77,7 +93,8 @@ class Drain:
 
     def without_entries(self, message: Accept) -> Accept:
         """Return a heartbeat that the master could have sent instead, with the same commit."""
-        last, previous = self._local.log.last, message.previous
+        last = self._local.log.last
+        previous = message.previous
         if last.ballot == message.ballot and last.seq < previous.seq:
             previous = last  # the master created that entry, so its log has it
         return msgspec.structs.replace(message, previous=previous, entries=())

@@ -13,15 +13,20 @@ def check_acknowledged(host: Host) -> bool:
     So do those of the only voter and of that master itself: there is no better copy to wait for.
     """
     local = host.parts.replica.local
-    record = local.trust.acknowledged
+    acknowledged = local.trust.acknowledged
     if local.quarantined or not local.trust.must_reproduce(local.program, local.build.packages):
         return True
-    ballot = local.log.ballot_at(record.seq)
-    if local.log.voters == (local.name,) or (ballot is not None and ballot.owner == local.name):
+    ballot = local.log.ballot_at(acknowledged.seq)
+    is_only_voter = local.log.voters == (local.name,)
+    was_master = ballot is not None and ballot.owner == local.name
+    if is_only_voter or was_master:
         return True
-    if host.parts.applier.checksum_at(record.seq) in (None, record.checksum):
+    if host.parts.applier.checksum_at(acknowledged.seq) in (None, acknowledged.checksum):
         return True
-    reason = f"its results up to sequence {record.seq} differ from those that a master acknowledged"
-    is_replayable = local.snapshot is None or local.snapshot.seq < record.seq
+    reason = (
+        f"its results up to sequence {acknowledged.seq} differ from those that a master "
+        "acknowledged"
+    )
+    is_replayable = local.snapshot is None or local.snapshot.seq < acknowledged.seq
     host.post(events.CopyFailed(reason, is_replayable))
     return False

@@ -36,11 +36,11 @@ def outvoters(local: ReplicaState, copies: Copies, loser: Incarnation) -> list[I
     Their ranks must reach as far as the loser's. Otherwise they may have recomputed changes that
     another program acknowledged. All versions of the library's own states compute the same.
     """
-    lowest = uncertain(copies[loser].trust) if local.program > LIBRARY_PROGRAM else 0
+    min_rank = uncertain(copies[loser].trust) if local.program > LIBRARY_PROGRAM else 0
     others = {
         name: copy.digests
         for name, copy in copies.items()
-        if copy.trust >= lowest and copy.digests != copies[loser].digests
+        if copy.trust >= min_rank and copy.digests != copies[loser].digests
     }
     for digests in others.values():
         equal = [name for name in others if others[name] == digests]
