@@ -9,6 +9,7 @@ from clusterconsensus import Participant, ReadFailedError, ReplayError
 from clusterconsensus.machine.fields import record_types_in
 from clusterconsensus.runtime.versions.repair.comparison import StateComparison
 from clusterconsensus.runtime.versions.replay import recorder
+from clusterconsensus.runtime.versions.replay.master_defaults import MasterDefaults
 from clusterconsensus.runtime.versions.replay.omissions import omissions
 from tests.machine.declared import treat_as_large
 from tests.machine.shops import Shops, order, record, shop
@@ -45,6 +46,12 @@ def large_state(monkeypatch):
     """Keep the replay check and the comparison of small states from helping."""
     monkeypatch.setattr(recorder, "DIGEST_OBJECTS", 0)
     treat_as_large(monkeypatch, objects=1)
+
+
+@pytest.fixture
+def unlogged_defaults(monkeypatch):
+    """Let masters log no defaults, as those of release 0.11.0, so that only comparisons help."""
+    monkeypatch.setattr(MasterDefaults, "describe", lambda *_: b"")
 
 
 def building(expression="Order(name)", source=ORDER):
@@ -293,7 +300,7 @@ def test_members_that_are_all_killed_refuse_the_changed_default():
     Shops("abc", versions[1]).run(scenario)
 
 
-@pytest.mark.usefixtures("large_state")
+@pytest.mark.usefixtures("large_state", "unlogged_defaults")
 @pytest.mark.parametrize("is_renamed", [False, True])
 def test_mark_of_a_changed_default_outlasts_restarts_until_its_version_is_in_force(
     is_renamed, digests
@@ -338,7 +345,7 @@ def test_backup_with_logged_calls_refuses_another_default(first):
     Shops("a", versions[first]).run(scenario)
 
 
-@pytest.mark.usefixtures("large_state")
+@pytest.mark.usefixtures("large_state", "unlogged_defaults")
 @pytest.mark.parametrize("name", ["c", "d"], ids=["catches up", "joins"])
 def test_reads_of_a_changed_class_wait_for_a_slow_comparison(name, monkeypatch):
     async def scenario(shops):

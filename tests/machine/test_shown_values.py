@@ -13,7 +13,15 @@ from random import Random
 
 import pytest
 
-from clusterconsensus import ApplyError, Member, Participant, ReadFailedError, ReplayError, Settings
+from clusterconsensus import (
+    ApplyError,
+    DivergedError,
+    Member,
+    Participant,
+    ReadFailedError,
+    ReplayError,
+    Settings,
+)
 from clusterconsensus.errors import SnapshotError
 from clusterconsensus.runtime.versions.replay import recorder, records
 from clusterconsensus.verification.deploys import process
@@ -47,6 +55,7 @@ REFUSAL = re.compile(
     r"|has no field '\w+', so its value would be lost.*Start a version"
     r"|deploy a class that supports version"
 )
+READ_SECONDS = 20
 SETTLE_SECONDS = 8
 """Long enough for an election, a comparison, a repair and each member's snapshot."""
 
@@ -110,12 +119,12 @@ class Operator:
     def any_member(self):
         return self.rng.choice(list(self.running))
 
-    async def read(self, name):
+    async def read(self, name, seconds=READ_SECONDS):
         """Check a member's values, and return them. In a deploy, it may be waiting for a repair."""
         try:
-            values = await self.shops.on(name, methodcaller("read", view, timeout=20))
-        except ReadFailedError:
-            if not self.is_mixed:
+            values = await self.shops.on(name, methodcaller("read", view, timeout=seconds))
+        except (ReadFailedError, DivergedError):
+            if not self.is_mixed and seconds == READ_SECONDS:
                 raise
             return {}
         for path, value in values.items():
@@ -132,6 +141,7 @@ class Operator:
                 ["place", [[{"name": name}]], {}],
                 ["place", [[{"name": name, "payer": {}}]], {}],
                 ["build", [name], {}],
+                ["build", [name], {}],
                 ["charge", [], {}],
             ]
         )
@@ -140,9 +150,12 @@ class Operator:
             await self.shops.on(self.any_member(), methodcaller("submit", change, timeout=20))
         except ApplyError as error:
             assert "runs another version of the class" in str(error)  # noqa: PT017
-        if self.is_mixed and change[0] == "build":
-            await asyncio.sleep(3)  # as after any undeclared change, copies differ until compared
-        await self.read(self.any_member())
+        seconds = self.rng.choice([0.01, 0.05, READ_SECONDS])
+        await asyncio.gather(*(self.read(name, seconds) for name in self.running))
+        if self.is_mixed and self.rng.random() < 0.4:
+            members = {name: self.shops.processes[name].member for name in self.running}
+            for name in [name for name, each in members.items() if each.is_master]:
+                await self.deploy(name, self.rng.choice(list(self.running.values())))
 
     async def start(self, name, number):
         """Start a class, and return whether it was accepted. A refusal must name its remedy."""
@@ -188,6 +201,8 @@ class Operator:
 
     async def replace_disk(self, name, number):
         print("wipe", name, number)
+        for other in self.running:  # the wiped copy must not be the only usable one
+            await self.read(other)
         self.shops.processes[name].crash()
         self.shops.add_host(name, self.classes[number])
         await self.shops.on(name, Participant.start)

@@ -2,7 +2,8 @@
 
 Snapshots and logged calls hold their values, with two exceptions: data that is older than a field,
 and records that a method builds. If the default behind such a value has changed since the last
-start, or in a restored backup since its snapshot, the copy cannot be rebuilt.
+start, or in a restored backup since its snapshot, the copy cannot be rebuilt. ``master_defaults``
+checks the calls that follow the start.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from types import FunctionType
 from typing import Any
 
@@ -68,7 +69,8 @@ class ClassDefaults:
             owners[method.function] = method.optional_parameters.values()
         declared = record_types_in(*annotations)
         self._classes = [kind, *declared]
-        built = [each for each in self._omissions(self._methods) if is_application_code(each)]
+        passed = omissions([getattr(kind, name) for name in self._methods], self._classes)
+        built = list(filter(is_application_code, passed))
         records: list[Owner] = [*declared, *built]
         owners |= {each: fields for each in records if (fields := record_fields(each))}
         names = names_of(owners) | {kind: ATTRIBUTES}
@@ -95,18 +97,36 @@ class ClassDefaults:
         undescribed = {names[each] for each in declared if each not in described}
         self.usage = DefaultUsage(table, names, undescribed)
         track_defaults(machine, self.usage)
+        self.is_reached_by_methods = bool(self._places_of(passed))
+        """Whether the code of any method names a record or function that has a default."""
+        self._search = cache(self._search_method)
 
     def differences(self, previous: Program | None) -> tuple[set[Place], set[Place]]:
         """Return the changed and the added defaults since a program, or else since the snapshot."""
         saved = previous.defaults if previous is not None else {}
-        before = saved or self.usage.saved
-        changed, added = differences(before, self.usage.table)
-        changed = {place for place in changed if not self._has_only_grown(place, before, added)}
+        changed, added = self.differences_from(saved or self.usage.saved)
         if not saved and previous is not None and previous.machine is not None:
             for name, method in self._methods.items():
                 for owner, key in legacy.changed_defaults(name, method, previous.machine):
                     changed.add((self.usage.names[owner], key))
-        return changed | (self._with_enclosing(changed) - added), self._with_enclosing(added)
+            changed |= self._with_enclosing(changed) - added
+        return changed, self._with_enclosing(added)
+
+    def unconfirmed(self, changed: set[Place], master: Table) -> set[Place]:
+        """Return those changed defaults that a master's table lacks, or has with another value."""
+        own = self.usage.table
+        others = {
+            (name, key)
+            for name, key in changed
+            if counterpart(master, own, name).get(key) not in (0, own[name][key])
+        }
+        return changed & self._with_enclosing(others)
+
+    def differences_from(self, before: Table) -> tuple[set[Place], set[Place]]:
+        """Return the changed and the added defaults since a table."""
+        changed, added = differences(before, self.usage.table)
+        changed = {place for place in changed if not self._has_only_grown(place, before, added)}
+        return changed | (self._with_enclosing(changed) - added), added
 
     def _has_only_grown(self, place: Place, saved: Table, added: set[Place]) -> bool:
         """Return whether a default is the saved one, except for new fields of its records."""
@@ -125,53 +145,61 @@ class ClassDefaults:
         for place, (owner, field) in self._fields.items() if places else ():
             _, factory = declared_default(owner, field)
             if factory is not None:
-                passed = omissions([partial(factory)], self._classes)
-                found |= {place} if self._unpassed(places, passed) else set()
+                used = self._unpassed(omissions([partial(factory)], self._classes))
+                found |= {place} if places & used else set()
         return found if found == places else self._with_enclosing(found)
 
-    def check(self, changed: set[Place], called: Collection[str]) -> None:
-        """Raise ``ReplayError`` if the loaded data, or a method that was replayed, may have used
-        a changed default.
-        """
+    def check_filled(self, changed: set[Place]) -> None:
+        """Raise ``ReplayError`` if data that is older than a field has got a changed default."""
         for place in sorted(changed & self.usage.filled):
             what = "initial value of" if place[0] == ATTRIBUTES else "default of the field"
             raise ReplayError(
                 f"the {what} {self._label(place)} has changed, and no snapshot has saved the old "
                 "one for the data that is older than it"
             )
-        for name in sorted(called) if changed else ():
-            for place in sorted(self._omitted(changed, [name])):
-                raise ReplayError(
-                    f"the default of the field {self._label(place)} has changed, and logged calls "
-                    f"of {name!r} may have used the old one: pass the field in that method, with "
-                    "the old value until the new version is in force"
-                )
+
+    def check_method(self, name: str, changed: set[Place]) -> None:
+        """Raise ``ReplayError`` if the code of a method may use a changed default."""
+        for place in sorted(self.used_by(name, changed)):
+            raise ReplayError(
+                f"the default of the field {self._label(place)} has changed, and logged calls "
+                f"of {name!r} may have used another value: pass the field in that method, with "
+                "the old value until the new version is in force"
+            )
+
+    def used_by(self, name: str, places: set[Place], *, only_direct: bool = False) -> set[Place]:
+        """Return those defaults that the code of a method may use."""
+        return places and places & self._unpassed(self._search(name, only_direct=only_direct))
+
+    def reached_by(self, names: Collection[str]) -> set[Place]:
+        """Return all defaults of the records and functions that some methods reach."""
+        owners = [each for name in names for each in self._search(name, only_direct=False)]
+        return self._places_of([*owners, *record_types_in(*filter(record_fields, owners))])
 
     def describe_guesses(self, called: Collection[str]) -> str:
         """List the fields that the loaded data does not have, with the values that they get."""
         _, added = self.differences(None)
         texts = []
-        for place in sorted(self.usage.filled | self._omitted(added, called)):
+        used = {place for name in called for place in self.used_by(name, added)}
+        for place in sorted(self.usage.filled | used):
             value = "its default"
             with suppress(Exception):  # a factory may need the other fields
                 value = printable(repr(default_value(*self._fields[place])), MAX_VALUE_CHARACTERS)
             texts.append(f"{self._label(place)} = {value}")
         return ", ".join(texts)
 
-    def _omitted(self, places: set[Place], called: Collection[str]) -> set[Place]:
-        """Return those defaults that the code of some methods may use."""
-        return self._unpassed(places, self._omissions(called) if places else {})
+    def _search_method(self, name: str, *, only_direct: bool) -> dict[Owner, set[str]]:
+        return omissions([getattr(self._kind, name)], self._classes, only_direct=only_direct)
 
-    def _unpassed(self, places: set[Place], passed: dict[Owner, set[str]]) -> set[Place]:
-        fields = {place: self._fields[place] for place in places if place[0] != ATTRIBUTES}
-        return {
-            place
-            for place, (owner, field) in fields.items()
-            if owner in passed and field.name not in passed[owner]
-        }
+    def _places_of(self, owners: Collection[Owner]) -> set[Place]:
+        """Return the defaults of some records and functions."""
+        names = {self.usage.names.get(owner, ATTRIBUTES) for owner in owners} - {ATTRIBUTES}
+        return {(name, key) for name in names for key, own in self.usage.table[name].items() if own}
 
-    def _omissions(self, called: Collection[str]) -> dict[Owner, set[str]]:
-        return omissions([getattr(self._kind, name) for name in called], self._classes)
+    def _unpassed(self, passed: dict[Owner, set[str]]) -> set[Place]:
+        """Return the defaults that the code behind a search's result may use."""
+        fields = {place: self._fields[place] for place in self._places_of(passed)}
+        return {each for each, (owner, field) in fields.items() if field.name not in passed[owner]}
 
     def _label(self, place: Place) -> str:
         owner, field = self._fields[place]

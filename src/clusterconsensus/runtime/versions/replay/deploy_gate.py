@@ -6,6 +6,7 @@ master's program, it also sends the calls to the others, which try them on their
 is replaced by a rejection.
 
 This protects availability only: a member that cannot apply a logged call is repaired (V2).
+The master also adds the defaults with which it will apply the calls (V12).
 """
 
 from __future__ import annotations
@@ -32,8 +33,13 @@ from clusterconsensus.machine.base import REJECTED, Machine, methods_of
 from clusterconsensus.machine.defaults.attachments import call_key, decode_attachment, detach
 from clusterconsensus.machine.defaults.logged import TOO_LARGE, logged_defaults_of
 from clusterconsensus.machine.methods.guard import MAX_REASON_CHARACTERS, objection
-from clusterconsensus.machine.methods.signatures import signatures_of, with_attachments
+from clusterconsensus.machine.methods.signatures import (
+    signatures_of,
+    with_attachments,
+    with_master_defaults,
+)
 from clusterconsensus.runtime.host import Host
+from clusterconsensus.runtime.versions.replay.master_defaults import MasterDefaults
 from clusterconsensus.util.printable import printable
 
 MAX_REASONS = 16
@@ -65,9 +71,13 @@ class DeployGate:
     Arguments:
         host: The running member.
         receive: Passes a message of another member to the core.
+        defaults: Describes the defaults that methods may use, if there are any.
     """
 
-    def __init__(self, host: Host, receive: Callable[[events.Event], None]) -> None:
+    def __init__(
+        self, host: Host, receive: Callable[[events.Event], None], defaults: MasterDefaults | None
+    ) -> None:
+        self._defaults = defaults
         self._host = host
         self._receive = receive
         self._max_bytes = max(host.settings.max_batch_bytes, host.settings.max_change_bytes)
@@ -182,6 +192,11 @@ class DeployGate:
         self, source: Incarnation, message: messages.Submit, pass_on: Callable[[events.Event], None]
     ) -> None:
         """Pass a group to the core now, or queue it. Groups must keep their order (X4)."""
+        if self._defaults is not None:
+            with contextlib.suppress(msgspec.MsgspecError, ValueError):  # its calls were rejected
+                signatures = with_master_defaults(message.signatures, self._defaults.describe)
+                if len(message.group.body) + len(signatures) <= self._max_bytes:
+                    message = messages.Submit(message.attempt, message.group, signatures)
         if not self._queue and self._local.role is Role.MASTER and not self._doubters()[0]:
             pass_on(_event(source, message, message.group))
             return

@@ -55,13 +55,16 @@ Use = tuple[Any, set[str] | None]
 """An object, and the parameters that are passed if it is called directly."""
 
 
-def omissions(roots: Iterable[Any], classes: Sequence[type]) -> dict[Owner, set[str]]:
+def omissions(
+    roots: Iterable[Any], classes: Sequence[type], *, only_direct: bool = False
+) -> dict[Owner, set[str]]:
     """Return the records and functions that some code uses, with the names that it always passes.
 
     Arguments:
         classes: The machine's class, and then the records that it declares.
+        only_direct: Whether to leave out the uses that are not a direct call.
     """
-    search, roots = _Search(classes), list(map(unwrapped, roots))
+    search, roots = _Search(classes, only_direct=only_direct), list(map(unwrapped, roots))
     while True:  # each class or module that is found may explain attributes in the earlier code
         known = len(search.holders)
         search.follow(roots)
@@ -72,7 +75,8 @@ def omissions(roots: Iterable[Any], classes: Sequence[type]) -> dict[Owner, set[
 class _Search:
     """The uses that have been found, and the places in which an attribute's name is looked up."""
 
-    def __init__(self, classes: Sequence[type]) -> None:
+    def __init__(self, classes: Sequence[type], *, only_direct: bool) -> None:
+        self._only_direct = only_direct
         machine, *self._records = classes
         self.passed: dict[Owner, set[str]] = {}
         self.holders: dict[int, type | ModuleType] = {}
@@ -118,10 +122,15 @@ class _Search:
     def _note_all(self, uses: Iterable[Use]) -> None:
         for value, names in uses:
             self._pending.append(value)
+            if names is None and self._only_direct:
+                continue
             if type(value) is FunctionType or issubclass(type(value), type):
                 self.passed[value] = self.passed.get(value, names or set()) & (names or set())
             # pydantic builds nested records from plain data, and so does a decoder.
-            if _is_annotation(value) and (names is None or hasattr(value, "__pydantic_fields__")):
+            is_decoded = _is_annotation(value) and (
+                names is None or hasattr(value, "__pydantic_fields__")
+            )
+            if is_decoded and not self._only_direct:
                 nested = [kind for kind in record_types_in(value) if kind is not value]
                 self.passed |= {kind: set() for kind in nested}
 
