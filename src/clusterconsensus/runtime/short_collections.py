@@ -27,23 +27,28 @@ STEP_ITEMS = 50_000
 
 
 def collect_young() -> None:
-    """Collect the new objects, but of their lists only the shortest, up to ``STEP_ITEMS`` items.
+    """Collect the new objects, but skip the longest lists to keep the pause short.
 
-    The others stay new. This must not run between the steps of a full collection.
+    The shortest lists are visited, up to ``STEP_ITEMS`` items in all; the others stay new. This
+    must not run between the steps of a full collection.
     """
-    lists = sorted(_tracked_lists(0), key=len)
-    del lists[: sum(items <= STEP_ITEMS for items in accumulate(map(len, lists)))]
-    for each in lists:
+    skipped_lists = sorted(_tracked_lists(0), key=len)
+    del skipped_lists[: sum(items <= STEP_ITEMS for items in accumulate(map(len, skipped_lists)))]
+    for each in skipped_lists:
         untrack(each)
     try:
         gc.collect(0)
     finally:
-        for each in lists:
+        for each in skipped_lists:
             track(each)
 
 
 def collect_in_steps() -> Generator[None, None, None]:
-    """Free all cyclic garbage. Only one such generator may run at a time; it can be closed."""
+    """Free all cyclic garbage, yielding between steps to keep each pause short.
+
+    Long lists that hold no tracked object are untracked meanwhile, so the collection skips them.
+    Only one such generator may run at a time; it can be closed.
+    """
     lists = _tracked_lists()
     untracked: list[Any] = []
     items = 0

@@ -48,11 +48,8 @@ class Drain:
             self._master.holding = local.leads
             await self._wait_for(self._has_last_results)
             acknowledged = local.trust.acknowledged  # an earlier master may have crashed
-            is_of_current_master = local.log.ballot_at(acknowledged.seq) in (
-                None,
-                local.master_ballot,
-            )
-            if is_of_current_master:
+            its_ballot = local.log.ballot_at(acknowledged.seq)
+            if its_ballot in (None, local.master_ballot):
                 local.trust.acknowledged = msgspec.structs.replace(acknowledged, is_final=True)
         if local.leads:
             await self._announce()
@@ -70,10 +67,8 @@ class Drain:
         """Return whether the log is applied, and the results to check it against have arrived."""
         local = self._local
         acknowledged = self._local.trust.acknowledged
-        is_same_code = (acknowledged.program, acknowledged.build.packages) == (
-            local.program,
-            local.build.packages,
-        )
+        master_code = acknowledged.program, acknowledged.build.packages
+        is_same_code = master_code == (local.program, local.build.packages)
         has_record = (
             local.leads or is_same_code or acknowledged.seq >= self._host.parts.applier.changed
         )
