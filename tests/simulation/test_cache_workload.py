@@ -3,7 +3,7 @@
 import pytest
 
 from clusterconsensus.simulation.faults.plan import STORE_FAULTS
-from clusterconsensus.simulation.runner.patching import Hunk
+from clusterconsensus.simulation.runner.patching import Hunk, changed
 from tests.simulation.cache_model import RULE
 from tests.simulation.cache_workload import run_cache_seed
 from tests.support.searches import combined, how_many
@@ -134,6 +134,12 @@ def test_correct_cache_passes_and_reaches_every_call_and_kind_of_removal():
     results = [run_cache_seed(seed, **SHORT) for seed in BUG_SEEDS[:3]]
     assert [result.violation for result in results] == [None] * 3
     assert [each for each in EVENTS if not any(each in one.sometimes for one in results)] == []
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_deliberate_bug_fits_the_source(name):
+    _, hunks = BUGS[name]
+    assert changed(hunks)
 
 
 @pytest.mark.search
