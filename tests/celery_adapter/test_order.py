@@ -6,97 +6,20 @@ from types import SimpleNamespace
 
 import pytest
 
-from clusterconsensus import NoMasterError, NotAppliedError, OutcomeUnknownError
-from clusterconsensus.celery import deliveries, messages, prefetch
-from clusterconsensus.celery.deliveries import Deliveries, QueueFeed
-from clusterconsensus.celery.reader import Reader
+from clusterconsensus import NoMasterError, NotAppliedError
+from clusterconsensus.celery import deliveries, prefetch
+from clusterconsensus.celery.deliveries import QueueFeed
 from clusterconsensus.store.model.atomic_operations import RenewLeases, Settle, Take
-from tests.celery_adapter.broker_parts import ACCESS, new_prefetch
+from tests.celery_adapter.broker_parts import new_prefetch
 from tests.celery_adapter.broker_site import Site
+from tests.celery_adapter.virtual_workers import SoloWorker, disturb, numbered
 from tests.store.virtual import at_levels, only_at_levels, started
-
-
-def numbered(count):
-    form = {"body": "", "properties": {"delivery_info": {}}}
-    return [messages.encode(form | {"headers": {"number": each}}) for each in range(count)]
 
 
 @pytest.fixture(autouse=True)
 def virtual_readers(monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
     monkeypatch.setattr("clusterconsensus.celery.reader.time", clock)
-
-
-class SoloWorker:
-    """A consumer that runs each task in its reader, as the ``solo`` pool does."""
-
-    def __init__(self, store, queues="a"):
-        self.store = store
-        self.feeds = [QueueFeed(name) for name in queues]
-        self.received = []
-        self._woken = asyncio.Event()
-        self._reader = Reader(self._deliver_one)
-        self._reader.wake = self._woken.set
-        self.prefetch = prefetch.Prefetch(Deliveries(ACCESS, self._reader.fail), self._reader)
-
-    def _deliver_one(self):
-        if self.prefetch.awaits_demand and not any(feed.unseen for feed in self.feeds):
-            self.prefetch.awaits_demand = False
-            self.store.spawn(self.prefetch.resume(self.store))
-        for feed in self.feeds:
-            if feed.unseen:
-                self.feeds.append(self.feeds.pop(self.feeds.index(feed)))
-                self.received.append(feed.pop())
-                self._reader.leave()
-                return True
-        return False
-
-    async def run(self, count, limit, task_seconds):
-        await self.prefetch.set_limit(self.store, limit)
-        for feed in self.feeds:
-            await self.prefetch.add_feed(self.store, feed)
-        while len(self.received) < count:
-            self._woken.clear()
-            if self._reader._look():
-                await asyncio.sleep(task_seconds())
-                self.store.spawn(self.prefetch.acknowledge(self.store, self.tags[-1]))
-            else:
-                await self._woken.wait()
-        await self.prefetch.close(self.store)
-
-    @property
-    def tags(self):
-        return [each["properties"]["delivery_tag"] for each in self.received]
-
-    def numbers(self, queue="a"):
-        pairs = zip(self.tags, self.received, strict=True)
-        return [each["headers"]["number"] for tag, each in pairs if tag.startswith(queue)]
-
-
-def disturb(store, rng, failure_rate):
-    """Delay a store's changes at random, and let some claims and returns fail in each way."""
-    change = store.change
-
-    async def disturbed(operation, *, timeout=None):
-        fails = not isinstance(operation, RenewLeases) and rng.random() < failure_rate
-        fate = rng.choice(["refused", "lost", "unanswered", "late"]) if fails else "answered"
-        await asyncio.sleep(rng.uniform(0, 0.03))
-        if fate == "refused":
-            raise NoMasterError("no master")
-        result = await change(operation) if fate in ("answered", "unanswered") else None
-        await asyncio.sleep(rng.uniform(0, 0.03))
-        if fate == "answered":
-            return result
-        error = OutcomeUnknownError("timed out")
-        error.asked = operation if fate == "late" else None
-        raise error
-
-    async def retry(error, *, timeout=None):
-        if error.asked is None:
-            raise NotAppliedError("the outcome is settled")
-        return await change(error.asked)
-
-    store.change, store.retry = disturbed, retry
 
 
 @at_levels(9)
