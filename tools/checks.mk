@@ -16,7 +16,7 @@ search: $(VENV)/compiled-test $(if $(filter true,$(CI)),$(BIN)/uwsgi) ## Run the
 
 # The searches use Python 3.14, because some faults appear only on newer versions.
 weekly: $(VENV)/python/made ## Run every check that .ci/run leaves out; takes hours (Linux, root)
-	$(MAKE) --keep-going kubernetes celery airflow hosts rehearsal CELERY=--all REHEARSAL="$(or $(REHEARSAL),--short)"; \
+	$(MAKE) --keep-going kubernetes django celery airflow hosts rehearsal CELERY=--all REHEARSAL="$(or $(REHEARSAL),--short)"; \
 	others=$$?; $(MAKE) search VENV=$(VENV)/newer PYTHON=$(VENV)/python/bin/python && exit $$others
 
 celery: $(VENV)/installed-test $(VENV)/servers/made ## Run a sample of Celery's own integration tests on the store (CELERY=--all)

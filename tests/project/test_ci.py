@@ -13,11 +13,11 @@ from tests.support.documents import read
 pytestmark = pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="needs a checkout")
 
 FIRST = ["check", "budgets", "test"]
-LATER = ["slow", "slow", "celery", "django", "lowest", "dist"]
+LATER = ["slow", "slow", "lowest", "dist"]
 NOT_CHECKS = "help demo simulate format protocol diagrams docs bench clean weekly"
 
 
-@pytest.mark.parametrize("failing", ["nothing", *FIRST, "slow", "django", "dist"])
+@pytest.mark.parametrize("failing", ["nothing", *FIRST, "slow", "lowest", "dist"])
 def test_any_failure_fails_the_run_and_only_an_early_one_stops_it(tmp_path, failing):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
     (tmp_path / ".venv").mkdir()
