@@ -6,7 +6,7 @@ from operator import methodcaller
 
 import pytest
 
-from clusterconsensus import Participant
+from clusterconsensus import Participant, ReplayError
 from clusterconsensus.runtime.snapshots.snapshotter import Snapshotter
 from clusterconsensus.runtime.versions.repair.comparison import StateComparison
 from clusterconsensus.runtime.versions.replay import recorder
@@ -200,4 +200,53 @@ def test_rollback_loads_saved_defaults_that_their_annotation_converts(kind):
 
     sent = {1: {"name": "x"}, 2: {"name": "x", "weight": 0, "rebate": 0}}
     source = order(kind, "<pass¦weight: float = 0>", "<pass¦rebate: Decimal = 0>")
+    Shops("a", shop(source, 1)).run(scenario)
+
+
+@pytest.mark.parametrize("kind", ["dataclass", "struct", "model"])
+@pytest.mark.parametrize(
+    "field", ["fee: Decimal = made(lambda: Decimal(3))", "payer: Payer = made(lambda: Payer(7))"]
+)
+def test_rollback_after_a_kill_drops_an_added_computed_default(kind, field):
+    async def scenario(shops):
+        await shops.place("a")
+        for number in (2, 2, 1):
+            await shops.restart("a", shop(source, number, is_declared=False))
+            await shops.check("a")
+
+    source = record("dataclass", "Payer", "id: int = 0") + order(kind, f"<pass¦{field}>")
+    Shops("a", shop(source, 1)).run(scenario)
+
+
+def test_majority_with_an_added_computed_default_is_rolled_back_with_kills():
+    async def scenario(shops):
+        await shops.place("a")
+        for number in (2, 1):
+            for name in "ab":
+                await shops.restart(name, shop(source, number))
+                await asyncio.sleep(5)
+            await shops.on("b", methodcaller("transfer_master", "b"))
+        for name in "abc":
+            await shops.check(name)
+
+    source = order("dataclass", "<pass¦fee: int = made(lambda: setting(3))>")
+    Shops("abc", shop(source, 1)).run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("field", "sent"),
+    [("fee: int = made(lambda: setting(3))", {"fee": 4}), ("id: UUID = made(uuid4)", None)],
+    ids=["passed", "varying"],
+)
+def test_rollback_refuses_another_value_than_the_computed_default(field, sent):
+    async def scenario(shops):
+        await shops.place("a")
+        await shops.restart("a", shop(source, 2, is_declared=False))
+        if sent:
+            await shops.place("a", **sent)
+        await shops.close("a")
+        with pytest.raises(ReplayError, match="its value would be lost"):
+            await shops.restart("a", shop(source, 1))
+
+    source = order("dataclass", f"<pass¦{field}>")
     Shops("a", shop(source, 1)).run(scenario)

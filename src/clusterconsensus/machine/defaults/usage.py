@@ -7,11 +7,18 @@ snapshot has saved it, a class with another default would change it.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from clusterconsensus.machine.defaults.saved_values import SavedValue
 from clusterconsensus.machine.defaults.tables import ATTRIBUTES, Owner, Place, Table, differences
-from clusterconsensus.machine.fields import Field
+from clusterconsensus.machine.fields import (
+    Field,
+    Records,
+    default_value,
+    encode_default,
+    record_fields,
+)
 from clusterconsensus.machine.legacy.default_history import DefaultHistory
 
 
@@ -31,6 +38,8 @@ class DefaultUsage:
     """The table of the snapshot that was installed last."""
     filled: set[Place] = field(default_factory=set)
     """The defaults of this class that older data has got."""
+    added: set[Place] = field(default_factory=set)
+    """The defaults of this class that an installed snapshot has lacked."""
     unsaved_seq: int = -1
     """Only a snapshot after this sequence has all values, and the table of this class."""
     is_uncompared: bool = False
@@ -47,12 +56,25 @@ class DefaultUsage:
         changed, added = differences(saved, self.table)
         missing = {(ATTRIBUTES, key) for key in self.table.get(ATTRIBUTES, {}).keys() - attributes}
         self.filled = missing | {place for place in added if place[0] in self.undescribed}
+        self.added |= added
         if changed or added or missing:
             self.on_unsaved()
 
     def on_unsaved(self) -> None:
         """Note that the copy depends on this class's defaults in a way that no snapshot records."""
         self.unsaved_seq, self.is_uncompared = self.position(), True
+
+    def computed_defaults(self) -> Records:
+        """Return a result of each added field's factory. In a rollback, that value is no data."""
+        found: Records = {}
+        places = self.added | self.filled
+        for owner, name in self.names.items():
+            for each in record_fields(owner) or ():
+                if (name, each.key) in places and not each.full_default:
+                    with suppress(Exception):  # a factory may need the other fields
+                        value = encode_default(default_value(owner, each))
+                        found.setdefault(owner.__name__, {})[each.key] = value
+        return found
 
     def fill(self, owner: Owner, missing: Field) -> SavedValue | None:
         """Note that some data is older than a field. Return its value, unless that is the default.

@@ -21,6 +21,7 @@ class Writer:
         current: The fields of this version.
         retired: Names whose data may be dropped.
         records: The fields of the other version by record type, if they were stored.
+        computed: A result of the factories of the fields that the other version has added.
     """
 
     def __init__(
@@ -29,11 +30,13 @@ class Writer:
         current: Fields,
         retired: Collection[str] = (),
         records: Records | None = None,
+        computed: Records | None = None,
     ) -> None:
         self.is_known = fields is not None
         self.fields = fields or {}
         self.current = current
         self.records = records or {}
+        self._computed = computed or {}
         self._retired = {
             (owner, _spelling(key)) for owner, _, key in (each.rpartition(".") for each in retired)
         }
@@ -57,7 +60,10 @@ class Writer:
     def holds_default(self, record: Record, key: str, value: Any) -> bool:
         """Return whether a field that this version lacks holds its default."""
         exact = self.records.get(record.name, {}).get(key)
-        return self._is_default(value, self.other_defaults(key) if exact is None else [exact])
+        defaults = self.other_defaults(key) if exact is None else [exact]
+        if computed := self._computed.get(record.name, {}).get(key):
+            defaults.append(computed)
+        return self._is_default(value, defaults)
 
     def _is_default(self, value: Any, defaults: list[bytes]) -> bool:
         """Return whether plain data is one of some encoded defaults, or a record of defaults."""
