@@ -126,7 +126,7 @@ def test_dict_order_causes_no_repair_and_few_digests(monkeypatch, digests):
     finish = digester.Digester._finish
 
     def with_other_samples(self, summary, found):
-        self._began -= 0.25
+        self._began_at -= 0.25
         finish(self, summary, {"sample": id(self)} if "sample" in found else found)
 
     async def scenario(cluster):

@@ -278,7 +278,7 @@ def slow_digests(monkeypatch, seconds):
     finish = Digester._finish
 
     def finish_late(self, *arguments):
-        self._began -= seconds
+        self._began_at -= seconds
         finish(self, *arguments)
 
     monkeypatch.setattr(Digester, "_finish", finish_late)
