@@ -97,7 +97,7 @@ class Plan(msgspec.Struct, frozen=True):
 
 FULL = Plan(3, 0.25, 3.0, 5.0, 50_000, 30.0, {"failover": 5, "silence": 3}, 200)
 QUICK = Plan(1, 0.25 / 3, 1.0, 2.0, 5_000, 4.0, {"failover": 1, "silence": 1}, 60)
-MANUAL = replace(FULL, load_seconds=1.5, idle_seconds=3.0, brief=True)
+MANUAL = replace(FULL, turn_seconds=0.2, load_seconds=1.5, idle_seconds=3.0, brief=True)
 
 
 class Benchmark:

@@ -164,13 +164,10 @@ TABLES = (
         },
     ),
     _grid(
-        "A large store, restart and memory",
+        "A large store, memory",
         "pauses.current.{}",
         {"": "up to 700,000 keys"},
-        {
-            "restart.duration": "all three members start after a kill",
-            "memory": "a member's resident memory",
-        },
+        {"memory": "a member's resident memory"},
     ),
     _grid(
         "A large `Machine`, beside PySyncObj",

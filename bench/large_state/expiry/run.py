@@ -19,7 +19,6 @@ from bench.support.processes import Child, Command
 from tests.harness.ports import free_ports
 
 SIZES = {200_000: ("plain", "ttl", "leased"), 1_000_000: ("plain", "ttl")}
-BRIEF_SIZES = {200_000: ("ttl",)}
 QUICK_SIZES = {50_000: ("plain", "ttl", "leased")}
 """The kinds of keys that are measured with each number of keys."""
 
@@ -28,9 +27,9 @@ PATIENCE_SECONDS = 900.0
 
 
 def measure(figures: Figures, directory: Path, *, quick: bool, brief: bool) -> None:
-    """Measure the ``expiry.*`` figures."""
-    sizes = BRIEF_SIZES if brief else SIZES
-    for count, kinds in (QUICK_SIZES if quick else sizes).items():
+    """Measure the ``expiry.*`` figures; with ``brief``, only for the fewest keys with a TTL."""
+    sizes = QUICK_SIZES if quick else SIZES
+    for count, kinds in ({min(sizes): ("ttl",)} if brief else sizes).items():
         for kind in kinds:
             measure_kind(figures, directory, kind, count, 5.0 if quick or brief else 60.0)
         for kind in kinds[1:]:

@@ -215,9 +215,7 @@ class Scenario:
     async def restart(self) -> None:
         """Kill all members, and start them again."""
         self._cluster.kill(*self._cluster.running)
-        began = time.monotonic()
         await asyncio.to_thread(self._cluster.start)
-        self._add("restart.duration", time.monotonic() - began, "s")
         await self._work(200)
 
     async def election(self) -> None:
