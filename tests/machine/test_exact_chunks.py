@@ -17,6 +17,7 @@ import pytest
 from clusterconsensus.codec import models
 from clusterconsensus.codec.models import decode_as
 from clusterconsensus.machine.snapshots import encoder
+from clusterconsensus.machine.snapshots.passive_models import is_passive_model
 from clusterconsensus.machine.snapshots.shapes import Shape, is_passive_record
 from tests.machine.helpers import Colour, holding, restarted
 
@@ -264,6 +265,7 @@ def compare_paths(value, annotation):
 def small_steps(monkeypatch):
     monkeypatch.setattr(encoder, "STEP_OBJECTS", 17)
     is_passive_record.cache_clear()
+    is_passive_model.cache_clear()
 
 
 @pytest.mark.parametrize(("annotation", "values"), EXACT)
@@ -353,6 +355,43 @@ def test_nested_models_are_decoded_once_and_strays_have_the_same_outcome(monkeyp
     for stray in STRAYS:
         compare_paths([*baskets, stray], list[Basket])
         compare_paths([*baskets, Basket.model_construct(tallies=[stray])], list[Basket])
+
+
+def test_passive_model_has_no_code_or_constraint_of_its_own():
+    def model_with(annotation):
+        return pydantic.create_model("Holder", value=(annotation, ...))
+
+    fields = [
+        Annotated[int, pydantic.AfterValidator(abs)],
+        Annotated[int, pydantic.Strict()],
+        pydantic.FiniteFloat,
+        Literal[1, True],
+        enum.Enum("Ratio", {"HALF": 0.5}),
+        list[pydantic.PositiveInt],
+        pydantic.PositiveInt | str,
+        Annotated[int, pydantic.Tag("number")] | Annotated[str, pydantic.Tag("text")],
+        complex,
+        "Undefined",
+    ]
+    active = [Plain, *ACTIVE_MODELS, *map(model_with, fields)]
+    assert list(filter(is_passive_model, active)) == []
+    assert all(map(is_passive_model, [Tally, Basket, model_with(Size | Literal["a", None])]))
+
+
+def test_passive_model_in_a_container_keeps_its_unset_fields_in_every_chunk():
+    holder = dataclasses.make_dataclass("Holder", [("tallies", dict[str, tuple[Tally, ...]])])
+    holders = [holder({"a": (Tally(), Tally(number=1, Note=""))}) for _ in range(8)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(encoder, "STEP_OBJECTS", 60)
+        assert compare_paths(holders, list[holder]) > 0
+
+
+@pytest.mark.parametrize("stray", [2**64, "\ud800", -float("nan")], ids=ascii)
+def test_passive_model_with_a_value_that_plain_encoding_mishandles_has_the_same_outcome(stray):
+    kind = pydantic.create_model("Reading", value=(int | float | str, ...))
+    readings = [kind(value=1) for _ in range(6)]
+    assert compare_paths(readings, list[kind]) > 0
+    compare_paths([*readings, kind.model_construct(value=stray)], list[kind])
 
 
 def test_constraint_that_is_false_is_checked_in_every_chunk():
