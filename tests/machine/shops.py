@@ -60,12 +60,16 @@ def order(kind, *lines):
     return record(kind, "Order", "name: str", *lines)
 
 
+def edition(source, number):
+    """Keep, of each ``<one¦two¦three>``, the part with a number."""
+    return re.sub(r"<([^<>]*¦[^<>]*)>", lambda found: found[1].split("¦")[number - 1], source)
+
+
 def shop(source, number, *, is_declared=True, more=""):
-    """Return a shop class. Of each ``<one¦two¦three>``, it has the part with its number."""
+    """Return the shop class of one ``edition`` of some source."""
     source += SHOP.format(version=number if is_declared else 1) + more
-    source = re.sub(r"<([^<>]*¦[^<>]*)>", lambda found: found[1].split("¦")[number - 1], source)
     module = sys.modules["editable_shop"] = ModuleType("editable_shop")
-    exec(IMPORTS + source, vars(module))
+    exec(IMPORTS + edition(source, number), vars(module))
     return module.Shop
 
 

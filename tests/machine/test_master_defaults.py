@@ -1,7 +1,11 @@
 """No member applies a call with other defaults than its master (V12)."""
 
 import asyncio
+import importlib.util
+import sys
+import tempfile
 from operator import methodcaller
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -13,11 +17,15 @@ from clusterconsensus.runtime.versions.replay.defaults import ClassDefaults
 from clusterconsensus.runtime.versions.replay.master_defaults import MasterDefaults, decode_logged
 from clusterconsensus.runtime.versions.replay.saver import DefaultsSaver
 from tests.machine.declared import treat_as_large
-from tests.machine.shops import Shops, order, record, shop
+from tests.machine.shops import IMPORTS, SHOP, Shops, edition, order, record, shop
 
 CURRENCY = "currency: str = <'EUR'¦'USD'¦'CHF'>"
 ORDER = order("dataclass", CURRENCY)
 BRANCH = "Order(name) if self.context.version != 1 else Order(name, 'EUR')"
+BUILD = """
+    def build(self, name: str) -> None:
+        self.orders.append({})
+"""
 REFUSAL = r"field Order\.currency has changed, and logged calls of 'build'"
 HARMFUL = {
     "stored": ORDER,
@@ -35,11 +43,7 @@ def large_state(monkeypatch):
 
 
 def version(number, source=ORDER, expression="Order(name)", *, is_declared=True):
-    more = f"""
-    def build(self, name: str) -> None:
-        self.orders.append({expression})
-"""
-    return shop(source, number, is_declared=is_declared, more=more)
+    return shop(source, number, is_declared=is_declared, more=BUILD.format(expression))
 
 
 def master_first(shops):
@@ -246,3 +250,110 @@ def test_master_logs_defaults_only_for_methods_that_reach_one():
     signatures = msgspec.msgpack.encode({"place": b"signature"})
     assert with_master_defaults(signatures, defaults.describe) == signatures
     assert b"currency" in with_master_defaults(b"", defaults.describe)  # as with a custom codec
+
+
+SETTINGS = """
+import os
+class Settings:
+    def __init__(self):
+        self.host, self.currency = os.environ["SHOP_HOST"], <'EUR'¦'USD'>
+settings = Settings()
+HOST = settings.host
+CURRENCY = <'EUR'¦'USD'>
+"""
+PER_HOST = {
+    "settings object": (
+        order("dataclass", "currency: str = made(lambda: settings.currency)"),
+        "Order(name)",
+    ),
+    "helper parameter": (
+        order("dataclass") + "def traced(value, *, host=HOST):\n    return value\n",
+        "traced(Order(name))",
+    ),
+    "never stored": (
+        order("struct") + record("model", "Event", "name: str", "host: str = shop_settings.HOST"),
+        "Order(Event(name=name).name)",
+    ),
+    "overwritten": (
+        record("dataclass", "Base", "name: str", "host: str = HOST")
+        + "@dataclass\nclass Order(Base):\n    pass\n",
+        "dataclasses.replace(Order(name), host='')",
+    ),
+}
+
+
+@pytest.fixture
+def installed(tmp_path, monkeypatch):
+    """Return a function that imports a shop from files, as the process of some host would."""
+
+    def install(host, source, expression, *, number=1, declared=1):
+        monkeypatch.setenv("SHOP_HOST", host)
+        source = f"import shop_settings\nfrom shop_settings import *\n{source}"
+        source += SHOP.format(version=declared) + BUILD.format(expression)
+        folder = Path(tempfile.mkdtemp(dir=tmp_path))
+        for name, text in {"shop_settings": SETTINGS, "installed_shop": IMPORTS + source}.items():
+            path = folder / f"{name}.py"
+            path.write_text(edition(text, number), encoding="utf-8")
+            spec = importlib.util.spec_from_file_location(name, path)
+            monkeypatch.setitem(sys.modules, name, module := importlib.util.module_from_spec(spec))
+            spec.loader.exec_module(module)
+        return module.Shop
+
+    return install
+
+
+@pytest.mark.usefixtures("large_state")
+@pytest.mark.parametrize("case", PER_HOST)
+def test_default_that_differs_only_by_host_quarantines_no_member(installed, case):
+    async def scenario(shops):
+        for declared in (1, 2):
+            for name in "abc":
+                await deploy(shops, name, installed(name, *PER_HOST[case], declared=declared))
+                if declared == 2 or name == "c":  # the first round gives each host its process
+                    await build(shops, name)
+                    await check_all(shops)
+                    assert not divergences(shops)
+
+    Shops("abc", installed("a", *PER_HOST[case])).run(scenario)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        ORDER,
+        "OWN = <'EUR'¦'USD'>\n" + order("struct", "currency: str = OWN"),
+        order("dataclass", "OWN = <'EUR'¦'USD'>", "currency: str = OWN"),
+        order("dataclass", "currency: str = CURRENCY"),
+        "from shop_settings import CURRENCY as OWN\n" + order("dataclass", "currency: str = OWN"),
+        order("dataclass", "currency: str = shop_settings.CURRENCY"),
+        PER_HOST["settings object"][0],
+    ],
+    ids=["literal", "constant", "class constant", "star", "alias", "module", "settings object"],
+)
+def test_edit_of_the_source_behind_a_default_counts(installed, source):
+    master, follower = (
+        MasterDefaults(
+            ClassDefaults(installed("a", source, "Order(name)", number=n)()), 1, ["build"]
+        )
+        for n in (1, 2)
+    )
+    with pytest.raises(ReplayError, match=REFUSAL):
+        follower.check("build", master.describe(["build"]))
+
+
+@pytest.mark.parametrize("is_direct", [False, True], ids=["reflection", "direct calls"])
+def test_item_of_a_class_with_many_records_is_bounded(is_direct):
+    names = [f"Part{number}" for number in range(120)]
+    source = "".join(record("struct", name, "colour: str = 'red'") for name in names)
+    source += order("dataclass", CURRENCY)
+    source += record("struct", "Kit", *(f"{name.lower()}: {name}" for name in names))
+    used = ", ".join(f"{name}()" for name in names) if is_direct else "type(self)"
+    more = f"{BUILD.format(f'[{used}] and Order(name)')}    kits: list[Kit] = []\n"
+    master, follower = (
+        MasterDefaults(ClassDefaults(shop(source, n, more=more)()), n, ["build"]) for n in (1, 2)
+    )
+    item = master.describe(["build"])
+    assert len(item) <= 2048
+    if not is_direct:
+        with pytest.raises(ReplayError, match=REFUSAL):
+            follower.check("build", item)

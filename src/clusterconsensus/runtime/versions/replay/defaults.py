@@ -42,6 +42,7 @@ from clusterconsensus.machine.fields import (
     types_in,
 )
 from clusterconsensus.runtime.versions.replay import legacy
+from clusterconsensus.runtime.versions.replay.declarations import Declarations
 from clusterconsensus.runtime.versions.replay.fingerprint import (
     fingerprint_of,
     is_application_code,
@@ -97,9 +98,20 @@ class ClassDefaults:
         undescribed = {names[each] for each in declared if each not in described}
         self.usage = DefaultUsage(table, names, undescribed)
         track_defaults(machine, self.usage)
+        self._search = cache(self._search_method)
+        self._reached = self._places_of([*passed, *record_types_in(*filter(record_fields, passed))])
         self.is_reached_by_methods = bool(self._places_of(passed))
         """Whether the code of any method names a record or function that has a default."""
-        self._search = cache(self._search_method)
+
+    def declarations(self) -> dict[Place, int]:
+        """Identify the source code of each default that a method reaches, if it can be read."""
+        reader = Declarations(self._kind.__module__.partition(".")[0])
+        found = {}
+        for place in self._reached:
+            owner, field = self._fields[place]
+            if checksum := reader.checksum(owner, field.name):
+                found[place] = crc32(msgspec.msgpack.encode((place, checksum)))
+        return found
 
     def differences(self, previous: Program | None) -> tuple[set[Place], set[Place]]:
         """Return the changed and the added defaults since a program, or else since the snapshot."""
@@ -171,9 +183,9 @@ class ClassDefaults:
         """Return those defaults that the code of a method may use."""
         return places and places & self._unpassed(self._search(name, only_direct=only_direct))
 
-    def reached_by(self, names: Collection[str]) -> set[Place]:
+    def reached_by(self, names: Collection[str], *, only_direct: bool = False) -> set[Place]:
         """Return all defaults of the records and functions that some methods reach."""
-        owners = [each for name in names for each in self._search(name, only_direct=False)]
+        owners = [each for name in names for each in self._search(name, only_direct=only_direct)]
         return self._places_of([*owners, *record_types_in(*filter(record_fields, owners))])
 
     def describe_guesses(self, called: Collection[str]) -> str:

@@ -4,8 +4,9 @@ The log does not hold the values of a record that a method builds. So the master
 the defaults that the called methods can reach. A member that may use another default treats the
 call like one that does not fit its class, and so has only values that the master has computed.
 
-A default may also differ without a deploy, as ``started: float = time()`` does. A mere doubt would
-then quarantine healthy members for ever. So between equal versions only a direct call counts.
+A default may also differ without a deploy, as ``started: float = time()`` does, and never reach the
+state. That would quarantine healthy members for ever. So a default does not count if both members
+declare it with the same source code, and between equal versions only a direct call counts.
 """
 
 from __future__ import annotations
@@ -18,6 +19,9 @@ import msgspec
 
 from clusterconsensus.machine.defaults.tables import Place, Table
 from clusterconsensus.runtime.versions.replay.defaults import ClassDefaults
+
+MAX_ITEM_BYTES = 2048
+"""Each group carries the item, so this bounds the cost of a class with many records."""
 
 _PYTHON = sys.version_info.minor
 
@@ -32,14 +36,21 @@ class Logged(msgspec.Struct, frozen=True):
     table: Table = {}
     passed: list[Place] = []
     """The fields in the table whose default the called methods do not use."""
+    declarations: list[int] = []
+    """Checksums of the source code of the defaults in the table, where the master could read it."""
 
     @property
     def used(self) -> Table:
         """The table, without the checksums of the passed fields."""
-        return {
-            name: {key: 0 if (name, key) in self.passed else each for key, each in row.items()}
-            for name, row in self.table.items()
-        }
+        return _without(self.table, set(self.passed))
+
+
+def _without(table: Table, places: set[Place]) -> Table:
+    """Return a table in which some defaults are unknown."""
+    return {
+        name: {key: 0 if (name, key) in places else each for key, each in row.items()}
+        for name, row in table.items()
+    }
 
 
 def decode_logged(item: bytes) -> Logged:
@@ -57,6 +68,7 @@ class MasterDefaults:
         self._defaults = defaults
         self._version = version
         self._methods = frozenset(methods)
+        self._declarations = defaults.declarations()  # now, before a deploy replaces the files
         self._item_for = lru_cache(maxsize=256)(self._encode)
         self._conflicts_with = lru_cache(maxsize=1024)(self._find_conflicts)
 
@@ -65,12 +77,17 @@ class MasterDefaults:
         return self._item_for(self._methods.intersection(names) if names else self._methods)
 
     def _encode(self, methods: frozenset[str]) -> bytes:
-        defaults = self._defaults
-        reached = defaults.reached_by(methods)
-        passed = reached.difference(*(defaults.used_by(name, reached) for name in methods))
-        table = {name: defaults.usage.table[name] for name, _ in sorted(reached)}
-        logged = Logged(self._version, _PYTHON, table, sorted(passed))
-        return msgspec.msgpack.encode(logged) if table else b""
+        """Return the item, or if it is too large that of the direct calls, or else none."""
+        defaults, sources = self._defaults, self._declarations
+        for only_direct in (False, True):
+            reached = defaults.reached_by(methods, only_direct=only_direct)
+            passed = reached.difference(*(defaults.used_by(name, reached) for name in methods))
+            table = {name: defaults.usage.table[name] for name, _ in sorted(reached)}
+            declarations = sorted(sources[place] for place in reached & sources.keys())
+            logged = Logged(self._version, _PYTHON, table, sorted(passed), declarations)
+            if table and len(item := msgspec.msgpack.encode(logged)) <= MAX_ITEM_BYTES:
+                return item
+        return b""
 
     def check_replayed(self, method: str, item: bytes, changed: set[Place]) -> None:
         """Check a call that was logged before some of this member's defaults changed."""
@@ -90,6 +107,8 @@ class MasterDefaults:
             return set()
         # A newer master passes the old value. What an older one passes is unknown.
         table = master.table if master.version < self._version else master.used
-        changed, _ = self._defaults.differences_from(table)
+        declarations = set(master.declarations)
+        unedited = {place for place, each in self._declarations.items() if each in declarations}
+        changed, _ = self._defaults.differences_from(_without(table, unedited))
         only_direct = master.version == self._version
         return self._defaults.used_by(method, changed, only_direct=only_direct)
