@@ -92,7 +92,7 @@ async def test_claim_that_overtakes_an_acknowledgement_takes_no_room(cluster):
     removal = channel.acknowledge(*channel.held.values())
     other, feed = cluster.process(), QueueFeed("a")
     claim = channel.begin_claim(other, feed)
-    assert await channel.receive(other, feed, claim, room=lambda: 1) == 0
+    assert await channel.receive(other, feed, claim, room=lambda: 1) == []
     assert channel.held == {}
     store.is_partitioned = False
     await removal

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from clusterconsensus.celery.deliveries import QueueFeed
-from clusterconsensus.store.model.atomic_operations import Settle, Take
-from clusterconsensus.store.recipes.held_entries import Claim
+from clusterconsensus.celery.reader import ABSENCE_SECONDS
+from clusterconsensus.store.model.atomic_operations import Settle, Verdict
 from tests.celery_adapter.broker_parts import new_prefetch
 from tests.celery_adapter.virtual_workers import PoolWorker, disturb, numbered
-from tests.store.virtual import at_levels
+from tests.store.virtual import at_levels, started, stop
 
 ROUND_TRIP, TASK_SECONDS = 0.04, 0.01
 
@@ -26,87 +26,158 @@ def pool(monkeypatch):
     return state
 
 
-async def run_backlog(cluster, pool, concurrency, limit, is_late):
-    """Return the tasks a second and the changes for each task, once the rounds have grown."""
-    rng, store, count = random.Random(1), cluster.process(), 200
-    await store.queue("celery:a").put_many(numbered(count + 2 * limit))
+def distant_store(cluster):
+    store = cluster.process()
     store.response_seconds = ROUND_TRIP - 0.001  # the rest is the mean delay of a request
-    worker = PoolWorker(store, pool, concurrency=concurrency, is_late=is_late)
-    await worker.run(count, limit, lambda: TASK_SECONDS * rng.uniform(0.5, 1.5))
-    assert worker.numbers() == list(range(len(worker.received)))
-    changes = [each for each in cluster.changes if isinstance(each, Take | Settle)]
-    return (count - 81) / (worker.ends[count - 1] - worker.ends[80]), len(changes) / count
+    return store
 
 
+def count_returns(cluster):
+    settlements = [each for each in cluster.changes if isinstance(each, Settle)]
+    return sum(each.verdict == Verdict.UNSEEN for each in settlements)
+
+
+async def claim_ahead(cluster, round_trip=ROUND_TRIP):
+    """Return a store and a channel that has just received four messages, and four early ones."""
+    store, channel = cluster.process(), new_prefetch(hub=object())
+    await store.queue("celery:a").put_many(numbered(60))
+    store.response_seconds = round_trip
+    await channel.set_limit(store, 4)
+    await channel.add_feed(store, QueueFeed("a"))
+    for _ in range(80):
+        await asyncio.sleep(round_trip / 8)
+        for tag in list(channel.deliveries.held):
+            await channel.acknowledge(store, tag)
+    async with asyncio.timeout(3 * round_trip):
+        while not channel.early:
+            await asyncio.sleep(round_trip / 8)
+    assert (len(channel.deliveries.held), len(channel.early)) == (8, 4)
+    return store, channel
+
+
+@pytest.mark.costly(2)
 @at_levels(9)
 @pytest.mark.parametrize("is_late", [False, True])
-async def test_multiplier_of_one_costs_a_task_one_round_trip_and_one_change(cluster, pool, is_late):
-    rate, changes = await run_backlog(cluster, pool, 4, 4, is_late)
-    assert rate > 0.85 * 4 / (ROUND_TRIP + is_late * TASK_SECONDS)
-    assert changes < 1.1
-
-
-@at_levels(9)
-@pytest.mark.parametrize("is_late", [False, True])
-async def test_prefetch_count_that_the_manual_recommends_keeps_the_pool_busy(
-    cluster, pool, is_late
+@pytest.mark.parametrize(("concurrency", "limit"), [(4, 4), (1, 4), (4, 16)])
+async def test_worker_gets_its_prefetch_count_in_each_round_trip(
+    cluster, pool, concurrency, limit, is_late
 ):
-    rate, _ = await run_backlog(cluster, pool, 4, 36, is_late)
-    assert rate > 0.95 * 4 / TASK_SECONDS
+    rng, store, first, last = random.Random(1), distant_store(cluster), 50, 146
+    await store.queue("celery:a").put_many(numbered(last + 3 * limit))
+    worker = PoolWorker(store, pool, concurrency=concurrency, is_late=is_late)
+    await worker.run(last + 1, limit, lambda: TASK_SECONDS * rng.uniform(0.5, 1.5))
+    assert worker.numbers() == list(range(len(worker.received)))
+    rate = (last - first) / (worker.ends[last] - worker.ends[first])
+    assert rate > 0.9 * limit / ROUND_TRIP
 
 
+@at_levels(9)
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_long_tasks_are_not_claimed_ahead(cluster, pool, is_late):
+    rng, store = random.Random(1), distant_store(cluster)
+    await store.queue("celery:a").put_many(numbered(40))
+    worker = PoolWorker(store, pool, concurrency=4, is_late=is_late)
+    running = await started(worker.run(100, 4, lambda: rng.uniform(1, 3)))
+    await asyncio.sleep(1)
+    cluster.reset_counts()
+    await asyncio.sleep(12)
+    assert len(worker.ends) > 16
+    assert count_returns(cluster) == 0
+    await stop(running)
+
+
+@at_levels(9)
+@pytest.mark.parametrize("round_trip", [ROUND_TRIP, 1])
+async def test_early_messages_return_within_a_round_trip_as_undelivered(cluster, round_trip):
+    store, channel = await claim_ahead(cluster, round_trip)
+    numbers = [payload["headers"]["number"] for _, payload in channel.early]
+    await asyncio.sleep(min(round_trip + 0.005, ABSENCE_SECONDS) + 0.005)
+    other = new_prefetch().deliveries
+    for number in numbers:
+        payload = await other.fetch(cluster.process(), "a")
+        assert payload["headers"]["number"] == number
+        assert not payload["properties"]["delivery_info"]["redelivered"]
+
+    cluster.reset_counts()
+    await channel.acknowledge(store, next(iter(channel.deliveries.held)))
+    await asyncio.sleep(10 * round_trip)
+    assert len(channel.deliveries.held) == 4
+    assert count_returns(cluster) == 0
+
+
+@at_levels(9)
+async def test_gathered_acknowledgement_admits_the_oldest_early_message(cluster):
+    store, channel = await claim_ahead(cluster)
+    _, *later = channel.early
+    channel.gathered.append(next(iter(channel.deliveries.held)))
+    await channel.acknowledge_soon(store)
+    assert list(channel.early) == later
+    assert len(channel.gathered) == 1
+
+
+@at_levels(9)
+@pytest.mark.parametrize("end", ["close", "release_all"])
+async def test_early_messages_return_with_the_others(cluster, end):
+    store, channel = await claim_ahead(cluster)
+    channel._reader.is_waiting = channel._reader.wants_message = False
+    await getattr(channel, end)(store)
+    assert not channel.early
+    other = new_prefetch().deliveries
+    payloads = [await other.fetch(store, "a") for _ in range(9)]
+    flags = [each["properties"]["delivery_info"]["redelivered"] for each in payloads]
+    assert flags == [True] * 4 + [False] * 5
+
+
+@pytest.mark.costly(2)
 @at_levels(9)
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize(("limit", "failure_rate"), [(4, 0), (4, 0.05), (16, 0.05)])
-async def test_order_survives_claims_that_join_a_round(
-    cluster, pool, monkeypatch, is_late, limit, failure_rate
+async def test_order_survives_returns_of_early_messages(
+    cluster, pool, is_late, limit, failure_rate
 ):
-    def note_extension(*arguments):
-        extensions.append(extend(*arguments))
-        return extensions[-1]
+    def task_seconds():
+        return 0.5 if len(worker.received) % 40 >= 34 else rng.uniform(0, 2 * TASK_SECONDS)
 
-    extend, extensions = Claim.extend, []
-    monkeypatch.setattr(Claim, "extend", note_extension)
-    rng, store = random.Random(limit), cluster.process()
+    def note_return(feed):
+        returned.append(worker.prefetch._has_early(feed))
+        return release(feed)
+
+    rng, store, returned = random.Random(limit), cluster.process(), []
     for queue in "ab":
-        await store.queue(f"celery:{queue}").put_many(numbered(40))
+        await store.queue(f"celery:{queue}").put_many(numbered(45))
     disturb(store, rng, failure_rate)
     worker = PoolWorker(store, pool, concurrency=4, is_late=is_late, queues="ab")
-    await worker.run(80, limit, lambda: rng.uniform(0, 2 * TASK_SECONDS))
-    assert worker.numbers("a") == worker.numbers("b") == list(range(40))
-    assert any(extensions)
+    release, worker.prefetch._release_early = worker.prefetch._release_early, note_return
+    await worker.run(90, limit, task_seconds)
+    assert worker.numbers("a") == worker.numbers("b") == list(range(45))
+    assert not any(each["properties"]["delivery_info"]["redelivered"] for each in worker.received)
+    assert any(returned) or failure_rate
 
 
 @at_levels(9)
-@pytest.mark.parametrize(("delay", "held"), [(0.4, [2, 4, 4]), (0.6, [3, 3, 4])])
-async def test_round_is_open_for_half_a_round_trip(cluster, delay, held):
-    store, channel = cluster.process(), new_prefetch(hub=object())
-    await store.queue("celery:a").put_many(numbered(20))
-    store.response_seconds = 1
-    await channel.set_limit(store, 4)
-    await channel.add_feed(store, QueueFeed("a"))
-    await asyncio.sleep(10)
-    first, second, *_ = channel.deliveries.held
-    await channel.acknowledge(store, first)
-    await asyncio.sleep(delay)
-    assert channel.may_gather(second) == (delay > 0.5)
-    await channel.acknowledge(store, second)
-    await asyncio.sleep(1.1 - delay)
-    for count in held:
-        assert len(channel.deliveries.held) == count
-        await asyncio.sleep(0.6)
+async def test_queue_that_fills_later_gets_equal_turns(cluster, pool):
+    store = distant_store(cluster)
+    await store.queue("celery:a").put_many(numbered(100))
+    worker = PoolWorker(store, pool, concurrency=4, is_late=True, queues="ab")
+    running = await started(worker.run(100, 4, lambda: TASK_SECONDS))
+    await asyncio.sleep(0.5)
+    await cluster.process().queue("celery:b").put_many(numbered(60))
+    earlier = len(worker.received)
+    await running
+    assert abs(len(worker.numbers("b")) - (len(worker.received) - earlier) / 2) <= 6
 
 
 @at_levels(9)
-@pytest.mark.parametrize("state", ["waits", "abandoned", "has a result"])
-async def test_claim_that_cannot_be_extended_claims_nothing_more(cluster, state):
-    store = cluster.process()
-    await store.queue("q").put_many([b"a", b"b"])
-    claim = Claim(store, "q", ttl=40, waits=state == "waits")
-    if state == "abandoned":
-        claim.abandon()
-    elif state == "has a result":
-        await claim.entries()
-    assert not claim.extend(1)
+async def test_two_workers_share_a_backlog_and_return_nothing(cluster, pool):
+    rng = random.Random(1)
+    await cluster.process().queue("celery:a").put_many(numbered(120))
+    workers = [PoolWorker(distant_store(cluster), pool, concurrency=4, is_late=True) for _ in "ab"]
+    running = [
+        await started(each.run(1000, 4, lambda: rng.expovariate(1 / TASK_SECONDS)))
+        for each in workers
+    ]
     await asyncio.sleep(1)
-    assert len(cluster.state.leases) == (state != "abandoned")
+    assert sorted(workers[0].numbers() + workers[1].numbers()) == list(range(120))
+    assert abs(len(workers[0].ends) - 60) <= 8
+    assert count_returns(cluster) == 0
+    await stop(*running)

@@ -125,6 +125,7 @@ async def test_acknowledgements_that_end_during_a_round_leave_in_the_next_at_onc
     await asyncio.sleep(0.009)
     assert len(channel.deliveries.held) == 4
     assert [isinstance(each, Take) and bool(each.done) for each in cluster.changes] == [True] * 4
+    await asyncio.sleep(1)  # a further round has claimed ahead
     assert not any(map(channel.may_gather, channel.deliveries.held))
 
 

@@ -68,6 +68,7 @@ class PoolWorker(SoloWorker):
     def __init__(self, store, pool, *, concurrency, is_late, queues="a"):
         super().__init__(store, queues)
         self.ends = []
+        self._acknowledged = 0
         self._reader.hub = object()
         self._pool, self._is_late = pool, is_late
         self._slots = asyncio.Semaphore(concurrency)
@@ -79,8 +80,8 @@ class PoolWorker(SoloWorker):
         tasks = []
         while len(self.ends) < count:
             self._woken.clear()
-            assert self.prefetch._room >= 0
             if self._reader._look():
+                assert len(self.received) - self._acknowledged <= limit
                 tasks.append(asyncio.create_task(self._run_task(self.tags[-1], task_seconds())))
                 await asyncio.sleep(0.0002)
             else:
@@ -93,10 +94,12 @@ class PoolWorker(SoloWorker):
         async with self._slots:
             self._pool.active_requests.add(tag)
             if not self._is_late:
+                self._acknowledged += 1
                 await self.prefetch.acknowledge(self.store, tag)
             await asyncio.sleep(seconds)
             self._pool.active_requests.remove(tag)
             self._pool.reserved_requests.remove(tag)
+        self._acknowledged += self._is_late
         if self._is_late and self.prefetch.may_gather(tag):
             self.prefetch.gathered.append(tag)
             await self.prefetch.acknowledge_soon(self.store)

@@ -214,46 +214,24 @@ class Claim:
     ) -> None:
         self.has_left_entries = False
         """Whether the queue had further available entries. ``entries`` sets it."""
-        self.response_seconds = 0.0
-        """The time from the last request to the last result. ``entries`` sets it."""
         self._store = store
         self._queue = queue.encode()
         self._consumer = Consumer.resume(store, Terms(self._queue, queue, ttl, MAX_COUNT))
         self._waits = waits
         returns = store.internals.singleton(_Returns)
         self._earlier_returns = [task for task, name in returns.items() if name == self._queue]
-        self._ttl = ttl
-        self._changes: dict[Acquisition, asyncio.Task[TakeResult]] = {}
-        self._request(count, removing)
-
-    def extend(self, count: int, removing: Sequence[HeldEntry] = ()) -> bool:
-        """Request further entries at once, for which ``entries`` then waits too.
-
-        Return False instead if the claim ``waits``, is abandoned, or has a result already.
-        """
-        changes = self._changes.values()
-        if self._waits or not changes or any(each.done() for each in changes):
-            return False
-        self._request(count, removing)
-        return True
-
-    def _request(self, count: int, removing: Sequence[HeldEntry]) -> None:
-        self._requested_at = self._store.now()
         # A removal must not wait for returns, and one change cannot also delete an ``id_key``.
         removable = (each for each in removing if not (each.id_key or self._earlier_returns))
-        for _ in range(count):
-            lease = Acquisition(self._store, self._ttl)
-            self._changes[lease] = self._begin(lease, next(removable, None))
+        leases = [Acquisition(store, ttl) for _ in range(count)]
+        self._changes = {each: self._begin(each, next(removable, None)) for each in leases}
 
     async def entries(self) -> list[tuple[HeldEntry, bytes]]:
         """Return the claimed entries with their values, in the order of the queue.
 
         After an error or a **cancellation**, all claimed entries return to the queue.
         """
-        results: list[TakeResult] = []
         try:
-            while len(results) < len(self._changes):  # the claim may be extended meanwhile
-                results = await asyncio.gather(*self._changes.values())
+            results = await asyncio.gather(*self._changes.values())
         except (LeaseLostError, LeaseNotFoundError, KeyNotFoundError):
             is_closed = any(lease.loss == CLOSED for lease in self._changes)
             self.abandon()
@@ -264,7 +242,6 @@ class Claim:
         except (Exception, asyncio.CancelledError):
             self.abandon()
             raise
-        self.response_seconds = self._store.now() - self._requested_at
         self.has_left_entries = all(result.more for result in results)
         claimed = []
         for lease, result in zip(self._changes, results, strict=True):
