@@ -95,6 +95,7 @@ class Airflow(contextlib.ExitStack):
         return sorted(read_text(self.home / "notes").split())
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_each_task_of_a_dag_runs_once_while_the_master_is_killed(tmp_path):
     with (
