@@ -87,6 +87,18 @@ async def test_long_tasks_are_not_claimed_ahead(cluster, pool, is_late):
 
 
 @at_levels(9)
+async def test_tasks_that_end_together_are_not_claimed_too_soon(cluster, pool):
+    store = distant_store(cluster)
+    await store.queue("celery:a").put_many(numbered(80))
+    worker = PoolWorker(store, pool, concurrency=8, is_late=True)
+    running = await started(worker.run(100, 8, lambda: 5 * ROUND_TRIP))
+    await asyncio.sleep(2)
+    assert len(worker.ends) > 50
+    assert count_returns(cluster) == 0
+    await stop(running)
+
+
+@at_levels(9)
 @pytest.mark.parametrize("round_trip", [ROUND_TRIP, 1])
 async def test_early_messages_return_within_a_round_trip_as_undelivered(cluster, round_trip):
     store, channel = await claim_ahead(cluster, round_trip)
