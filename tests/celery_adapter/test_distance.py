@@ -48,9 +48,10 @@ async def claim_ahead(cluster, round_trip=ROUND_TRIP):
         await asyncio.sleep(round_trip / 8)
         for tag in list(channel.deliveries.held):
             await channel.acknowledge(store, tag)
-    async with asyncio.timeout(3 * round_trip):
-        while not channel.early:
-            await asyncio.sleep(round_trip / 8)
+    for _ in range(24):
+        if channel.early:
+            break
+        await asyncio.sleep(round_trip / 8)
     assert (len(channel.deliveries.held), len(channel.early)) == (8, 4)
     return store, channel
 
