@@ -25,6 +25,8 @@ REGIONS = (
     *(NOTE, f"{NOTE}\n    regions: list[str] = dataclasses.field(default_factory=list[str])"),
 )
 ATTACHED = ("=list[str])", "=list[str])\n    fee: float = 0")
+BUILDS = ("[order] * copies", "[order] * copies\n        self.total += Order(1).cents")
+"""A new master then logs its defaults with each call, which a release must ignore."""
 REFUSES = (
     *(
         "class Shop",
@@ -66,7 +68,7 @@ def test_released_log_keeps_its_defaults_in_a_changed_class(tmp_path, tmp_path_f
 @pytest.mark.parametrize("release", releases_from(REFUSAL_LEVEL))
 def test_unchanged_class_runs_beside_a_release_and_rolls_back(tmp_path, tmp_path_factory, release):
     async def story(group):
-        await start_released(group, (*REGIONS, *ATTACHED, *REFUSES))
+        await start_released(group, (*REGIONS, *ATTACHED, *BUILDS, *REFUSES))
         await ask(group, "c", "omit")
         count = 1
         for source in (SOURCE, group.old):
