@@ -153,7 +153,7 @@ class Acquisition(LeaseState):
         except asyncio.CancelledError:
             context.run(is_background.set, True)  # the request continues without its caller
             raise
-        if task.cancelled():
+        if task.cancelled():  # a closing store cancels its tasks
             raise ParticipantClosedError(CLOSED)
         return task.result()
 
@@ -173,7 +173,7 @@ class Acquisition(LeaseState):
         if self.loss == CLOSED:
             raise ParticipantClosedError(CLOSED)
         self.renewed_at = sent_at
-        if not self.alive:
+        if not self.alive:  # the TTL, counted from ``sent_at``, has passed already
             raise LeaseLostError(f"the store took too long to grant a lease of {self.ttl} s")
         self.id = self.requested_id
         self._store.internals.keeper.keep(self)
@@ -248,11 +248,12 @@ class Acquisition(LeaseState):
         return self._ending
 
     async def end(self, timeout: float | None = None) -> bool | ConsensusError:
-        """Clean up, and wait for that until ``timeout``, or until the lease would expire anyway.
+        """Release the lease, and wait for that until ``timeout``, or until it would expire anyway.
 
-        Returns whether the key was still held, or the error if that is not known.
+        Returns whether the key was still held, or the error if that is not known. The release
+        continues after the wait has ended.
         """
-        if self.is_inherited:
+        if self.is_inherited:  # a forked child must not release its parent's lease
             return False
         seconds = max(self.seconds_left, BRIEF_SECONDS)
         task = self.end_soon()
@@ -260,7 +261,7 @@ class Acquisition(LeaseState):
         if not task.done() or task.cancelled():
             return OutcomeUnknownError(f"the release of lease {self.id:x} was not confirmed")
         outcome = task.result()
-        if isinstance(outcome, WrongLoopError):
+        if isinstance(outcome, WrongLoopError):  # a mistake of the caller, not an outage
             raise outcome
         return outcome
 
@@ -268,7 +269,7 @@ class Acquisition(LeaseState):
         self, request: asyncio.Task[Any] | None, undo: Undo | None
     ) -> bool | ConsensusError:
         """Undo a request once it has ended; return whether its key was still held, or the error."""
-        if request is None or undo is None:
+        if request is None or undo is None:  # nothing was granted, or nothing is to be undone
             return False
         if not request.done():
             await asyncio.wait([request])  # or the revocation could overtake the grant
@@ -276,7 +277,8 @@ class Acquisition(LeaseState):
         error = None if request.cancelled() else request.exception()
         was_released = outcome is True
         has_key = not isinstance(undo, RevokeLease)  # a late grant without a key blocks nothing
-        # A frozen member may still forward the request, which would then block others for a TTL.
+        # A frozen member may still forward the request, whose key would then block others for a
+        # TTL. So make the request's outcome final, and undo it again.
         if isinstance(error, OutcomeUnknownError) and has_key and not was_released:
             await self._resolve(error)
             return await self._send_until_expiry(undo)
@@ -293,6 +295,7 @@ class Acquisition(LeaseState):
                 await self._store.retry(unknown, timeout=self.ttl / 2)
                 return
             except ConsensusError as error:
+                # A definite failure is final, and an expired session cannot apply the request.
                 if isinstance(error, SessionExpiredError) or error.outcome is not Outcome.UNKNOWN:
                     return
             await asyncio.sleep(min(1.0, self.ttl * RETRY_AFTER))
@@ -320,6 +323,7 @@ class Acquisition(LeaseState):
 
     async def _send_undo(self, undo: Undo) -> bool:
         """Make one attempt to end the lease, and return whether it was still held."""
+        # A shortcut ends the lease as part of another change, and returns None if it did not try.
         shortcut = self.shortcut
         self.shortcut = None  # it serves only the first attempt
         if shortcut is not None and (was_held := await shortcut()) is not None:

@@ -17,7 +17,8 @@ def background(value: bool = True) -> Iterator[None]:
     is_background.set(value)
     try:
         yield
-    except GeneratorExit:  # the garbage collector runs this in an unrelated context
+    # The garbage collector closes a coroutine in an unrelated context, whose value must stay.
+    except GeneratorExit:
         previous = is_background.get()
         raise
     finally:

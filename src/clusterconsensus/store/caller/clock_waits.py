@@ -21,14 +21,17 @@ class ClockWaits:
 
     @contextlib.asynccontextmanager
     async def interruptible(self, pause: Pause | None = None) -> AsyncIterator[None]:
-        """Enclose a wait, which ``interrupt`` ends without an error."""
+        """Enclose a wait for a time, which a test store ends without an error when it skips time.
+
+        ``pause`` returns where such a skip must stop on its way, for example at a schedule's tick.
+        """
         alarm = asyncio.timeout(None)
         try:
             async with alarm:
                 self._waits[alarm] = pause
                 yield
         except TimeoutError:
-            if not alarm.expired():
+            if not alarm.expired():  # the block's own timeout
                 raise
         finally:
             self._waits.pop(alarm, None)

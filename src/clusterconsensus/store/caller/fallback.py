@@ -173,6 +173,7 @@ class Fallback:
                 [current] = await self._get(change.key)
                 digits = layout.summed(current, change.amount)
                 lease = current.lease if current else 0
+                # Only the first addition starts the expiry.
                 if change.ttl and not lease:
                     lease = await self._grant(self._rng.randint(1, MAX_INTEGER), change.ttl)
                 put = Put(change.key, digits, lease)
@@ -230,7 +231,8 @@ class Fallback:
         try:
             await self._revoke(lease)
         except ConsensusError:
-            # A repetition would find the key gone and report a loss, so let the lease expire.
+            # After a successful release, a retry by the caller would find the key gone and report a
+            # loss. So the error is dropped, and the lease is left to expire.
             if not result.succeeded:
                 raise
         return Applied(result.revision, result.succeeded)
@@ -295,7 +297,7 @@ class Fallback:
             )
             return ClaimResult(revision, position=await self._enqueue(join))
         has_granted_lease = ttl != change.ttl
-        if has_granted_lease:
+        if has_granted_lease:  # other consumers took the entries, so the lease is unused
             await self._revoke(change.lease)
         return ClaimResult(revision)
 
@@ -319,7 +321,10 @@ class Fallback:
     async def _deliver(
         self, change: Claim, queue: QueueKeys, name: bytes, more: bool
     ) -> ClaimResult | None:
-        """Claim one entry. Return None if it is gone or taken, or has used up its tries."""
+        """Claim one entry. Return None if it is gone or taken, or has used up its tries.
+
+        In the last case it becomes a dead letter. ``more`` is whether other entries are available.
+        """
         entry, tries_record = await self._get(queue.entries + name, queue.tries + name)
         if entry is None:
             return None
@@ -339,7 +344,7 @@ class Fallback:
             Put(queue.claims + name, b"", change.lease),
             # Each put raises the key's version, which counts the tries.
             Put(queue.tries + name, tries_record.value if tries_record else b""),
-            Delete(queue.consumers + layout.waiter_name(change.lease)),
+            Delete(queue.consumers + layout.waiter_name(change.lease)),  # stop waiting
         )
         result = await self._change(Transaction(unchanged, writes))
         if not result.succeeded:
@@ -366,6 +371,7 @@ class Fallback:
             else:
                 writes.append(Delete(queue.tries + name))
         elif change.delay:
+            # A failed entry with a backoff: a claim that expires replaces the consumer's.
             writes = [await self._delay(queue, name, change.delay)]
         is_mine = _attached(queue.claims + name, change.lease)
         return await self._end(change.lease, Transaction((is_mine,), tuple(writes)))

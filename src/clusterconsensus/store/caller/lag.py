@@ -32,6 +32,7 @@ class LagDetector:
         """Update ``is_lagging`` after a response, and make the waiters poll if the member lags.
 
         ``acknowledged`` is the highest acknowledged revision, and ``applied`` is the member's own.
+        The member lags if it has not applied an acknowledged revision within ``LAG_SECONDS``.
         """
         if applied >= self._awaited_revision:
             self.is_lagging = False
@@ -42,7 +43,7 @@ class LagDetector:
             self._awaited_since = now
             waits = self._waits
             self._waits = {}
-            for timeout in waits:
+            for timeout in waits:  # a waiter whose timeout expires polls the master
                 timeout.reschedule(asyncio.get_running_loop().time())
 
     @contextlib.contextmanager

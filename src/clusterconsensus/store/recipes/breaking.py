@@ -44,15 +44,22 @@ async def break_lock(
     )
     if not (await store.transaction([is_same_holder], [Delete(holder.key)])).succeeded:
         return None
+    # Clients of etcd and of earlier versions write no owner record.
     return display(record.owner.encode() if record else holder.value), holder.create_revision
 
 
 async def _holders(store: KeyStore, kind: str, prefix: bytes) -> list[KeyValue]:
-    """Return the keys of those who hold a lock, by the rules of its kind."""
+    """Return the keys of a lock's holders, which are the first keys of its wait queue.
+
+    A read-write lock is held by the leading readers, or else by one writer. A semaphore is held by
+    as many as its limit allows. Any other kind has one holder.
+    """
+    # A count of 0 reads the whole wait queue.
     queue, _ = await read_queue(store, prefix, 0 if kind in ("rwlock", "semaphore") else 1)
     if kind == "rwlock":
         return list(takewhile(lambda kv: kv.value == READER, queue)) or queue[:1]
     if kind == "semaphore" and queue:
+        # Only the owner records have the limit, and some clients write no such record.
         keys = [Range(owner_key(kv.lease)) for kv in queue[: 2 * SHOWN_PROCESSES]]
         records = [parse_owner(kv) for found in await store.ask_all(keys) for kv in found.kvs]
         limit = next((each.limit for each in records if each), 1)

@@ -55,10 +55,11 @@ class Cancellation:
         ]
         while True:
             entry, claim = await self._store.ask_all(ranges, timeout=self._deadline.request_timeout)
-            if not entry.kvs or any(kv.lease for kv in claim.kvs):
+            if not entry.kvs or any(kv.lease for kv in claim.kvs):  # gone, or held by a consumer
                 return False
             timer = await self._find_timer(name) if claim.kvs else None
-            # A claim without a lease is a delay. If it has changed, so has its timer.
+            # A claim without a lease is a delay. The removal requires that this claim is unchanged
+            # (0: still missing), because otherwise its timer has changed too.
             revision = claim.kvs[0].mod_revision if claim.kvs else 0
             if await self._apply([self._removal(name, CompareTarget.MOD, revision, timer)]):
                 return True
@@ -69,13 +70,15 @@ class Cancellation:
         """Remove the entries that were waiting when the call began, and return their number."""
         keys = self._keys
         count = 0
+        # This read only obtains the current revision. Keys that are created later are spared.
         before = await self._store.ask(Range(keys.top), timeout=self._deadline.request_timeout)
         # A removal names seven keys, and a request must stay small however long they are.
         max_page = TASKS_PAGE if self._task_keys else MAX_OPERATIONS
         page_size = min(max_page, MAX_VALUE_BYTES // (16 * len(keys.timers)))
-        for prefix in (keys.timers, keys.entries):  # in this order, because delays end meanwhile
+        # Delayed entries go first, so that the second pass finds one whose delay ends meanwhile.
+        for prefix in (keys.timers, keys.entries):
             async for page in self._pages(prefix, page_size, before.revision):
-                if count and self._deadline.has_passed:
+                if count and self._deadline.has_passed:  # a call with any timeout makes progress
                     raise WaitTimeoutError(
                         f"timed out after removing {count} entries of {self._label}"
                     )
@@ -103,10 +106,10 @@ class Cancellation:
             return await self._apply(removals)
 
     async def _find_timer(self, name: bytes) -> bytes | None:
-        """Return the key of a delayed entry's timer, or None.
+        """Return the key of the timer that ends an entry's delay, or None if it has none.
 
-        The entry's name holds the time that the key consists of. The timer of a backoff has to be
-        searched for.
+        If the entry was put with a delay, its name has the due time, from which the key follows.
+        The timer of a later backoff must be searched for among all timers.
         """
         if parsed := parse_timed_name(name):
             # Half a millisecond earlier, so that rounding up restores the exact time.
@@ -135,6 +138,7 @@ class Cancellation:
 
     def _removal_by_key(self, key: bytes) -> Transaction:
         """Return a transaction that removes an entry, given its key or, if delayed, its timer's."""
+        # A ready entry must have no claim. A delayed one must have a claim without a lease.
         if key.startswith(self._keys.entries):
             return self._removal(key.removeprefix(self._keys.entries), CompareTarget.MOD, 0, None)
         _, name = self._keys.parse_timer(key)

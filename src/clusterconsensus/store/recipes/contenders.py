@@ -46,6 +46,7 @@ async def describe_queue(
         keys = [Range(owner_key(kv.lease)) for kv in queue[start : start + RECORDS_PER_READ]]
         records += await store.ask_all(keys, timeout=timeout)
     contenders: list[Contender] = []
+    # In a read-write lock, all readers before the first writer hold the lock.
     is_leading_reader = prefix.startswith(b"rwlock/")
     for kv, record in zip(queue, records, strict=True):
         is_leading_reader = is_leading_reader and kv.value == READER

@@ -72,6 +72,7 @@ def describe(error: BaseException, context: str = "") -> str:
     except Exception:
         message = "(str() of the exception failed)"
     text = f"{context}{type(error).__name__}{': ' if message else ''}{message}"
+    # Escape lone surrogates, which cannot be stored. One extra character reveals an overlong text.
     text = text[: MAX_ERROR_CHARACTERS + 1].encode(errors="backslashreplace").decode()
     return text if len(text) <= MAX_ERROR_CHARACTERS else text[: MAX_ERROR_CHARACTERS - 3] + "..."
 
@@ -137,20 +138,22 @@ class DeadLetters:
         searched.
         """
         start = self._keys.dead if id is None else self._key(id)
-        end = start + b"\0"
+        end = start + b"\0"  # the range of exactly one key
         count = 0
+        # An entry's id always has a slash, so an id without one is a task's.
         task_id = plain_id(id) if id and "/" not in id and self._task_keys else ""
         if id is None or task_id:
             start = self._keys.dead
             end = end_of_directory(self._keys.dead)
         while True:
+            # The values are needed only to requeue the entries, or to identify their tasks.
             keys = Range(start, end, PAGE, keys_only=not (requeue or self._task_keys))
             found = await self._store.ask(keys, timeout=deadline.request_timeout)
             selected = (
                 kv for kv in found.kvs if not task_id or task_of(kv.key, kv.value)[1] == task_id
             )
             for batch in _batches(tuple(selected)):
-                if count and deadline.has_passed:
+                if count and deadline.has_passed:  # a call with any timeout makes progress
                     raise WaitTimeoutError(
                         f"timed out after {'reviving' if requeue else 'discarding'} {count} dead "
                         f"letters of {self._label}"

@@ -57,7 +57,7 @@ class Election(Named):
 
         A very short term may be skipped. Reading can continue after a cancelled read or an outage.
         """
-        reported: object = None
+        reported: object = None  # differs from every list, so the first state is reported
 
         async def resume() -> AsyncGenerator[bytes | None, None]:
             """Yield the leader's value whenever the leader differs from the last one reported."""

@@ -107,9 +107,11 @@ class HeldEntry:
     async def remove(self) -> None:
         """Remove the entry and its ``id_key``, even if the claim was lost."""
         self._lease.undo = self._settlement(Verdict.DONE)
+        # The claim of the next entry may have removed this one, and revoked its lease.
         if self._is_removed_by_claim is not None and await self._is_removed_by_claim:
             self._lease.stop()
             return
+        # Ending the lease removes the entry if the claim still holds, but never an ``id_key``.
         if not self.id_key and await self._lease.end_soon() is True:
             return
         keys = self._keys_of(self.id)
@@ -138,14 +140,18 @@ class HeldEntry:
         """
         with contextlib.suppress(ConsensusError):
             while await self._move_to_end(new_id_key) is False:
-                continue
+                continue  # a key was changed after its read, so read again
         # Without an id, this settles the lease's entry whether or not the move was applied.
         await self._end_lease(
             Settle(self._queue, b"", self._lease.id, Verdict.FAILED, pause_seconds)
         )
 
     async def _move_to_end(self, new_id_key: bytes) -> bool | None:
-        """Rename the entry with its claim. Return False after a conflict, None if it must stay."""
+        """Give the entry a new id that sorts after the others of its priority, and keep its claim.
+
+        Returns True if it has moved, False after a conflicting write, and None if it cannot move:
+        it is gone, is no longer held, or has an id or an ``id_key`` that cannot be renamed.
+        """
         old_keys = self._keys_of(self.id)
         found = await self._store.ask_all([Range(key) for key in old_keys])
         parts = _ENTRY_ID.fullmatch(self.id)
@@ -160,7 +166,7 @@ class HeldEntry:
         conditions = [
             written_in(entry.key, entry.mod_revision),
             written_in(claim.key, claim.mod_revision),
-            written_in(self._keys.entries + new_id, 0),
+            written_in(self._keys.entries + new_id, 0),  # the new id is unused
         ]
         writes: list[Delete | Put | Transaction] = [Delete(key) for key in old_keys]
         if self.id_key:
@@ -265,6 +271,7 @@ class Claim:
         """Start the task that claims one entry, in a change that also removes ``done``."""
         if done is None:
             return self._store.spawn(self._claim_entry(lease))
+        # ``done.remove`` awaits this future. If the task fails, False makes it remove the entry.
         is_removed = done._is_removed_by_claim = asyncio.get_running_loop().create_future()
         task = self._store.spawn(
             self._claim_entry(lease, done._settlement(Verdict.DONE), is_removed)
@@ -278,7 +285,11 @@ class Claim:
         done: Settle | None = None,
         is_removed: asyncio.Future[bool] | None = None,
     ) -> TakeResult:
-        await self._until_returned()
+        """Claim one entry under a new lease. If this claim ``waits``, repeat until it gets one.
+
+        The first change also settles ``done``, and ``is_removed`` receives whether it did.
+        """
+        await self._until_returned()  # or this claim could overtake a returning entry
         await lease.begin()
         consumer = self._consumer
         with LeaseGuard(lease, "the claim"):
@@ -317,10 +328,11 @@ def _begin_return(store: KeyStore, queue: bytes, lease: Acquisition) -> asyncio.
 async def _confirm_return(
     store: KeyStore, lease: Acquisition, ending: asyncio.Task[bool | ConsensusError]
 ) -> None:
-    """Wait for the end of a lease, however long an outage lasts.
+    """Wait until a lease's entry is back in its queue, however long an outage lasts.
 
-    ``ending`` stops trying after a TTL. But a lease can outlast an outage of that length, and its
-    entry would then be overtaken.
+    ``ending`` is the task that ends the lease, and stops trying after a TTL. But a lease can
+    outlast such an outage, and later entries would then overtake its entry. So this repeats the
+    return until it succeeds, fails permanently, or the store closes.
     """
     outcome: object = await ending
     while isinstance(outcome, ConsensusError) and is_transient(outcome):
@@ -357,6 +369,7 @@ async def read_values(store: KeyStore, queue: str) -> AsyncIterator[bytes]:
             yield entry.value
         if not page.more:
             return
+        # Later pages skip the entries that were created after the first page was read.
         newest = query.max_create_revision or page.revision
         query = replace(query, key=page.kvs[-1].key + b"\0", max_create_revision=newest)
 

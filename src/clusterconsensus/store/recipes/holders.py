@@ -110,12 +110,17 @@ class Holders:
             self._owned.setdefault(task, []).append(hold)
 
     def fail(self, hold: Hold) -> None:
-        """Record an ``acquire`` that timed out, failed or was cancelled."""
+        """Record an ``acquire`` that timed out, failed or was cancelled.
+
+        Also note the tasks that may act for its caller, so that they do not adopt another caller's
+        hold, whose owners have ended, and release it by mistake.
+        """
         self.failures += 1
         hold.has_failed = True
         for task in hold.owners:
             self._failed.update([task, *awaiting(task)])
-            # A hold with a block ends with that block, so it is never adopted.
+            # Any existing task may have started this call. That matters only if a current hold can
+            # be adopted, which one with a running ``async with`` block never is.
             has_blocks = (each.lease.running_blocks() for each in self._holds)
             if task not in self._suspects and not all(has_blocks):
                 self._suspects.update(asyncio.all_tasks(task.get_loop()))
@@ -126,6 +131,8 @@ class Holders:
 
     def remove(self, hold: Hold, error: BaseException | None = None) -> None:
         """Record a release. ``error`` is the exception that caused it."""
+        # After a loss, a cancellation or a timeout, the holder's work may still be running. An
+        # exception that was already being handled at ``acquire`` has not interrupted it.
         if hold.lease.was_lost or (is_interruption(error) and error is not hold.outer_error):
             hold.was_interrupted = True
             self._was_interrupted = True
@@ -145,7 +152,11 @@ class Holders:
         return self._owned.get(task, []) if task else []
 
     def known(self, task: asyncio.Task[Any] | None) -> list[Hold]:
-        """Return the holds that certainly are the caller's, including failed ones, latest last."""
+        """Return the holds that certainly are the caller's, with the most relevant last.
+
+        Those are the current and failed holds in its context, the holds of ended tasks that it was
+        awaiting, and its own.
+        """
         inherited = [
             hold
             for hold in _inherited.get()
@@ -163,13 +174,14 @@ class Holders:
         if owned := self.owned(task):
             return owned[-1]
         inherited = [hold for hold in _inherited.get() if hold.holders is self]
-        if task not in self._outsiders:
+        if task not in self._outsiders:  # a task that has acquired by itself inherits none
             for hold in reversed(inherited):
                 if hold in self._holds:
                     return hold
         holds = list(self._holds)
         if task is None and not inherited:
-            # A thread without a context could also be working for an interrupted holder.
+            # A thread without a context sees a hold only if that is unambiguous: there is just one,
+            # and the thread cannot be working for an earlier, interrupted holder.
             return holds[0] if len(holds) == 1 and not self._was_interrupted else None
         orphans = [hold for hold in holds if hold.is_orphaned]
         if not orphans:
@@ -182,21 +194,25 @@ class Holders:
     ) -> Hold | None:
         """Return the hold among ``orphans``, whose owners have ended, that a task may adopt.
 
-        The nearest caller that is an heir gets its hold. A caller that may be acting for a failed
-        ``acquire`` gets none, or only one that began after the latest failure. ``has_failed`` means
-        that the latest hold in the task's context has failed or was interrupted.
+        A hold's *heirs* are the tasks that were awaiting its ``acquire``. ``has_failed`` means that
+        the latest hold in the task's context has failed or was interrupted; such a task adopts only
+        as an heir.
         """
+        # Go from the task up through the tasks that await it. The nearest heir gets its hold.
         for caller in [task, *awaiting(task)] if task else []:
             for hold in orphans:
                 if caller in hold.heirs:
                     return hold
-            if caller in self._failed:
+            if caller in self._failed:  # it must not take another's hold for its own
                 return None
+            # This caller may have started a failed ``acquire``: keep only holds begun after that.
             if caller in self._suspects:
                 orphans = [hold for hold in orphans if hold.failures_before == self.failures]
         if has_failed:
             return None
         for hold in orphans:
+            # No caller is an heir. Adopt a hold that has no living heir, or that began after the
+            # latest failure and so cannot be mistaken for a failed one.
             is_unclaimed = task is not None and all(heir.done() for heir in hold.heirs)
             if is_unclaimed or hold.failures_before == self.failures:
                 return hold

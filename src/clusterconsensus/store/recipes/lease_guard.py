@@ -55,7 +55,7 @@ class LeaseGuard:
         self._task = task
         assert task is not None
         self._earlier_cancellations = task.cancelling()
-        self._in_use.__enter__()
+        self._in_use.__enter__()  # a closing store must not release the lease meanwhile
         self._lease.on_lost(self._cancel)
         return self
 
@@ -73,12 +73,14 @@ class LeaseGuard:
         """Raise the lease's error if it was lost, unless the block has another exception."""
         task = self._task
         self._task = None
-        if task is None:
+        if task is None:  # the block is not active
             return
         self._in_use.__exit__(None, None, None)
+        # Withdraw this guard's cancellation. One from another source must still propagate.
         is_only_canceller = self._has_cancelled and task.uncancel() <= self._earlier_cancellations
-        # A block that stalls the event loop can end before the keeper notices the loss.
         is_own_cancellation = is_only_canceller and isinstance(error, asyncio.CancelledError)
+        # Also raise after a normal end: a block that stalls the event loop can end before the loss
+        # is noticed and the task is cancelled.
         if self._lease.was_lost and (error is None or is_own_cancellation):
             raise self._lease.error(self._subject) from error
 
@@ -107,6 +109,7 @@ async def obtain(
             lease.end_soon()
             if lease.loss == CLOSED:
                 raise ParticipantClosedError(CLOSED) from None
+            # A lease without an id expired before its grant arrived, and so would the next one.
             if isinstance(error, LeaseLostError) and not lease.id:
                 raise  # the cluster is too slow for this TTL
         except TimeoutError:
@@ -144,6 +147,7 @@ def monitor_key(store: KeyStore, lease: Acquisition, key: bytes, written: int) -
         revision = written
         try:
             while not await next_change_or_lag(store, key, b"", revision, any_deletion):
+                # The watch was interrupted or lags, so check whether it has missed a deletion.
                 [found] = await read_at_least(store, [Range(key, keys_only=True)], 0)
                 if not found.kvs or found.kvs[0].create_revision > written:
                     break

@@ -64,7 +64,10 @@ class QueueChecks:
 
     @contextlib.contextmanager
     def joined(self) -> Iterator[None]:
-        """Enclose a consumer's wait. The first one sets the phase, so a short wait has no check."""
+        """Count a consumer as waiting during the block.
+
+        The checks are timed from the start of the first wait, so a short wait needs no check.
+        """
         if not self._consumers:
             self._began = asyncio.get_running_loop().time()
         self._consumers += 1
@@ -80,7 +83,8 @@ class QueueChecks:
             pause = max(LEAST_SECONDS, CHECK_SECONDS - elapsed % CHECK_SECONDS)
             self._batch = _Batch(store, pause)
         summary = await self._batch.summary_of(keys)
-        # A batch may have failed because of its size or of another queue, so each gets its own try.
+        # None means that the shared read failed, perhaps because of its size or of another queue.
+        # This queue is then read alone.
         return summary or QueueSummary(*await read_at_least(store, summary_ranges(keys), 0))
 
 
@@ -106,7 +110,7 @@ class _Batch:
             return self._summaries.get(keys)
         finally:
             self._queues.remove(keys)
-            if not self._queues:
+            if not self._queues:  # no consumer needs the read any more
                 self._is_open = False
                 self._task.cancel()
 
@@ -115,15 +119,19 @@ class _Batch:
         await asyncio.sleep(pause)
         self._is_open = False
         queues = list(self._queues)
-        with contextlib.suppress(ConsensusError):
-            if len(queues) > FEW_QUEUES:
+        with contextlib.suppress(ConsensusError):  # each consumer then reads its own queue
+            if len(queues) > FEW_QUEUES:  # one cheap request rules out the empty ones
                 await self._summarize_empty(queues)
             remaining = [keys for keys in queues if keys not in self._summaries]
             for start in range(0, len(remaining), SUMMARIES_PER_READ):
                 await self._summarize(remaining[start : start + SUMMARIES_PER_READ])
 
     async def _summarize_empty(self, queues: list[QueueKeys]) -> None:
-        """Find the queues without entries, in which leftover claims and timers do not matter."""
+        """Record a summary for each queue that has no entries, with one request for all of them.
+
+        Such a queue's leftover claims and timers do not matter, so the empty result fills every
+        field.
+        """
         ranges = [
             Range(keys.entries, end_of_directory(keys.entries), count_only=True) for keys in queues
         ]

@@ -45,7 +45,7 @@ class Registration:
         self._is_in_use = False
         if self._rejoining is not None:
             self._rejoining.cancel()
-        if not self._lease.is_inherited:
+        if not self._lease.is_inherited:  # a forked child leaves the key to its parent
             self._lease.end_soon()
         return self._lease
 

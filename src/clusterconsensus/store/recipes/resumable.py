@@ -37,7 +37,11 @@ class Resumable(AsyncGenerator[ItemT, None], AsyncClosing):
         """The read whose caller was cancelled, and the timer that will cancel that read."""
 
     async def asend(self, value: None, /) -> ItemT:
-        """Return the next item. A polling caller reads in a task that outlasts its timeout."""
+        """Return the next item.
+
+        Once a read has been cancelled, the caller is assumed to poll with a timeout. Each read then
+        runs in a task that briefly survives a cancellation, so that the next call can take it over.
+        """
         while self._is_polled:
             task = self._take_lingering_read() or self._start_read(value)
             try:
@@ -46,7 +50,7 @@ class Resumable(AsyncGenerator[ItemT, None], AsyncClosing):
             except asyncio.CancelledError:
                 self._lingering = task, task.get_loop().call_later(LINGER_SECONDS, task.cancel)
                 raise
-            if not task.cancelled():
+            if not task.cancelled():  # otherwise it was left for too long, so read again
                 return task.result()
         return await self._read(value)
 

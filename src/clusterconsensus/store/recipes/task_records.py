@@ -46,6 +46,7 @@ class TaskLetter:
 
         A store that refuses those writes still removes the letter. Readers then infer the rest.
         """
+        # A requeued record is padded for its later updates. A full store may accept it unpadded.
         for room_bytes in (ROOM_BYTES, 0) if requeue else (0,):
             with contextlib.suppress(QuotaExceededError):
                 return await self._apply(removal, deadline, requeue=requeue, room_bytes=room_bytes)
@@ -57,7 +58,10 @@ class TaskLetter:
     async def _apply(
         self, removal: Transaction, deadline: Deadline, *, requeue: bool, room_bytes: int
     ) -> bool:
-        """Apply the removal with the task's writes, and repeat that if the record has changed."""
+        """Remove the dead letter and update its task's keys; return whether the letter was removed.
+
+        The writes depend on the task's record, so the change is repeated if that has changed.
+        """
         store = self._store
         key = self._keys.records + self._id
         while True:
@@ -73,7 +77,10 @@ class TaskLetter:
                 return isinstance(inner, TransactionResult) and inner.succeeded
 
     def _writes(self, found: KeyValue, *, requeue: bool, room_bytes: int) -> list[Operation]:
-        """Return the writes of the task's keys, given its stored record."""
+        """Return the writes to a task's keys that go with requeuing or discarding its letter.
+
+        ``found`` is the task's stored record.
+        """
         keys = self._keys
         pointer = keys.pointers + self._id
         try:
@@ -81,8 +88,9 @@ class TaskLetter:
         except (ValueError, msgspec.ValidationError):  # its letter must be removable too
             record = None
         if record is None or record.dead_letter != self._entry.decode(errors="replace"):
-            # A reader may be about to save the failure. A new revision makes it look again.
-            # A task that was rerun has another entry, whose worker relies on the revision.
+            # The record does not name this letter, but a reader may be about to save the failure.
+            # Rewriting it unchanged makes that reader look again. That happens only if the task
+            # still points to this entry: after a rerun, another worker relies on the revision.
             touch = Put(found.key, ignore_value=True, ignore_lease=True)
             return [Transaction((_has_value(pointer, self._entry),), (touch,))]
         writes: list[Operation] = [Delete(keys.kept + self._id)]
@@ -99,9 +107,9 @@ class TaskLetter:
 async def argument_removals(
     store: KeyStore, keys: TaskKeys, entries: list[bytes], deadline: Deadline
 ) -> list[list[Transaction]]:
-    """Return, for the key of each entry, the writes that free its task's arguments.
+    """Return, for the key of each entry, the writes that drop the arguments from its task's record.
 
-    A sweep would do that too, but it needs a worker, and room in the store for its tick.
+    The periodic cleanup would do that too, but it needs a worker, and room in the store.
     """
     tickets = await store.ask_all([Range(key) for key in entries], timeout=deadline.request_timeout)
     task_ids = [

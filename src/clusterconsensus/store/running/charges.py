@@ -55,7 +55,10 @@ class Charges:
         self._claim_key = keys.claims + name
 
     async def write(self, deliveries: Deliveries) -> bool:
-        """Replace the entry's record if it is still claimed; return False if the request failed."""
+        """Replace the entry's record if it is still claimed under this lease.
+
+        Returns False only if the request failed. An entry that is no longer claimed yields True.
+        """
         is_mine = Compare(self._claim_key, CompareTarget.LEASE, CompareResult.EQUAL, self.lease.id)
         with contextlib.suppress(ConsensusError):
             timeout = min(self.lease.ttl / 2, WRITE_SECONDS)
@@ -74,20 +77,26 @@ class Charges:
                 alone = deliveries.alone if deliveries.tries > tries else 0
                 fewer_tries = max(deliveries.tries - 1, deliveries.failed)
                 return replace(deliveries, tries=fewer_tries, alone=alone).encode()
+            # The record is either a dead letter's failure, or a plain count of tries.
             is_dead = layout.parse_failure(record) is not None
             return None if is_dead else layout.refunded(record, layout.tries_of(record))
 
         await self._correct(refund)
 
     async def explain(self, tries: int, max_tries: int, error: str) -> None:
-        """Replace the generic error of a lost consumer, if losing try ``tries`` dead-letters it."""
+        """Record ``error`` as the reason, if losing try ``tries`` makes the entry a dead letter.
+
+        Without this, the dead letter would only say that its consumer was lost.
+        """
 
         def explained(record: KeyValue) -> bytes | None:
             """Return the record's value with ``error``, or None if this try is not the last."""
             failure = layout.parse_failure(record)
             deliveries = layout.parse_deliveries(record)
+            # The entry is to blame and has no try left, so the next claim will dead-letter it.
             if deliveries is not None and deliveries.alone and deliveries.tries >= max_tries:
                 failure = Failure(deliveries.tries, CONSUMER_LOST, deliveries.host)
+            # Replace only the generic error, and only that of this try.
             if failure is None or (failure.tries, failure.error) != (tries, CONSUMER_LOST):
                 return None
             return msgspec.json.encode(replace(failure, error=error))
@@ -126,6 +135,7 @@ async def excused_losses(
     """
     first_delivery_revision = record.create_revision
     excused = 0
+    # The timers are below ``tries`` too, but sort after all records, and so end the range.
     ranges = [
         Range(keys.tries, keys.timers, MAX_EXAMINED, min_mod_revision=first_delivery_revision)
         for keys in map(QueueKeys, queues)
@@ -134,6 +144,7 @@ async def excused_losses(
         for other in found.kvs:
             is_newer = other.create_revision > first_delivery_revision
             if (dead := layout.parse_failure(other)) and dead.error == CONSUMER_LOST:
+                # With fewer tries, it never ran alone, and so is not known to be a culprit.
                 excused += dead.tries if dead.tries > SUSPECT_LOSSES else 0
             elif (live := layout.parse_deliveries(other)) and is_newer:
                 losses = live.tries - live.failed - bool(live.host)  # a host may still run it

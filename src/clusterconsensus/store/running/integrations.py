@@ -69,9 +69,10 @@ class StopHooks:
                 self._connections.append(connections[alias])
 
     def wake(self, frames: Iterable[FrameType]) -> None:
-        """Cancel the query for which the job waits, if its frames show one. Runs in any thread.
+        """Cancel the database query for which the job waits, if its frames show one.
 
-        Even after a kill, the server would go on, and keep its locks.
+        Even if the process were killed, the server would continue the query and keep its locks. Any
+        thread may call this.
         """
         if not any(str(each.f_globals.get("__name__")).startswith("django.db.") for each in frames):
             return
@@ -104,8 +105,8 @@ def around_async_job() -> Iterator[None]:
     if not _is_django_in_use():
         yield
         return
-    # Leaving a ``ThreadSensitiveContext`` block would wait for a query that hangs, in some versions
-    # by blocking the event loop.
+    # The thread's context is set and released by hand. Leaving a ``ThreadSensitiveContext`` block
+    # would wait for a query that hangs, in some versions by blocking the event loop.
     asgiref = sys.modules["asgiref.sync"]
     sync_to_async = asgiref.SyncToAsync
     idle_contexts = _idle_threads.get({}).setdefault(os.getpid(), [])
@@ -113,7 +114,10 @@ def around_async_job() -> Iterator[None]:
     executors = sync_to_async.context_to_thread_executor
 
     def release() -> None:
-        """Keep the thread if it has a clean connection. This waits for the job's last query."""
+        """Keep the job's thread if it has connections and no open transaction; else end it.
+
+        This runs in that thread, and therefore after the job's last query.
+        """
         connections = sys.modules["django.db"].connections
         with contextlib.suppress(Exception):
             between_jobs()
@@ -129,6 +133,7 @@ def around_async_job() -> Iterator[None]:
     with contextlib.suppress(Exception):
         between_jobs()  # those of the event loop itself, with DJANGO_ALLOW_ASYNC_UNSAFE
     if thread_context in executors:
+        # A reused thread's connections may have become stale while it was idle.
         executors[thread_context].submit(between_jobs)
     token = sync_to_async.thread_sensitive_context.set(thread_context)
     try:

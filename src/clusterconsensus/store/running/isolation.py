@@ -124,8 +124,9 @@ class Isolation:
         def remove() -> None:
             self._running.discard(lease.id)
             if self._window is not None and not self._running:
-                self._idle.set()
+                self._idle.set()  # a suspect may be waiting to run alone
 
+        # The context holds the lease ids of the running work that this task is part of.
         enclosing = enclosing_work.get() & self._running
         enclosing_work.set(enclosing | {lease.id})
         self._running.add(lease.id)
@@ -140,8 +141,8 @@ class Isolation:
         enclosing = enclosing_work.get()
         if window is None or window.suspect.lease.id in enclosing or enclosing & self._running:
             return True
-        window.has_delayed = True
-        window.wanted.set()
+        window.has_delayed = True  # the next window must then leave time for other work
+        window.wanted.set()  # the suspect's window now ends when its time is over
         return False
 
     async def until_admitted(self) -> None:
@@ -150,13 +151,18 @@ class Isolation:
             await self._window.ended.wait()
 
     def admits_suspect(self, suspect: Suspect) -> bool:
-        """Return whether a suspect may begin to run alone now, or else note that it waits."""
+        """Return whether a suspect may begin to run alone now.
+
+        A suspect is an entry that has lost several consumers. If another one's window is open, note
+        that this one waits, so that the window ends on time.
+        """
         if self._is_kept_apart(suspect):
             return False
         if self._window is None:
+            # Other work gets time between two windows.
             return _now() >= self._next_window_at
         is_claimed_by_running_suspect = self._window.suspect.lease.id in enclosing_work.get()
-        if is_claimed_by_running_suspect:
+        if is_claimed_by_running_suspect:  # a job must not wait for its own window
             return True
         self._window.wanted.set()
         return False
@@ -183,6 +189,7 @@ class Isolation:
                     await asyncio.sleep(RECORD_SECONDS)
                 async with self._suspects_in_line:
                     await asyncio.sleep(TURN_SECONDS)
+                    # Stop waiting if a long-running suspect excludes this one, to free the line.
                     while not (self.admits_suspect(suspect) or self._is_kept_apart(suspect)):
                         if self._window is not None:
                             await self._window.ended.wait()
@@ -196,6 +203,8 @@ class Isolation:
         """
         window = await self._begin(suspect)
         is_alone = await self._wait_for_running(window, deadline)
+        # Record in advance that a death now counts against the entry: it runs alone, or has lost so
+        # many consumers that it is blamed even beside other jobs.
         if is_alone or suspect.losses >= WINDOW_BLAME_LOSSES:
             await suspect.blame(True)
         remaining = window.began + WINDOW_SECONDS - _now()
@@ -210,7 +219,7 @@ class Isolation:
         suspect.lease.on_stop(lambda: self._end_after_lease(window))
         if outer_window is not None:
             # Another suspect's job has claimed this entry, and cedes its window.
-            if outer_window.has_delayed:
+            if outer_window.has_delayed:  # waiting work must not wait any longer for that
                 window.began = outer_window.began
                 window.has_delayed = True
                 window.wanted.set()
@@ -220,9 +229,12 @@ class Isolation:
 
     async def _wait_for_running(self, window: Window, deadline: Deadline) -> bool:
         """Give the running jobs time to end, and return whether the suspect is alone."""
+        # The running jobs that have claimed the suspect. They do not count as other work.
         enclosing = enclosing_work.get() & self._running
         may_wait = self._may_wait and not enclosing  # a job must not wait for its own end
-        self._may_wait = False  # and stays so if the wait is cancelled
+        # If this wait is cancelled, the next suspect skips it. Otherwise a consumer that cancels
+        # every wait would block its queue.
+        self._may_wait = False
         if may_wait and self._running and window.suspect.lease.alive and not deadline.has_passed:
             self._idle.clear()
             await _wait(self._idle, window.began + WAIT_SECONDS - _now(), deadline)
@@ -237,6 +249,7 @@ class Isolation:
         """
         if is_alone:
             await window.wanted.wait()
+        # Other work waits only briefly for the write below, which an outage could delay.
         asyncio.get_running_loop().call_later(RECORD_SECONDS, self._end, window)
         if not window.suspect.is_always_blamed:
             # The lease's end cancels this task, and so ends the retries.
