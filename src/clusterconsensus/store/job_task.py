@@ -16,12 +16,13 @@ class JobTask(asyncio.Task[None]):
 
     def __init__(self, work: Coroutine[Any, Any, None], context: Context | None) -> None:
         caller = asyncio.current_task()
-        """The task that has created this one, and awaits it."""
         assert caller is not None
         if context is None and isinstance(caller, JobTask):
-            context = caller.context  # it logs the job's failure, with the job's variables
+            # The caller logs this job's failure, and needs the job's context variables for that.
+            context = caller.context
         super().__init__(work, name=caller.get_name(), context=context)
         self.caller = caller
+        """The task that has created this one, and awaits it."""
         self.context: Context | None = context
         self.owner: asyncio.Task[Any] = caller.owner if isinstance(caller, JobTask) else caller
         """The task of the loop, which owns the job's locks."""

@@ -67,9 +67,12 @@ class LazyStore(BaseStore):
         if self._starting is not None and self._starting.cancel():
             await asyncio.wait([self._starting])
         try:
+            # Recipes can have jobs and leases before the real store has started. ``settle`` ends
+            # them.
             await (self.started.aclose() if self.started else self.settle())
         finally:
             self.started = None
+            # Recipes refer to this object again, and get no new leases until the next ``start``.
             self.internals.store = self
             self.internals.keeper.is_closing = True
 
@@ -102,6 +105,7 @@ class LazyStore(BaseStore):
         while self.started is None:
             starting = self._begin_start()
             await asyncio.wait([starting])  # a cancelled caller leaves the start to the others
+            # Raise the error of a failed start. If a close has cancelled it, the next pass raises.
             if not starting.cancelled():
                 starting.result()
         return self.started
@@ -165,6 +169,7 @@ class _EarlyWatch(AsyncClosing):
         """Return the real watch. The first call waits for the store's start, and opens it."""
         if self._watch is None and not self._is_closed:
             await self._store.ready()
+        # Check again: during the wait, another task may have opened or closed this watch.
         if self._watch is None:
             if self._is_closed:
                 raise ParticipantClosedError("the watch is closed")

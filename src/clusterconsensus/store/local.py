@@ -145,6 +145,7 @@ class StoreOnParticipant(BaseStore):
         try:
             await self.settle()
         finally:
+            # Even if releasing was cancelled or has failed, refuse new leases and stop the tasks.
             self.internals.keeper.is_closing = True
             for task in self._running:
                 task.cancel()
@@ -159,9 +160,11 @@ class StoreOnParticipant(BaseStore):
         """Notify housekeeping of changes of master, and end the watches if the member fails."""
         try:
             async with contextlib.aclosing(self.participant.events()) as events:
+                # Each pass checks the member, and then waits for its next event of any kind.
                 while True:
                     self._housekeeping.on_master_changed()
-                    # Like every call, this raises once the member is removed or stopped.
+                    # The read only tests the member: it raises if the member has diverged, was
+                    # removed or has stopped. A mere failure to read is temporary.
                     try:
                         with contextlib.suppress(ReadFailedError):
                             await self.participant.read(lambda _: None, consistency="local")
@@ -196,6 +199,7 @@ class StoreOnParticipant(BaseStore):
                 if published != self._client_addresses:
                     await self.change(Announce(member_id, self._client_addresses))
             except ConsensusError:
+                # Try again after the pause.
                 self._addresses_changed.set()
                 await asyncio.sleep(ANNOUNCE_RETRY_SECONDS)
 
@@ -217,17 +221,19 @@ class StoreOnParticipant(BaseStore):
         return self._clock()
 
     async def _until_formed(self) -> None:
-        """Wait for a new cluster, which needs all of its members once.
+        """Wait until a new cluster has a master, and set its quota before the first write.
 
-        Operators start them one by one, so calls without their own timeout wait indefinitely. The
-        log names the missing members.
+        A new cluster needs all of its members once. Operators start them one by one, so this waits
+        indefinitely, while the log names the missing members.
         """
         await self.participant.wait_for_master()
         if self._quota_bytes:
             # Housekeeping sets it too, but the first write must not overtake that.
             async with self._setting_quota:
+                # Concurrent first calls wait for the lock, and only the first sets the quota.
                 if not self._has_formed:
                     with contextlib.suppress(ConsensusError):
+                        # This brings the local copy up to date for the test below.
                         await self.participant.ping_master()
                         if self.state.space.revision == 1:  # no key has been written yet
                             await self.participant.submit(SetQuota(self._quota_bytes))
@@ -241,6 +247,7 @@ class StoreOnParticipant(BaseStore):
         """
         check(change)
         timeout = request_timeout(timeout)
+        # In a new cluster, a call without a timeout waits until all members have started.
         if not self._has_formed and timeout is None:
             await self._until_formed()
         started = self._clock()
@@ -251,14 +258,20 @@ class StoreOnParticipant(BaseStore):
             return self._acknowledged(await self.participant.submit(change, timeout=timeout))
         except ApplyError as error:
             if not isinstance(refusal(error), BatchLimitError):
-                raise refusal(error) from None  # in a variable, its cycle would keep the change
+                # The error is not kept in a variable: its reference cycle would retain the change.
+                raise refusal(error) from None
         return await self._resubmit(change, started, timeout)
 
     async def _resubmit(self, change: Change, started: float, timeout: float | None) -> Result:
-        """Repeat a change while its batches exceed their cost limit, until the timeout."""
+        """Submit a change again until it fits into a batch's cost limit, and return its result.
+
+        A ``BatchLimitError`` means that the change had no effect, so repeating it is safe. Any
+        other error is raised. ``timeout`` counts from ``started``, and ends in ``OverloadedError``.
+        """
         if timeout is None:
             timeout = self.participant.settings.submit_timeout_seconds
         while True:
+            # A port can delay the change until its client has read the earlier results.
             if (wait_until_read := wait_for_reader.get()) is not None:
                 await wait_until_read(change)
             if (seconds_left := started + timeout - self._clock()) <= 0:
@@ -289,6 +302,8 @@ class StoreOnParticipant(BaseStore):
         applied = self.state.space.revision
         if result.revision > self._acknowledged_revision:
             self._acknowledged_revision = result.revision
+        # The master can acknowledge a change before this member has applied it. A member that was
+        # lagging is observed too, so that its recovery is noticed.
         if self._acknowledged_revision > applied or self.internals.lag.is_lagging:
             self.internals.lag.observe(self._acknowledged_revision, applied, self._clock())
         return result
@@ -322,6 +337,8 @@ class StoreOnParticipant(BaseStore):
         """Watch a range from ``question.revision`` on; 0 means the next revision."""
         self._check_loop()
         check_question(question)
+        # "Next" is after every change acknowledged here, even if this member has not applied it
+        # yet.
         first_revision = question.revision or self.known_revision + 1
         watch = self.state.watches.open(*end_of(question), first_revision)
         # A member whose copy has diverged must not report its events.

@@ -179,7 +179,11 @@ def encode_events(
 
 
 def encode_results(results: Sequence[Any]) -> Iterator[bytes]:
-    """Yield the frames of a response: the keys of its ranges, and then the other fields."""
+    """Yield the frames of a response.
+
+    Ranges can be large, so their keys come first, in slices that carry the number of their range.
+    The last frame has the results without those keys.
+    """
     if _WITH_RANGES.isdisjoint(map(type, results)):
         yield encode(Results(list(results)))
         return
@@ -197,7 +201,12 @@ def encode_results(results: Sequence[Any]) -> Iterator[bytes]:
 
 
 async def decode_results(body: bytes) -> list[Any]:
-    """Decode a response; raises ``ResponseLostError`` if it is corrupt or incomplete."""
+    """Decode the frames of a response into its results, with pauses for the event loop.
+
+    The keys of ranges arrive in frames of their own, and are put back into the results of the last
+    frame. Raises ``ResponseLostError`` if the response is corrupt or incomplete.
+    """
+    # The usual response is one small frame: a 4-byte length, and results without any keys.
     is_one_frame = int.from_bytes(body[:4], "big") + 4 == len(body) and len(body) <= SLICE_BYTES
     if is_one_frame and type(only_frame := _decode_frame(body[4:])) is Results:
         return only_frame.results

@@ -33,7 +33,7 @@ class MemberOptions:
         self._spell = spell
 
     def check(self) -> None:
-        """Check the member's name, ports and directory."""
+        """Refuse an unlisted member, two listeners at one address, and a directory of etcd."""
         given = self._given
         spell = self._spell
         name = given["name"]
@@ -50,6 +50,7 @@ class MemberOptions:
         pairs = itertools.combinations(listeners.items(), 2)
         for (first_option, first_address), (second_option, second_address) in pairs:
             is_same_address = first_address and first_address == second_address
+            # Port 0 selects any free port, so it cannot clash.
             if is_same_address and not first_address.endswith(":0"):
                 raise SettingsError(
                     f"{spell(first_option)} and {spell(second_option)} both use {first_address}; "
@@ -77,6 +78,7 @@ class MemberOptions:
             "seconds": self._given.get("history_age"),
             "bytes": self._given.get("history_size"),
         }
+        # None disables a limit, and ``unlimited`` was parsed as infinity.
         limits: dict[str, Any] = {
             name: None if limit == math.inf else limit
             for name, limit in given.items()
@@ -85,8 +87,9 @@ class MemberOptions:
         return HistoryRetention(**limits)
 
     def settings(self) -> Settings:
-        """Return the settings that were given as ``NAME=VALUE``."""
+        """Return the settings that were given as ``NAME=VALUE``, or raise ``SettingsError``."""
         given = self._given.get("set") or ()
+        # Check each setting alone first, so that an error can name it as the user wrote it.
         for name, value in given:
             if name not in Settings.__struct_fields__:
                 similar = difflib.get_close_matches(name, Settings.__struct_fields__, n=1)
@@ -99,6 +102,7 @@ class MemberOptions:
             try:
                 msgspec.convert({name: value}, Settings, strict=False)
             except msgspec.ValidationError as error:
+                # Drop the location that msgspec appends.
                 reason = str(error).partition(" - at")[0]
                 raise SettingsError(f"{self._spell('set')} {name}={value}: {reason}") from None
         return msgspec.convert(dict(given), Settings, strict=False).validate()

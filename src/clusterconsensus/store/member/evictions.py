@@ -23,7 +23,7 @@ class Evictions:
         self._warned: set[bytes] = set()
 
     def add(self, keys: Sequence[bytes]) -> None:
-        """Report the keys that an applied change has evicted."""
+        """Count the keys that a change has evicted, and log each cache's first eviction."""
         self.count += len(keys)
         for name in map(cache_of, keys):
             if name not in self._warned and len(self._warned) < MAX_WARNINGS:

@@ -52,9 +52,11 @@ class IntervalTree:
         """Return the intervals that contain a key."""
         found = []
         subtrees = [self._root]
+        # The list grows during the loop. A subtree is skipped if all its intervals end too early.
         for node in subtrees:
             if node is not None and key < node.highest_end:
                 subtrees.append(node.left)
+                # Otherwise this interval starts after the key, and so do all in its right subtree.
                 if node.interval[0] <= key:
                     subtrees.append(node.right)
                     if key < node.interval[1]:
@@ -79,6 +81,7 @@ def _join(below: _Node | None, above: _Node | None) -> _Node | None:
     """Merge two trees. Every interval in ``below`` must sort before those in ``above``."""
     if below is None or above is None:
         return below or above
+    # The root with the higher random priority stays on top, which keeps the tree balanced.
     if below.priority > above.priority:
         below.right = _join(below.right, above)
         return below.updated()

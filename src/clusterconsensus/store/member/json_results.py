@@ -26,6 +26,7 @@ def encode_json(value: object) -> Iterator[bytes]:
             yield from encode_json(field)
         yield b"}"
     elif isinstance(value, tuple) and value and type(value[0]) is KeyValue:
+        # The entries of a range can be very many, so they are encoded a slice at a time.
         for index, part in enumerate(slices(value, entry_bytes)):
             yield b"," if index else b"["
             named = starmap(_NamedKeyValue, map(astuple, part))
@@ -37,4 +38,5 @@ def encode_json(value: object) -> Iterator[bytes]:
             yield from encode_json(item)
         yield b"]"
     else:
+        # A scalar, an empty sequence, or an object without nested values.
         yield _encode(value)

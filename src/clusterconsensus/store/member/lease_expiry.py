@@ -114,6 +114,8 @@ class LeaseExpiry:
             return math.inf
         if self._unscheduled:  # the heap is still being built, so continue at once
             return -math.inf
+        # An unfinished round of checkpoints, or too many timers, need a checkpoint as soon as
+        # possible. Otherwise one is needed at the earliest deadline on the lease clock.
         checkpoint_at = -math.inf if self._round_ids or self._has_many_timers else self._sweep_at
         return min(self._next_timer, max(checkpoint_at, self._pause_until))
 
@@ -132,6 +134,7 @@ class LeaseExpiry:
         timer = self._timer(id)
         if lease is None:
             return 0.0
+        # A lease has either a local timer, or a deadline on the lease clock.
         ends_at = self._ends_at(lease) if timer is None else timer.ends_at
         return max(0.0, min(lease.ttl, ends_at - self._clock()))
 
@@ -159,13 +162,16 @@ class LeaseExpiry:
         if lease is None or lease.deadline_ms:  # it needs no timer
             self._timers.pop(id, None)
             if lease is not None and timer is not None:  # a checkpoint has given it a deadline
-                # The master that dated the lease may have lost time that this member has counted.
+                # The master's deadline may be too early by this member's timing. Delay the local
+                # estimate of the lease clock, so that it reaches the deadline no sooner than the
+                # timer would have run out.
                 origin = timer.renewed_at + lease.ttl - lease.deadline_ms / 1000
                 self._clock_origin = max(self._clock_origin, origin)
             return
         renewed_at = self._clock() - lease.age_ms / 1000
         previous_end = math.inf if timer is None else timer.ends_at
         if timer is not None and timer.is_for(lease):
+            # The lease was neither renewed nor granted again, so its timer continues.
             timer.lease = lease
             timer.renewed_at = min(timer.renewed_at, renewed_at)  # a checkpoint can age it
         else:
@@ -182,17 +188,24 @@ class LeaseExpiry:
         The caller must first call ``on_lease`` for the leases that the checkpoint has changed.
         """
         self._adopt_installed_leases()
+        # The estimate must not be behind the logged clock. An earlier origin advances it.
         self._clock_origin = min(self._clock_origin, self._clock() - self._leases.clock_ms / 1000)
         if self._master_since is not None:
             self._drop_stale_entries()
             self._schedule_sweep()
+            # The pause began when this checkpoint was proposed. Skip the rest of it if leases are
+            # waiting for a deadline, or were already due then.
             proposed_at = self._pause_until - PAUSE_SECONDS
             has_backlog = self._round_ids or self._has_many_timers or self._sweep_at < proposed_at
             if has_backlog:
                 self._pause_until = -math.inf
 
     def set_master(self, is_master: bool) -> None:
-        """Note whether this member is the master. A new master starts its grace period."""
+        """Note whether this member is the master.
+
+        A new master schedules the expiry of all leases, after a grace period in which holders can
+        make up for the renewals that they could not send during the election.
+        """
         self._adopt_installed_leases()
         if not is_master:
             self._resign()
@@ -201,6 +214,8 @@ class LeaseExpiry:
             self._master_since = now
             self._next_round_at = now
             self._grace_until = now + GRACE_SECONDS
+            # Leases that were overdue by more than a grace period at the last checkpoint get no
+            # further one.
             self._spare_after_ms = self._leases.clock_ms - int(1000 * GRACE_SECONDS)
             self._schedule_all()
             self._schedule_sweep()
@@ -226,7 +241,11 @@ class LeaseExpiry:
         self._schedule_some()
 
     def _schedule_some(self) -> None:
-        """Add the next timers to the heap, each with the grace period of a new master."""
+        """Move the next batch of unscheduled timers into the master's heap of expiries.
+
+        A timer that would run out during this master's grace period is extended to the end of that
+        period, so that its holder can renew the lease.
+        """
         assert self._master_since is not None
         ids = self._unscheduled[-MAX_SCHEDULED_TIMERS:]
         del self._unscheduled[-MAX_SCHEDULED_TIMERS:]
@@ -246,7 +265,7 @@ class LeaseExpiry:
         self._sweep_at = min(map(self._ends_at, self._leases.heads()), default=math.inf)
 
     def _adopt_installed_leases(self) -> None:
-        """Start over if a snapshot has replaced the state's leases."""
+        """If a snapshot has replaced the state's leases, restart all timing from them."""
         leases = self._state.leases
         if leases is not self._leases:
             replaced: list[object] = [self._leases, self._timers, self._inherited]
@@ -256,13 +275,18 @@ class LeaseExpiry:
             self._inherited = leases.undated.copy()
             self._installed_at = now
             self._clock_origin = now - leases.clock_ms / 1000
+            # A master's heap is for the old timers. The next ``set_master`` rebuilds it.
             self._resign()
             release_soon(replaced)
 
     # -- the master's proposals
 
     def expired(self) -> list[RevokeLease]:
-        """Return the revocations of the leases whose local timers have run out."""
+        """Return revocations for a bounded number of leases whose local timers have run out.
+
+        Each revocation names the lease's renewals and grant, so that it has no effect if the lease
+        is renewed first.
+        """
         if self._unscheduled:  # the heap is still being built
             self._schedule_some()
             return []
@@ -273,20 +297,24 @@ class LeaseExpiry:
                 break
             _, id = heappop(self._due)
             timer = self._timers.get(id)
+            # The heap keeps entries for leases that no longer have a timer, and may have
+            # duplicates.
             if timer is None or id in changes:
                 continue
             if timer.ends_at > now:  # it was renewed
                 heappush(self._due, (timer.ends_at, id))
             else:
                 changes[id] = RevokeLease(id, timer.lease.renewals, timer.lease.granted)
+                # The proposal may fail, so check the lease again later.
                 heappush(self._due, (now + RETRY_SECONDS, id))
         return list(changes.values())
 
     def checkpoints(self) -> list[CheckpointLeases]:
-        """Return the next checkpoint in a list, if one is due.
+        """Return a list with the checkpoint that the master should propose now, or an empty list.
 
-        A checkpoint logs the ages of leases, and ends those whose deadline has passed. A *round* of
-        checkpoints goes through all leases that have a local timer.
+        A checkpoint logs the ages of leases, so that a restart does not lose them. It also advances
+        the lease clock, and ends the leases whose deadline has passed. A *round* of checkpoints
+        goes through all leases that have a local timer, one batch at a time.
         """
         now = self._clock()
         master_since = self._master_since
@@ -294,18 +322,23 @@ class LeaseExpiry:
         if master_since is None or self._unscheduled or now < self._pause_until:
             return []
         interval = CHECKPOINT_SECONDS if leases.uses_deadlines else LEVEL_4_CHECKPOINT_SECONDS
-        # The interval may have shrunk.
+        # The next round may have been planned with the longer of the two intervals.
         self._next_round_at = min(self._next_round_at, now + interval)
         starts_round = not self._round_ids and (now >= self._next_round_at or self._has_many_timers)
         if starts_round:
+            # A new master starts with rounds a second apart, and doubles that up to the interval.
             self._next_round_at = now + min(max(1.0, now - master_since), interval)
             self._round_ids = list(self._timers)[::-1]
-        # A lease that was recently renewed under this master probably has a live holder.
+        # A lease that was recently renewed under this master probably has a live holder, so its age
+        # is not worth logging, unless there are too many timers.
         renewed_by = now if self._has_many_timers else max(master_since, now - interval)
         ages = self._next_ages(now, renewed_by)
         if self._sweep_at <= now:
-            self._schedule_sweep()  # that lease may be gone
+            # The lease with that deadline may have been renewed or revoked, so look again.
+            self._schedule_sweep()
         has_overdue_lease = self._sweep_at <= now
+        # Even without ages, each round logs the lease clock as long as any lease has a deadline on
+        # it.
         if not (ages or has_overdue_lease or (starts_round and leases.dated)):
             return []
         self._pause_until = now + PAUSE_SECONDS

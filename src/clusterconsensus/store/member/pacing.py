@@ -38,7 +38,12 @@ class ReadPacer:
         """Lets the reads that had to wait run one at a time."""
 
     async def read(self, query: Callable[[], T], timeout: float | None, **options: Any) -> T:
-        """Like ``Participant.read``, but first pause if earlier reads have done too much work."""
+        """Run ``query`` with the consistency of ``Participant.read``, and return its result.
+
+        If earlier reads have done too much work without a pause, the query first waits for one, so
+        that the event loop can send heartbeats. Raises ``ReadFailedError`` if that exceeds the
+        timeout.
+        """
         participant = self._participant
         state = self._state
         started = asyncio.get_running_loop().time()
@@ -53,6 +58,7 @@ class ReadPacer:
         seconds = participant.settings.read_timeout_seconds if timeout is None else timeout
         try:
             async with asyncio.timeout_at(started + seconds), self._queue:
+                # A read ahead in the queue may have made the pause already.
                 if state.read_steps >= SLICE_STEPS:
                     await asyncio.sleep(PAUSE_SECONDS)
                     state.read_steps = 0

@@ -40,8 +40,11 @@ class BoundedStalenessWatch(AsyncClosing):
 
     async def __anext__(self) -> Revision:
         """Wait for the next revision, and confirm at intervals that the member is up to date."""
+        # The allowed staleness covers the age of the last confirmation, the wait for events, and
+        # the time that the next confirmation may take.
         part = self._seconds / 3
         while True:
+            # A watch that has ended must return its remaining events, and then raise its own error.
             if not self._watch.has_ended:
                 await self._prove_current(part)
             with contextlib.suppress(TimeoutError):

@@ -32,6 +32,7 @@ def _result_bytes_of(keys: SortedMap[KeyValue], owner: bytes) -> int:
     sample = {kv.key.removeprefix(start): kv for kv in islice(keys.values(start, end), SAMPLE)}
     if not sample:
         return 0
+    # Unfinished tasks have a record below ``results/`` too.
     unfinished = set(islice(_unfinished_ids(keys, owner, last_id=max(sample)), SAMPLE))
     sample_bytes = sum(quota_bytes(kv) for id, kv in sample.items() if id not in unfinished)
     return sample_bytes * keys.count(start, end) // len(sample)

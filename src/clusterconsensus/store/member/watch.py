@@ -113,13 +113,15 @@ class Watch(AsyncClosing):
     def _read_history(self, space: Keyspace, since: int) -> None:
         """Fill the backlog from the history, from the revision ``since`` on.
 
-        Afterwards ``_resume_at`` is the next revision with events, or None if the watch is live.
+        Afterwards ``_resume_at`` is the next revision to read from the history, or None if the
+        watch has caught up. If ``since`` was compacted, the watch fails instead.
         """
         if since < space.compacted:
             self.fail(
                 CompactedError(f"revision {since} is compacted; the oldest is {space.compacted}")
             )
             return
+        # Read only the first chunk, and no more revisions than the backlog may hold.
         events = next(space.history.select(self.first, self.end, since), ())
         self._backlog.extend(islice(by_revision(events), self._hub.max_waiting))
         self._resume_at = None
@@ -146,7 +148,11 @@ class Watch(AsyncClosing):
         return revision
 
     async def gather(self, seconds: float) -> FollowResult:
-        """Wait for events, return up to about ``GATHERED_BYTES`` of them, and close the watch."""
+        """Serve a long poll: wait up to ``seconds`` for events, and then close the watch.
+
+        Returns the revision at which the next poll must start, and up to about ``GATHERED_BYTES``
+        of revisions; none after a timeout.
+        """
         revisions: list[Revision] = []
         with contextlib.closing(self):
             with contextlib.suppress(TimeoutError):
@@ -173,6 +179,8 @@ class Watch(AsyncClosing):
     def deliver(self, revision: Revision) -> None:
         """Add a new revision to the backlog. If that is full, catch up from the history later."""
         number = revision[0]
+        # A watch that is catching up will find this revision in the history. One that starts in the
+        # future ignores it.
         is_live = self._resume_at is None
         if is_live and number >= self.next_revision:
             if len(self._backlog) < self._hub.max_waiting:
@@ -251,6 +259,7 @@ class WatchHub:
 
     def open(self, first: bytes, end: bytes | None, revision: int) -> Watch:
         """Watch a range from a past or future revision on; 0 means the next revision."""
+        # ``on_installed`` needs the loop to wake the watches from another thread.
         with contextlib.suppress(RuntimeError):  # polling needs no loop
             self._loop = asyncio.get_running_loop()
         self._remove_dropped()
@@ -261,6 +270,8 @@ class WatchHub:
             self._watches[interval] = {}
             if not _is_single_key(interval):
                 self._ranges.add(interval)
+        # A watch that its reader drops is garbage collected. That can happen at any time, so the
+        # callback only notes it for later removal.
         reference = weakref.ref(watch, lambda dead: dropped.append((interval, dead)))
         self._watches[interval][reference] = None
         if self._closed is not None:
@@ -302,6 +313,7 @@ class WatchHub:
         history = self.space.history
         number, events = revision
         intervals = self._affected(events)
+        # The only event is in every affected range, so nothing needs to be filtered.
         if len(events) == 1:
             for watch in self._watching(intervals):
                 watch.deliver(revision)
@@ -315,6 +327,7 @@ class WatchHub:
             if len(events) <= SCANNED_EVENTS:
                 selected = events_in(events, *interval)
             else:
+                # For a large revision, the history's index by key is faster than a scan.
                 selected = tuple(next(history.select(*interval, number), ()))
             if selected:
                 dispatched += len(selected)
@@ -325,12 +338,15 @@ class WatchHub:
         """Return the watched intervals that contain events, or all of them if that is cheaper."""
         found: list[Interval] = []
         for searched, event in enumerate(events):
+            # The search has now cost more than visiting every interval would.
             if searched + len(found) > len(self._watches):
                 return list(self._watches)
             key = event.kv.key
+            # The tree has only the ranges. Watches of a single key are looked up directly.
             found += self._ranges.containing(key)
             if (single := (key, key + b"\0")) in self._watches:
                 found.append(single)
+        # Several events can be in the same interval.
         return found if len(events) == 1 else list(dict.fromkeys(found))
 
     def on_installed(self) -> None:
@@ -341,10 +357,11 @@ class WatchHub:
             self._loop.call_soon_threadsafe(self._adopt_installed_space)
 
     def _adopt_installed_space(self) -> None:
-        """Switch to a replaced keyspace. Live watches have seen the old one up to its end."""
+        """If a snapshot has replaced the keyspace, let all watches catch up from its history."""
         latest = self._latest_space()
         if latest is not self._space:
             replaced: list[object] = [self._space]
+            # Watches that were up to date have received every revision of the old keyspace.
             first_missed_revision = self._space.revision + 1
             self._space = latest
             release_soon(replaced)
@@ -352,7 +369,11 @@ class WatchHub:
                 watch.fall_behind(first_missed_revision)
 
     def trim(self) -> None:
-        """Free the unread events that were already compacted at the previous call."""
+        """Drop the backlogs that keep compacted events in memory.
+
+        This uses the compacted revision as of the previous call, so that a reader has the time
+        between two calls to take its events.
+        """
         self._remove_dropped()
         if self._next_trim_below > self._trimmed_below:
             for watch in self._watching(self._watches):

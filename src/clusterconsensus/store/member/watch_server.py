@@ -72,7 +72,11 @@ class WatchServer:
         )
 
     async def handle(self, body: bytes, caller: str) -> Body:
-        """Open a watch stream, or update the watches of one and respond whether it exists."""
+        """Serve a client's request to open a watch stream, or to change the watches of an open one.
+
+        Opening returns the stream's frames, and raises if this member may be stale. A change
+        returns the JSON ``true``, or ``false`` if this member does not have the stream.
+        """
         try:
             request = _decode_request(body)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -90,7 +94,12 @@ class WatchServer:
     async def _serve(
         self, key: tuple[str, str], request: wire.WatchRequest, revision: int
     ) -> AsyncGenerator[bytes, None]:
-        """Register a new stream, and yield its response in chunks until it ends or fails."""
+        """Register a new stream, and yield its response in chunks until it ends or fails.
+
+        ``key`` is the caller and the stream's name, and ``revision`` is where this member was just
+        confirmed to be current. An error is sent as the last frame. All streams share one task for
+        heartbeats, which runs while there are any.
+        """
         stream = _Stream(self._state.watches, self._budget, revision)
         try:
             if self.streams.setdefault(key, stream) is not stream:
@@ -106,6 +115,7 @@ class WatchServer:
             yield wire.encode(wire.Failed(calls.failure(error)))
         finally:
             stream.close()
+            # After a refused duplicate, the entry belongs to the other stream.
             if self.streams.get(key) is stream:
                 del self.streams[key]
             if not self.streams and self._heartbeats is not None:
@@ -113,9 +123,15 @@ class WatchServer:
                 self._heartbeats = None
 
     async def _send_heartbeats(self) -> None:
-        """Confirm at intervals that this member is current, and pass the result to each stream."""
+        """Confirm at intervals that this member is current, and pass the result to each stream.
+
+        The confirmation is a linearizable read. A stream sends its revision as a heartbeat, or ends
+        with its error.
+        """
         while True:
             await asyncio.sleep(HEARTBEAT * self._election_seconds)
+            # The read covers only the changes from before it began, so take each client's time
+            # first.
             client_times = {stream: stream.client_time() for stream in self.streams.values()}
             try:
                 revision_or_error: int | ConsensusError = await self._participant.read(
@@ -170,8 +186,12 @@ class _Stream:
         self._is_closed = False
 
     async def update(self, request: wire.WatchRequest) -> None:
-        """Remove and add the watches that a request lists, with pauses for the event loop."""
+        """Remove and add the watches that a request lists, with pauses for the event loop.
+
+        If the member has too many watches, each further one is refused with an error frame.
+        """
         if request.sent_at is not None:
+            # Heartbeats use this pair to state their time by the client's clock.
             self._clock_readings = request.sent_at, self._clock()
         for index, id in enumerate(request.remove, 1):
             if index % WATCHES_PER_SLICE == 0:
@@ -180,8 +200,10 @@ class _Stream:
         for index, (id, key, range_end, revision) in enumerate(request.add, 1):
             if index % WATCHES_PER_SLICE == 0:
                 await asyncio.sleep(0)
+            # The stream may have ended during a pause.
             if self._is_closed:
                 return
+            # A heartbeat names only the highest id, and thereby covers all lower ones.
             if id <= self._last_id:
                 raise BadRequestError(f"watch ids must increase, but {id} follows {self._last_id}")
             self._last_id = id
@@ -194,6 +216,7 @@ class _Stream:
             self._watches[id] = watch
             watch.on_ready = partial(self._on_ready, id)
             self._budget.used += _weight(watch)
+            # A watch that starts in the past may have events already.
             self._on_ready(id)
 
     def close(self) -> None:
@@ -237,28 +260,37 @@ class _Stream:
             watch.close()
 
     async def next_chunk(self) -> bytes:
-        """Wait for frames to send; raises if this member can no longer serve the stream."""
+        """Wait for frames to send, and return them; raises if this member can no longer serve."""
         while True:
             if self._ready or self._proof is not None:
+                # There is work already, but a busy stream must let other tasks run.
                 await asyncio.sleep(0)
             else:
                 self._wake.clear()
                 await self._wake.wait()
+            # The chunk is empty if the watches that were marked as ready had no events.
             if chunk := self._encode_chunk():
                 return bytes(chunk)
 
     def _encode_chunk(self) -> bytearray:
-        """Encode about ``SLICE_BYTES`` of pending frames: events, errors and a heartbeat."""
+        """Encode about ``SLICE_BYTES`` of pending frames: events, errors and a heartbeat.
+
+        Each ready watch sends one revision per round. ``_proof`` is the unsent result of the
+        latest check that this member is current: a revision becomes the heartbeat, and an error is
+        raised.
+        """
         if isinstance(self._proof, ConsensusError):
             raise self._proof
         chunk = bytearray()
         for _ in range(WATCHES_PER_SLICE):
+            # Finish the current revision first. It may span several chunks.
             for frame in self._frames:
                 chunk += frame
                 if len(chunk) >= wire.SLICE_BYTES:
                     return chunk
             if self._proof is not None:  # only between revisions: it must not overtake an event
-                # The heartbeat reports the revision that even the slowest watch has reached.
+                # The heartbeat reports the revision that even the slowest watch has reached, which
+                # is 0 while a refusal is unsent. It has a time only if no watch lags.
                 behind = map(self._watches.get, self._ready)
                 revision = min([self._proof, *(each.progress if each else 0 for each in behind)])
                 current_at = self._proven_at if revision == self._proof else None
@@ -267,7 +299,8 @@ class _Stream:
             if not self._ready:
                 break
             id = self._ready.popitem(last=False)[0]
-            if id not in self._watches:  # it was refused
+            # This watch was refused, because the member has too many.
+            if id not in self._watches:
                 chunk += wire.encode(wire.Failed(calls.failure(_member_is_full()), id))
                 continue
             try:
@@ -280,6 +313,7 @@ class _Stream:
                 number, events = polled
                 next_waiter = first_waiter(self._hub, self._watches[id], events[0])
                 self._frames = wire.encode_events(id, number, events, next_waiter)
+                # The watch may have further revisions, so it goes to the back of the queue.
                 self._ready[id] = None
         return chunk
 

@@ -27,11 +27,13 @@ _TIMERS = layout.QueueKeys(b"").timers.removeprefix(b"queue/")
 
 
 def adjust_times(new_draft: Callable[[], Draft], setback: float) -> Iterator[Draft]:
-    """Yield the draft of each step, which the caller must commit before the next.
+    """Adjust schedules, their runners and the timers of queues after the clock was set back.
 
-    Arguments:
-        new_draft: Returns a draft without a cost limit, whose ``time`` is that after the reset.
-        setback: The seconds by which the clock went back.
+    Works in steps of ``STEP_KEYS`` keys, and yields the draft of each step. The caller must commit
+    that draft before the next step.
+
+    ``new_draft`` returns a draft without a cost limit, whose ``time`` is that after the reset.
+    ``setback`` is the number of seconds by which the clock went back.
     """
     for prefix, adjust in (
         (RUNNERS, _dismiss_runner),
@@ -55,8 +57,12 @@ def _record_in(kv: KeyValue | None) -> ScheduleRecord | None:
 
 
 def _dismiss_runner(draft: Draft, kv: KeyValue, setback: float) -> None:
-    """Remove a schedule's waiting runner, so that it claims no tick with the wrong time."""
+    """Delete a schedule's waiting runner, so that it claims no tick with the wrong time.
+
+    The runner that is running the current tick keeps its key.
+    """
     name, _, waiter = kv.key.removeprefix(RUNNERS).rpartition(b"/")
+    # A runner's key is named after its lease. Any other key is left alone.
     if kv.lease and waiter == layout.waiter_name(kv.lease):
         record = _record_in(draft.get(SCHEDULES + name))
         is_running_job = record is not None and record.token == kv.create_revision
@@ -65,7 +71,10 @@ def _dismiss_runner(draft: Draft, kv: KeyValue, setback: float) -> None:
 
 
 def _rewind_schedule(draft: Draft, kv: KeyValue, setback: float) -> None:
-    """Let a schedule continue with the first tick after now."""
+    """If a schedule's record lies in the future after a clock reset, move its times back to now.
+
+    The schedule then continues with the first tick after now. Other keys are left alone.
+    """
     record = _record_in(kv)
     now = draft.time
     if record is not None and max(record.since, record.tick) > now:
@@ -89,7 +98,9 @@ def _move_timer(draft: Draft, kv: KeyValue, setback: float) -> None:
     if is_timer and not kv.lease and layout.timer_start(kv) > draft.time:
         queue = layout.QueueKeys(queue_name)
         due, entry_name = queue.parse_timer(kv.key)
+        # A timer delays an entry only if it is well formed, and the entry has a claim.
         if entry_name and draft.get(queue.claims + entry_name):
             start = min(layout.timer_start(kv) - setback, draft.time)
+            # The due time is part of the key.
             draft.delete(kv.key)
             draft.put(queue.timer(due - setback, entry_name), layout.timer_value(start))

@@ -37,17 +37,22 @@ from clusterconsensus.store.replicated.leases import LeaseRecord
 
 
 def _put(draft: Draft, put: Put) -> PutResult:
-    """Set a key, and keep its current value or lease if the put requests that."""
+    """Set a key, and return the new revision, with the previous entry if the put requests it.
+
+    With ``ignore_value`` or ``ignore_lease``, the key must exist, and keeps its value or its lease.
+    """
     value = put.value
     lease = put.lease
     if put.ignore_value or put.ignore_lease:
         if lease:
-            draft.lease(lease)  # outside a transaction, etcd reports a missing lease first
+            # Raises for a missing lease, which etcd reports before a missing key.
+            draft.lease(lease)
         existing = _existing(draft, put.key)
         value = existing.value if put.ignore_value else value
         lease = existing.lease if put.ignore_lease else lease
     previous = draft.put(put.key, value, lease)
     if previous is None or not put.want_previous:
+        # After a write, this equals ``draft.revision``.
         return PutResult(draft.space.revision + 1)
     draft.charge_result((previous,))
     return PutResult(draft.revision, previous)
@@ -65,6 +70,7 @@ def _delete(draft: Draft, delete: Delete) -> DeleteResult:
     """Delete a key or a range, and return the deleted entries if they are wanted."""
     previous: tuple[KeyValue, ...] = ()
     if delete.want_previous:
+        # Reading them as a range counts them against the size limit of the result.
         previous = draft.range(Range(delete.key, delete.range_end)).kvs
     if delete.range_end:
         deleted = len(draft.delete_range(*end_of(delete)))
@@ -106,7 +112,10 @@ def _flatten(plan: _Plan) -> Iterator[Put | Delete | Range]:
 
 
 def _check_plan(draft: Draft, operations: list[Put | Delete | Range]) -> None:
-    """Report errors in the order that etcd does: those of puts first, then those of ranges."""
+    """Raise the first error that a transaction's operations would cause, before any of them runs.
+
+    The order is etcd's: first a put's missing key or lease, and then a range's unreadable revision.
+    """
     deleted_from: bytes | None = None  # earlier operations delete all keys from this one on
     for each in operations:
         if isinstance(each, Put):
@@ -115,6 +124,7 @@ def _check_plan(draft: Draft, operations: list[Put | Delete | Range]) -> None:
             if each.lease:
                 draft.lease(each.lease)  # raises unless it exists
         elif isinstance(each, Delete) and each.range_end == b"\0":
+            # This range has no end. Validation refuses a put into any other deleted range.
             deleted_from = min(each.key, deleted_from or each.key)
     for each in operations:
         if isinstance(each, Range):
@@ -149,11 +159,18 @@ def _renew(draft: Draft, renew: RenewLease) -> LeaseResult:
 
 
 def _revoke(draft: Draft, revoke: RevokeLease) -> LeaseResult:
-    """Revoke a lease. An expiry, which names ``renewals``, spares a lease renewed since then."""
+    """Revoke a lease, and delete its keys.
+
+    With ``revoke.renewals``, this is an expiry that the master has proposed. It has no effect if
+    the lease has ended, or was renewed or granted again, since the master saw it. The result then
+    has the lease's TTL, or 0 if the lease is gone.
+    """
     if revoke.renewals is not None:
         lease = draft.leases.by_id.get(revoke.id)
+        # Older feature levels do not record the grant. None compares only the renewals.
         granted = revoke.granted if draft.context.level >= LIMITS_LEVEL else None
         if lease is None or not _is_unchanged(lease, granted, revoke.renewals):
+            # Nothing was written, so the revision is still the committed one.
             return LeaseResult(draft.space.revision, revoke.id, lease.ttl if lease else 0)
     draft.revoke(revoke.id)
     return LeaseResult(draft.revision, revoke.id)
@@ -162,16 +179,17 @@ def _revoke(draft: Draft, revoke: RevokeLease) -> LeaseResult:
 def _checkpoint(draft: Draft, checkpoint: CheckpointLeases) -> Done:
     """Apply the master's record of how long leases have gone without a renewal.
 
-    Below ``DEADLINES_LEVEL``, or without a clock, it only raises their ages. Otherwise it sets the
-    lease clock, gives those leases deadlines, and ends the leases that are due.
+    Below ``DEADLINES_LEVEL``, or without ``clock_ms``, this only raises the leases' ages. Otherwise
+    it sets the lease clock, gives those leases deadlines, and ends the leases that are due. Such a
+    checkpoint has no effect unless it follows the latest one that was applied.
     """
     if checkpoint.clock_ms is None or draft.context.level < DEADLINES_LEVEL:
         for lease, age_ms in _current_ages(draft, checkpoint):
             if age_ms > lease.age_ms:
                 draft.set_lease(replace(lease, age_ms=min(age_ms, 1000 * lease.ttl)))
     elif checkpoint.follows == draft.leases.checkpoint:
-        # If another checkpoint has come between, this one is void: there may be deadlines that
-        # the proposer's clock does not allow for (T2).
+        # A checkpoint in between may have set deadlines that this one's clock does not allow for,
+        # and those leases could end early.
         draft.set_clock(checkpoint.clock_ms)
         for lease, age_ms in _current_ages(draft, checkpoint):
             draft.set_lease(lease.dated(checkpoint.clock_ms, age_ms))
@@ -188,11 +206,16 @@ def _current_ages(draft: Draft, checkpoint: CheckpointLeases) -> Iterator[tuple[
 
 
 def _sweep(draft: Draft, spare_after_ms: int | None) -> None:
-    """End the most urgent of the leases that are due, up to a limit of keys and of bytes."""
+    """End the most urgent of the leases that are due, up to a limit of keys and of bytes.
+
+    If ``spare_after_ms`` is given, holders may still renew the leases with a later deadline.
+    """
+    # Collect the ids first, because revoking a lease changes the index that ``due`` iterates over.
     ids = []
     key_count = 0
     for lease in draft.leases.due(spare_after_ms):
         ids.append(lease.id)
+        # A lease without keys takes work too.
         key_count += len(lease.keys) or 1
         if key_count >= MAX_SWEPT_KEYS:
             break

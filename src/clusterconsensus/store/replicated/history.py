@@ -69,7 +69,7 @@ class _Segment:
             self._positions = array("I", key_order)
 
     def select(self, first: bytes, end: bytes | None, since: int) -> Sequence[Event]:
-        """Return the events of a key range from the revision ``since`` on, in their own order."""
+        """Return the events of a key range from the revision ``since`` on, oldest first."""
         keys = self._keys
         events = self.events
         low = bisect_left(keys, first)
@@ -77,7 +77,9 @@ class _Segment:
         if low == high:
             return ()
         start = bisect_left(events, since, key=_revision)
-        if self._positions is None or high - low == len(keys):  # the wanted events are adjacent
+        # If the events are in key order, or all are in the range, then ``low`` and ``high`` are
+        # indexes of ``events`` too.
+        if self._positions is None or high - low == len(keys):
             return events[max(low, start) : high]
         return [events[index] for index in sorted(self._positions[low:high]) if index >= start]
 
@@ -115,8 +117,9 @@ class History:
         return self._cumulative_bytes[-2] - self._cumulative_bytes[0] if self._revisions else 0
 
     def append(self, revision: Revision) -> None:
-        """Add the next revision."""
+        """Add the next revision, and count the memory that its events take."""
         events = revision[1]
+        # An event's new entry is not counted: it is a current key, or a later event's ``previous``.
         size = 0
         for event in events:
             size += EVENT_BYTES
@@ -126,6 +129,7 @@ class History:
             self._tail += events
         else:
             self._start_segment(events)
+        # The tail has changed, so its index is out of date.
         self._tail_index = None
         self._scanned_events = 0
         self._revisions.append(revision)
@@ -147,6 +151,7 @@ class History:
         count = bisect_left(self._revisions, revision, key=_number)
         discarded: list[object] = []
         if self._cumulative_bytes[count] - self._cumulative_bytes[0] > FREED_AT_ONCE_BYTES:
+            # Keep references, so that ``release_soon`` frees the events instead of the code below.
             discarded += self._segments, self._revisions[:count], self._cumulative_bytes[:count]
         segments = self._segments[self._segment_of(revision) :]
         if segments and (start := bisect_left(segments[0].events, revision, key=_revision)):
@@ -173,6 +178,8 @@ class History:
         for index in range(self._segment_of(since), len(self._segments)):
             if events := self._segments[index].select(first, end, since):
                 yield events
+        # The newest events, the tail, are in no segment yet. An index of them pays off only when
+        # the searches since the last append have together covered more than the whole tail.
         start = bisect_left(self._tail, since, key=_revision)
         count = len(self._tail) - start
         self._scanned_events += count

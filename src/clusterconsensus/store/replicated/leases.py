@@ -137,7 +137,10 @@ class Leases(Mapping[int, LeaseRecord]):
         return self.by_id[id]
 
     def set(self, id: int, lease: LeaseRecord | None) -> None:
-        """Add or replace a lease, also in the index of deadlines; None removes it."""
+        """Add or replace a lease; None removes it.
+
+        A lease with a deadline is also kept in ``dated``, and any other lease in ``undated``.
+        """
         previous = self.by_id.get(id)
         if lease is None:
             self.by_id.pop(id, None)
@@ -147,7 +150,8 @@ class Leases(Mapping[int, LeaseRecord]):
             try:  # noqa: SIM105 - ``suppress`` would double the cost
                 self.dated.remove(_index_key(previous))
             except KeyError:
-                pass  # a rollback after this method was interrupted
+                # An earlier call was interrupted after this removal, and is now rolled back.
+                pass
         if lease is not None and not lease.deadline_ms:
             self.undated = with_entry(self.undated, id, lease)
         else:
@@ -180,10 +184,12 @@ class Leases(Mapping[int, LeaseRecord]):
             priority = _priority(head) + 1
 
     def due(self, spare_after_ms: int | None) -> Iterator[LeaseRecord]:
-        """Iterate over the leases whose deadline the clock has reached, by priority.
+        """Iterate over the leases whose deadline the lease clock has reached, most urgent first.
 
-        Leases that a holder may renew are omitted if their deadline is after ``spare_after_ms``.
+        A new master gives ``spare_after_ms``, so that holders have time to renew: leases with a
+        later deadline are omitted, unless they only expire a key, and so have no holder.
         """
+        # The index is sorted by priority and then by deadline. Each head starts one priority.
         for head in self.heads():
             until_ms = self.clock_ms
             if spare_after_ms is not None and head.kind is not Kind.KEY:
@@ -205,7 +211,7 @@ class Leases(Mapping[int, LeaseRecord]):
         return max(0, 1000 * lease.ttl - max(0, lease.deadline_ms - self.clock_ms))
 
     def restarted(self) -> Generator[None, None, Leases]:
-        """Return the same leases, each with its full TTL left. Yields after each short step."""
+        """Return the same leases, each with its full TTL left. Yields only to allow a pause."""
         leases = Leases()
         for count, lease in enumerate(self.by_id.values(), 1):
             leases.set(lease.id, replace(lease, age_ms=0, deadline_ms=0))

@@ -86,16 +86,20 @@ class RangeView:
         first = self._first
         end = self._end
         earlier = self._earlier
+        # An estimate of all later events, including those outside the range.
         skipped = history.bytes_since(revision + 1) // EVENT_BYTES
         cost.charge(len(pending) + skipped // SKIPPED_PER_STEP)
         later = chain(
             chain.from_iterable(history.select(first, end, revision + 1)),
             events_in(pending, first, end),
         )
-        # Charged per event: the chunks of the history differ between members.
+        # The cost must be the same on all members, so it is charged per event, and not per chunk of
+        # the history.
         for event in cost.metered(later):
+            # A key's first later event has replaced the entry that the key had at the revision.
             earlier.setdefault(event.kv.key, event.previous)
             was_created = event.previous is None
+            # Undoing a deletion adds a key, and undoing a creation removes one.
             self.count += event.deleted - was_created
 
     def entries(self, reverse: bool, cost: Cost) -> Iterator[KeyValue]:
@@ -103,14 +107,19 @@ class RangeView:
         current = self._keys.values(self._first, self._end, reverse)
         earlier = self._earlier
         if not earlier:
+            # No key of the range differs from its current entry.
             return current
         unchanged = (kv for kv in cost.metered(current) if kv.key not in earlier)
+        # None stands for a key that did not exist at the earlier revision.
         restored = sorted(filter(None, earlier.values()), key=_key, reverse=reverse)
         return heapq.merge(unchanged, restored, key=_key, reverse=reverse)
 
 
 def select(view: RangeView, query: Range, revision: int, cost: Cost) -> RangeResult:
-    """Filter, sort and limit a range."""
+    """Filter, sort and limit the keys of a range as a query specifies, and charge the work.
+
+    The result's count is that of the whole range, before the filter and the limit.
+    """
     count = view.count
     cost.charge(count // SKIPPED_PER_STEP)
     if query.count_only:
@@ -122,7 +131,8 @@ def select(view: RangeView, query: Range, revision: int, cost: Cost) -> RangeRes
     source = view.entries(descending and by_key, cost)
     if filtered:
         source = _filter(cost.metered(source), query)
-    # Without a sort order the limit applies before sorting, as in etcd.
+    # The scan can stop at the limit if the keys already come in the wanted order. As in etcd, it
+    # also does for an unfiltered query without a sort order, whose limit applies before sorting.
     stops_early = by_key or (query.sort_order == SortOrder.NONE and not filtered)
     wanted = limit + 1 if stops_early else count  # one more shows whether others follow
     cost.charge(wanted // COPIED_PER_STEP)
@@ -167,7 +177,10 @@ def _filter(entries: Iterator[KeyValue], query: Range) -> Iterator[KeyValue]:
 
 
 def holds(keys: SortedMap[KeyValue], compare: Compare, cost: Cost) -> bool:
-    """Return whether a comparison is true. An empty range compares like a missing key."""
+    """Return whether a comparison is true of its key, or of every key in its range.
+
+    An empty range compares like a missing key.
+    """
     test = _OPERATORS[compare.result]
     field = _COMPARED_FIELDS[compare.target]
     by_value = compare.target == CompareTarget.VALUE

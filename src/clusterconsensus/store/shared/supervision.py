@@ -29,6 +29,7 @@ class Backoff:
     async def pause(self) -> None:
         """Wait after a failure, and double the next pause."""
         now = asyncio.get_running_loop().time()
+        # A failure after a long time without any starts again with the shortest pause.
         if now - self._failed_at > 2 * MAX_BACKOFF_SECONDS:
             self.reset()
         self._failed_at = now
@@ -68,7 +69,11 @@ class Supervision:
             self._affinity.check()
 
     async def start(self, timeout: float | None = None) -> bool:
-        """Start the task, and return whether its first attempt has ended in time. Idempotent."""
+        """Start the task, and wait until it reports its first attempt, or ends.
+
+        Returns False if ``timeout`` passes first; the task then continues. Returns True at once if
+        the task is running already. Raises the task's error if it has failed.
+        """
         if self.is_running:
             return True
         self._affinity = LoopAffinity("the shared store", "clusterconsensus.sync.Store")
