@@ -37,6 +37,9 @@ class Callbacks:
     def call(self, callback: Callable[..., object], *arguments: Any) -> None:
         """Run a callback now, or after the earlier ones.
 
+        An async callback continues in a task. While that task runs, later callbacks are queued, and
+        a full queue drops its oldest.
+
         Raises:
             BrokenInvariantError: it ran now, and raised.
         """
@@ -68,6 +71,7 @@ class Callbacks:
                 "a callback must start a task for long work",
                 self._limit,
             )
+        # Only ``on_commit`` has arguments.
         commits = (index for index, (_, arguments) in enumerate(self._pending) if arguments)
         oldest_commit = next(commits, None)
         if oldest_commit is not None:
@@ -96,7 +100,9 @@ class Callbacks:
             if iscoroutine(result := callback(*arguments)):
                 await result
         except asyncio.CancelledError:
-            # Only this callback ends if it awaited a cancelled task, or ``aclose`` cancelled it.
+            # Propagate only a cancellation of this task while the member runs (``fail`` is set). If
+            # the callback awaited a cancelled task, or ``aclose`` cancelled it, the later callbacks
+            # must still run.
             if self.fail is not None and self._task is not None and self._task.cancelling():
                 raise
         except Exception as error:
@@ -119,6 +125,7 @@ class Callbacks:
                 return
             if self._task is not None:
                 logger.warning("the member is closing, so a slow event callback is cancelled")
+                # Only ``on_commit`` has arguments.
                 self._pending = deque(
                     (callback, arguments) for callback, arguments in self._pending if not arguments
                 )

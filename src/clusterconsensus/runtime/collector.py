@@ -71,7 +71,7 @@ class Collector:
         self._max_blocks = math.inf
         """The number of allocated blocks above which a full collection is due."""
         self._was_building = False
-        """Whether a state was being built since the last check for a full collection."""
+        """Whether a state has been loaded since the last check for a full collection."""
         self._steps: Generator[None, None, None] | None = None
         """The full collection in progress."""
         self._timer: asyncio.TimerHandle | None = None
@@ -95,7 +95,7 @@ class Collector:
             self._measure()
             if is_building():  # a state's new containers are large, and none of them is garbage
                 self._was_building = True
-                self._steps = None
+                self._steps = None  # abandon a full collection in progress
                 if _count_tracked(0) >= YOUNG_OBJECTS:
                     collect_young()  # untracks its tuples, which a full collection would visit
             elif self._steps is None:
@@ -122,6 +122,7 @@ class Collector:
         now = self._loop.time()
         if _count_tracked(0) >= YOUNG_OBJECTS:
             collect_young()
+        # A newly loaded state is not garbage, so its objects become the baseline.
         if self._was_building:
             self._was_building = False
             self._survivors = _count_tracked()
@@ -136,10 +137,11 @@ class Collector:
             if now >= self._trim_at:
                 started = time.thread_time()  # a freeze must not count
                 _trim_heap()
+                # Pause for so long that trimming takes at most that share of the time.
                 self._trim_at = now + (time.thread_time() - started) / MAX_TRIM_SHARE
         if is_due:
             self._steps = self._collect()
-            self._lowest = self._bytes
+            self._lowest = self._bytes  # the baseline for growth during the collection
 
     def _advance(self, steps: Generator[None, None, None]) -> None:
         """Take one step, or all of them if the memory grows too fast to wait."""
@@ -158,8 +160,9 @@ class Collector:
         self._lowest = self._highest = self._bytes
         self._survivors = _count_tracked()
         self._collected_at = self._loop.time()
-        # Small objects leave gaps that stay resident. Further garbage would fill those unnoticed,
-        # and then add as much again. So after such garbage, the number of blocks has a limit too.
+        # Freed small objects leave gaps that stay resident, and new garbage could fill those
+        # without raising the measured memory. So if this collection has freed many blocks, growth
+        # in the number of blocks triggers the next one too.
         blocks = sys.getallocatedblocks()
         spare_blocks = _spare_bytes(self._bytes) / BLOCK_BYTES
         self._max_blocks = (

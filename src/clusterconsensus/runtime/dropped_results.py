@@ -39,16 +39,19 @@ class ResultLimiter:
     def limit(self, outcome: bytes, sequence: int, sessions: SessionTable) -> bytes:
         """Return a successful change's outcome, or an error if the cached results are too large.
 
-        The error records the outcome's size and CRC, from which the same checksum follows.
+        The caller must cache what is returned. The error records the outcome's size and CRC, so
+        that this member computes the same rolling checksum as one that kept the outcome.
         """
         size = len(outcome)
         limit = self._max_bytes()
+        # The estimate only grows, so recount: once per entry, and only if it is substantial.
         if sequence != self._sequence and self._cached_bytes > limit / 8:
             self._cached_bytes = sessions.outcome_bytes()  # some may have been acknowledged
         self._sequence = sequence
         if self._cached_bytes + size <= limit:
             self._cached_bytes += size
             return outcome
+        # The XOR is what turns the CRC of ``size`` zeros into the CRC of the outcome.
         return outcomes.named_failure(
             _KIND,
             f"the change was applied, but unacknowledged results exceed the limit of {limit} bytes "
@@ -57,9 +60,11 @@ class ResultLimiter:
 
 
 def checksum_parts(outcome: bytes, level: int) -> Iterator[tuple[bytes, int]]:
-    """Yield the data to add to a checksum, each with a value to XOR into the checksum afterwards.
+    """Yield what an outcome adds to the rolling CRC: pairs of data and a value to XOR in after it.
 
-    A CRC is linear: replacing data with zeros changes it by a value that depends on that data only.
+    That value is 0, except for a result that was dropped to save memory. Its error text holds its
+    size and a correction. A CRC is linear, so that many zeros and the correction have the same
+    effect as the original result.
     """
     kind = outcome[:1]
     if kind == outcomes.BATCH:

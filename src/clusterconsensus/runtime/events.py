@@ -146,7 +146,10 @@ class EventPublisher:
             self.callbacks.call(self._handler.on_lose_master)
 
     def publish_commit(self, sequence: int, changes: list[Any], encoded: list[bytes]) -> None:
-        """Deliver the changes and results of one committed entry."""
+        """Deliver the changes and decoded results of one entry to the streams and the handler.
+
+        A failed change has its ``ApplyError`` in place of a result.
+        """
         if self._machine is not None:
             changes = [as_method_call(self._machine, change) for change in changes]
         results: list[Any] = []
@@ -160,7 +163,8 @@ class EventPublisher:
             stream.put(Committed(sequence, changes, results))
         self.callbacks.call(self._handler.on_commit, sequence, changes, results)
         if not readers:
-            self.collect(self._handles_commits)  # no stream subscribes to commits any more
+            # A stream may have been dropped without ``aclose``. Collect only for the handler now.
+            self.collect(self._handles_commits)
 
     def end(self) -> None:
         """End all streams because the participant has stopped."""

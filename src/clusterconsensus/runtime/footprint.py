@@ -23,11 +23,11 @@ def current_bytes() -> int:
     Raises:
         OSError: the process is out of file descriptors.
     """
-    with suppress(FileNotFoundError, PermissionError):
+    with suppress(FileNotFoundError, PermissionError):  # Linux
         status = os.pread(_status_file(os.getpid()), _STATUS_BYTES, 0)
         if sizes := re.findall(rb"Vm(?:RSS|Swap):\s*(\d+)", status):
             return 1024 * sum(map(int, sizes))
-    with suppress(ImportError, AttributeError):
+    with suppress(ImportError, AttributeError):  # macOS
         import ctypes
 
         usage = (ctypes.c_uint64 * 12)()

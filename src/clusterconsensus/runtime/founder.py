@@ -37,13 +37,15 @@ class Founder:
             InvalidChangeError: the state failed to install the file.
         """
         if self._is_aborted:
-            await self._wait_for_task()
+            await self._wait_for_task()  # a cancelled earlier call may still be working
         self._check_unused(driver)
+        # Unless this resumes an interrupted creation, an existing cluster may expect this member.
         if not self._directory.identity.founder:
             await self._look_for_a_cluster()
-            self._check_unused(driver)
+            self._check_unused(driver)  # again, because of the wait
         self._is_aborted = False
-        driver.membership.is_joining = True
+        driver.membership.is_joining = True  # no other cluster may add this member meanwhile
+        # A worker cannot be cancelled, so the work has its own task, which polls ``_is_aborted``.
         task = self._task = asyncio.create_task(self._create(driver, source))
         task.add_done_callback(lambda _: self._on_ended(driver, task))
         try:
@@ -74,6 +76,7 @@ class Founder:
         identity = self._directory.identity
         path = self._directory.path
         has_log = self._parts.replica.local.log.last_seq
+        # A founder with an empty log was interrupted while creating the cluster, and may try again.
         if has_log or (identity.cluster_id and not identity.founder):
             raise DirectoryNotEmptyError(
                 f"directory {path} belongs to cluster {identity.cluster!r} "
@@ -96,6 +99,7 @@ class Founder:
         else:
             await parts.initial.replace(source, self._raise_if_aborted)
         self._raise_if_aborted()
+        # An interrupted earlier attempt may have saved an id already.
         cluster_id = self._directory.identity.cluster_id or parts.environment.new_id()
         await call(parts.writer, lambda: self._directory.found(cluster_id))
         parts.envelopes.cluster_id = cluster_id
@@ -110,10 +114,10 @@ class Founder:
         driver.post(event)
 
     async def _look_for_a_cluster(self) -> None:
-        """Raise if an existing cluster expects this member, which has then lost its directory.
+        """Listen briefly for an existing cluster that knows this member with another disk.
 
-        Such a cluster redials the member regularly; ``look_seconds`` decides how long to wait for
-        that.
+        Such a cluster redials the member regularly. If one does, the member has lost its directory,
+        and must not create a second cluster.
 
         Raises:
             DirectoryNotEmptyError: such a cluster exists.

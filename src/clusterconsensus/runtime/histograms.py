@@ -60,6 +60,7 @@ class Distribution(msgspec.Struct, frozen=True):
         count_below = 0
         for upper, count in zip(self.bounds, self.counts, strict=False):
             if count and count_below + count >= rank:
+                # Interpolate linearly within the bucket that holds the rank.
                 return lower + (upper - lower) * max(0.0, rank - count_below) / count
             lower = upper
             count_below = count_below + count
@@ -106,9 +107,9 @@ class CommitTimes:
         self._waiting.clear()
 
     def on_turn(self, now: float, last_seq: int, commit: int) -> None:
-        """Record the appends and commits of one driver iteration.
+        """Note when new entries were appended, and record the latency of those now committed.
 
-        The queue is bounded by the limit on uncommitted entries.
+        Called once per driver iteration, with the log's end and its commit sequence.
         """
         waiting = self._waiting
         if last_seq > self._last_appended_seq:

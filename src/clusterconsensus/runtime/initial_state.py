@@ -82,7 +82,8 @@ class InitialState:
     async def open(self, log: ScanResult) -> None:
         """Prepare the state for a replay from the first entry: save it, or install the saved one.
 
-        A directory of an earlier release has nothing saved, and leaves the state as it is.
+        A new directory saves the state that the application has passed. A directory of an earlier
+        release has nothing saved, and leaves the state as it is.
 
         Raises:
             ReplayError: the saved state is corrupt, or the state machine refuses it.
@@ -90,19 +91,21 @@ class InitialState:
         """
         data = self._data
         if data.is_built_in:
-            return
+            return  # the library's own states are constructed empty
         configurations = [decode_configuration(entry.payload) for entry in log.configurations]
         try:
             if configurations and (initial := configurations[0].initial) is not None:
+                # The log's first entry carries the cluster's initial state.
                 await call(self._worker, partial(data.install_initial, initial))
-            elif not (log.last_seq or log.recovering):
+            elif not (log.last_seq or log.recovering):  # a new directory
                 await self._save_new()
             elif self._store.has_initial:
                 await call(self._worker, self._install_saved)
             elif self._is_just_restored(log) and not data.is_encoded_in_steps:
+                # A restored directory has nothing saved either, and nothing is applied yet.
                 await self._save_new()
         except ReplayError as error:
-            data.abandon_install(0, error)
+            data.abandon_install(0, error)  # marks the state as undefined
             raise
 
     def _is_just_restored(self, log: ScanResult) -> bool:
@@ -115,6 +118,7 @@ class InitialState:
             for entry in log.configurations
             if decode_configuration(entry.payload).everyone == (self._name,)
         ]
+        # A promise to another member would show that a master has been in contact since.
         return sole_member_seqs == [log.last_seq] and log.promised.owner == self._name
 
     def _install_saved(self) -> None:
@@ -147,7 +151,7 @@ class InitialState:
         """
         data = self._data
         if data.is_built_in:
-            return
+            return  # the library's own states are constructed empty
         self._forget()
         try:
             while not data.prepare_capture():  # noqa: ASYNC110  # each call does a slice of work
@@ -163,6 +167,7 @@ class InitialState:
 
             await call(self._worker, keep)
         except SnapshotError as error:
+            # A ``StateFailedError`` is fatal, so it is unwrapped instead of being logged.
             if (failure := state_failure(error)) is not None:
                 raise failure from failure.__cause__
             self._warn(error)
@@ -180,6 +185,7 @@ class InitialState:
         def install() -> None:
             """Keep the file's content, and load it into the state machine. Blocks."""
             self._keep(_chunks_of(source), checkpoint, is_durable=False)
+            # ``_keep`` has put a small state in memory, and a large one in a file.
             in_memory = data.initial
             content = in_memory if isinstance(in_memory, bytes) else self._store.load_initial()
             what = f"the snapshot of {data.initial_bytes} bytes"
@@ -205,7 +211,8 @@ class InitialState:
     def _keep(self, chunks: Iterable[bytes], checkpoint: Checkpoint, *, is_durable: bool) -> None:
         """Keep a small state in memory, and write a large one to the initial snapshot. Blocks.
 
-        With ``is_durable``, a small state is written too.
+        With ``is_durable``, a small state is written too. ``checkpoint`` is called before each
+        chunk, and raises to abort.
         """
         size = 0
 
@@ -221,6 +228,7 @@ class InitialState:
                     )
                 yield chunk
 
+        # The size is unknown in advance, so buffer the chunks until they prove too large.
         remaining = counted()
         leading_chunks = []
         for chunk in remaining:
@@ -229,7 +237,7 @@ class InitialState:
                 self._store.write_initial(chain(leading_chunks, remaining))
                 self._is_large = True
                 break
-        else:
+        else:  # all chunks have fitted
             self._data.initial = b"".join(leading_chunks)
             if is_durable:
                 self._store.write_initial(leading_chunks)
@@ -262,6 +270,7 @@ class InitialState:
         if not self._is_large:
             initial = data.initial if isinstance(data.initial, bytes) else None
             return msgspec.structs.replace(event, initial=initial)
+        # The snapshot replaces the first entry, so its header describes that entry.
         entry = first_entry(self._name, event)
         head = SnapshotHead(
             cluster=cluster,
@@ -276,7 +285,7 @@ class InitialState:
             version=0,
         )
         snapshot = store.write(head, (), _chunks_of_saved(store.load_initial()))
-        data.initial = snapshot
+        data.initial = snapshot  # the state equals it, and need not install it
         store.remove_initial()
         return msgspec.structs.replace(event, snapshot=snapshot)
 

@@ -66,6 +66,7 @@ class JournalWriter:
         self._preallocate_at = 0.0
         """The earliest time to preallocate again after the disk was full."""
         self._persisted_commit = 0
+        """The highest commit sequence that has been written to the journal."""
         self.sync_seconds = Histogram()
         """How long each write and its sync took, in its thread."""
         self.add = self._queued.append
@@ -91,11 +92,13 @@ class JournalWriter:
     def note(self, commit: int) -> None:
         """Persist the commit sequence if the writer is idle, so that restarts and backups see it.
 
-        A busy writer includes it in the next write anyway.
+        A busy writer includes it in the next write anyway. If there is nothing to write and the
+        disk thread has been idle for long, that thread is released.
         """
         if self._busy or self._stopped or self._queued:
             return
         if commit > self._persisted_commit:
+            # The ticket is 0, because the core does not wait for this write.
             self._queued.append(Persist(0, commit=commit))
             self.flush()
         elif self._disk_thread is not None and self._clock() >= self._wrote_at + IDLE_SECONDS:
@@ -138,10 +141,13 @@ class JournalWriter:
             ):
                 self._became_idle.set_result(None)
             return
+        # Maintenance uses the worker, on which it would wait for the preallocation and block
+        # writes.
         if self._maintenance and not self._preparing:
             self._busy = True
             self._maintenance.popleft()()
         elif self._queued:
+            # A small write is encoded here in the event loop; None leaves that to the worker.
             staged = self._journal.stage(self._queued)
             if staged is None and self._preparing:
                 return  # the write may need the segment that is being preallocated
@@ -152,14 +158,18 @@ class JournalWriter:
             self._write_batch()
 
     def _write_batch(self) -> None:
-        """Start writing the batch: on the native disk thread if possible, else on the worker."""
+        """Start writing the batch: on the native disk thread if possible, else on the worker.
+
+        The native thread takes only a *staged* batch, which the event loop has already encoded.
+        Either way, ``_on_written`` receives the duration or the error.
+        """
         journal = self._journal
         batch = self._batch
         staged = self._staged
         clock = self._clock
         if staged is not None and self._native_library is not None:
             file = journal.file
-            if isinstance(file, RealFile):
+            if isinstance(file, RealFile):  # a simulated file has no descriptor
                 try:
                     if self._disk_thread is None:
                         self._disk_thread = DiskThread(self._native_library, self._on_written)
@@ -192,11 +202,13 @@ class JournalWriter:
         self._busy = False
         if staged is not None:
             try:
+                # This completes the write in the journal, or raises the storage error for
+                # ``error``.
                 self._journal.settle(staged, error)
             except Exception as refusal:
                 error = refusal
         if self._stopped:
-            self.flush()
+            self.flush()  # only wakes ``aclose``
         elif seconds is not None and error is None:
             self.sync_seconds.add(seconds)
             self._host.note_shortage(None)
@@ -210,7 +222,7 @@ class JournalWriter:
             # Retry the same batch after a pause. The disk timeout makes a master step down (E9).
             self._host.note_shortage(error)
             self._queued[:0] = batch
-            self._busy = True
+            self._busy = True  # no write may start during the pause
             self._loop.call_later(DISK_FULL_PAUSE_SECONDS, self._resume)
         elif error is not None:
             self._host.fail(error)
@@ -222,7 +234,7 @@ class JournalWriter:
     def _preallocate(self) -> None:
         """Preallocate part of the next segment, concurrently with small writes."""
         if self._loop.time() < self._preallocate_at:
-            return
+            return  # the disk was full a moment ago
 
         def done(_: bool | None, error: Exception | None) -> None:
             self._preparing = False

@@ -38,7 +38,11 @@ _M_ARENA_MAX = -8
 
 @contextmanager
 def memory_guard(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """Exit with status 1 at an unhandled ``MemoryError``, or when no memory is left."""
+    """Exit with status 1 at an unhandled ``MemoryError``, or when no memory is left.
+
+    A thread tries an allocation regularly. Under a memory limit, Python can also spin for ever
+    without releasing the GIL, so a kernel timer kills the process unless it is postponed in time.
+    """
     _limit_arenas()
     ended = threading.Event()
     has_timer = threading.Event()
@@ -87,7 +91,11 @@ def _limit_arenas() -> None:
 
 
 def _watch(ended: threading.Event, has_timer: threading.Event) -> None:
-    """Exit once a trial allocation fails; under a memory limit, keep postponing the timer."""
+    """Exit the process once a trial allocation fails. Runs in a thread until ``ended`` is set.
+
+    Under a memory limit, also keep postponing a kernel timer. It kills the process if Python, out
+    of memory, spins without releasing the GIL.
+    """
     try:
         while not ended.wait(CHECK_SECONDS):
             mmap.mmap(-1, SPARE_BYTES, mmap.MAP_PRIVATE).close()  # no page is touched

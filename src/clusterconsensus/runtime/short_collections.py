@@ -33,6 +33,7 @@ def collect_young() -> None:
     must not run between the steps of a full collection.
     """
     skipped_lists = sorted(_tracked_lists(0), key=len)
+    # Sorted by length, the leading lists that fit the budget are not skipped.
     del skipped_lists[: sum(items <= STEP_ITEMS for items in accumulate(map(len, skipped_lists)))]
     for each in skipped_lists:
         untrack(each)
@@ -67,22 +68,27 @@ def collect_in_steps() -> Generator[None, None, None]:
         gc.collect()
         yield
     finally:
+        # By index, because a loop variable would keep the last list alive.
         for index in range(len(untracked)):
             track(untracked[index])
-    while untracked:  # some belonged to garbage, or to a state that has been replaced
+    # Free in steps the lists that only this function still holds: those of the garbage, or of a
+    # state that has been replaced.
+    while untracked:
         yield
         release(untracked, SLICE_OBJECTS)
 
 
 def _tracked_lists(generation: int | None = None) -> list[Any]:
-    """Return the lists of one generation, or of all.
+    """Return the lists that the garbage collector tracks in one generation, or in all.
 
-    No other thread may run while the objects are listed: it could not complete a tuple. So this
-    runs no Python code meanwhile, which rules out ``isinstance``.
+    The snapshot of all objects may include a tuple that another thread is still building, and that
+    thread would fail on the extra reference. So no Python code, which would allow a thread switch,
+    runs while the snapshot exists: the steps are built lazily, and run in one ``map``.
     """
     objects: list[Any] = []
     listing = chain.from_iterable(map(gc.get_objects, [generation]))
     matches = compress(objects, map(is_, map(type, objects), repeat(list)))
+    # List all objects, pick those of the type ``list``, and drop the others again.
     steps: list[Any] = [partial(objects.extend, listing), partial(list, matches), objects.clear]
     _, lists, _ = map(call, steps)
     return cast(list[Any], lists)

@@ -125,12 +125,14 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
 def _missing_members(driver: Driver, identity: Identity) -> tuple[Member, ...]:
     """Return the listed members that are not in the cluster and are still needed.
 
-    Member lists change only at a restart, so they name a removed member for some time. A member
-    that a restore has retired was not removed on purpose, and is still needed.
+    Member lists change only at a restart, so they name a removed member for some time. Such a
+    member is left out if the cluster has enough voters to survive a failure. A member that a
+    restore has retired was not removed on purpose, and is still needed.
     """
     configuration = driver.replica.local.log.configuration
     missing = [each for each in driver.parts.expected if not configuration.seat_of_id(each.id)]
     if missing and len(configuration.voters) >= TOLERANT_VOTERS:
+        # In the list of removed members, a marker follows those that the restore has retired.
         restore_marker = restore_mark(identity.cluster_id)
         since_restore = takewhile(
             lambda name: name != restore_marker, reversed(configuration.removed)
@@ -143,8 +145,8 @@ def _missing_members(driver: Driver, identity: Identity) -> tuple[Member, ...]:
 def _followers(driver: Driver) -> dict[str, Progress]:
     """Return the replication progress of each follower, by id.
 
-    A replaced incarnation still receives removal notices for a while, and must not hide its
-    successor.
+    If a member was replaced, the master still tracks its old incarnation for a while, to notify it
+    of its removal. Only the incarnation in the configuration is returned then.
     """
     progress = driver.replica.master.progress
     configuration = driver.replica.local.log.configuration

@@ -42,7 +42,10 @@ class Tracebacks:
         """By outcome, in the order of the changes."""
 
     def record(self, error: BaseException, outcome: bytes) -> None:
-        """Keep the traceback of a failure and its causes, unless all frames are the library's."""
+        """Keep the traceback of a failure and its causes, unless all frames are the library's.
+
+        The text is stored under the failure's encoded ``outcome``, to which it is attached later.
+        """
         text = _stack_of(error)
         if not text:
             return
@@ -98,13 +101,16 @@ class TracebackLog:
     def report(
         self, results: Iterable[object], logger: logging.LoggerAdapter[logging.Logger], now: float
     ) -> None:
-        """Log the tracebacks of the errors among the results of a client's changes."""
+        """Log the tracebacks of the errors among the results of a client's changes.
+
+        Each distinct traceback is logged once per ``LOG_SECONDS``, up to a limit in number.
+        """
         if now >= self._cleared_at + LOG_SECONDS:
             self._logged = set()
             self._cleared_at = now
         for error in results:
             if isinstance(error, ApplyError) and hasattr(error, "__notes__"):
-                text = error.__notes__[0]
+                text = error.__notes__[0]  # the master's traceback is attached as a note
                 without_causes = text.partition(CAUSE)[0]
                 key = error.kind, without_causes
                 if key not in self._logged and len(self._logged) < MAX_LOGGED:

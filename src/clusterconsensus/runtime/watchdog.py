@@ -71,7 +71,7 @@ class Watchdog:
         if threading.get_ident() == self._loop_thread_id:  # at exit, a worker may have no thread
             return
         self._closed.wait(LOOK_SECONDS)
-        self.will_look = False  # first, so that any later call gets another look
+        self.will_look = False  # before reading ``call``, so that a later call wakes the worker
         call = self.call
         seconds = 0.0
         backoff = LogBackoff(REPORT_SECONDS)
@@ -82,8 +82,9 @@ class Watchdog:
 
     def _report(self, call: tuple[object, Context | None], seconds: float) -> None:
         """Log that a change or a query has run for ``seconds``, with the event loop's stack."""
-        subject, context = call
+        subject, context = call  # a query has no context
         query = f"the query {getattr(subject, '__qualname__', type(subject).__name__)}"
+        # Keep only the frames inside the library's call of the application's code.
         frames = takewhile(
             lambda each: each[0].f_globals.get("__name__") not in _CALLERS,
             traceback.walk_stack(frame_of(self._loop_thread_id)),

@@ -65,7 +65,11 @@ class ThreadWorker:
         function: Callable[[], ResultT],
         done: Callable[[ResultT | None, Exception | None], None],
     ) -> None:
-        """Queue ``function``, and start the thread if none runs. See ``Worker``."""
+        """Queue ``function``, and start the thread if none runs.
+
+        ``done`` later receives the result or the error in the event loop, also if no thread could
+        be started. At interpreter shutdown, the function runs in the calling thread instead.
+        """
         loop = self._loop
 
         def job() -> None:
@@ -76,7 +80,7 @@ class ThreadWorker:
                 outcome: tuple[ResultT | None, Exception | None] = (None, error)
             else:
                 outcome = (result, None)
-            while True:
+            while True:  # repeated only after a MemoryError
                 try:
                     loop.call_soon_threadsafe(done, *outcome)
                 except MemoryError:  # without the result, the member would wait for ever
@@ -104,7 +108,7 @@ class ThreadWorker:
 
     def _run(self) -> None:
         """Run the queued jobs, until the worker is closed or has been idle for too long."""
-        divert_records(self._log_sink)
+        divert_records(self._log_sink)  # log in the same way as the event loop's thread
         while True:
             try:
                 job = self._jobs.get(timeout=self._idle_seconds)
@@ -113,9 +117,9 @@ class ThreadWorker:
                     if self._jobs.empty():
                         self._thread = None
                         return
-                continue
+                continue  # a job arrived just now
             if job is None:
-                return
+                return  # ``aclose`` has queued None
             job()
 
     async def aclose(self) -> None:
@@ -132,6 +136,7 @@ class ThreadWorker:
                 return
             self._jobs.put(last)
             self._jobs.put(None)  # ends the thread
+        # Wait for the queue asynchronously, so that ``join`` does not block the event loop.
         await asyncio.shield(ended)
         thread.join()
 
@@ -142,7 +147,10 @@ def consume_chunks(
     function: Callable[[], ResultT],
     done: Callable[[ResultT | None, Exception | None], None],
 ) -> None:
-    """Like ``Worker.call``, for a function that reads a copy of the state. Close that copy."""
+    """Run ``function`` on a worker and then ``done`` in the loop, and always close ``content``.
+
+    ``content`` is the copy of the state that the function reads.
+    """
 
     def consume() -> ResultT:
         try:

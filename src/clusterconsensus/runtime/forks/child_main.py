@@ -44,7 +44,11 @@ def run(
 
 
 def _isolate(pipe: BinaryIO) -> None:
-    """Keep this process from acting for the application, or holding its ports and locks."""
+    """Detach this child from the application's descriptors, finalizers and log handlers.
+
+    It must not hold the application's ports and locks, or act for it. Its log records go to the
+    parent through ``pipe``.
+    """
     gc.disable()  # a fork hook may have enabled it, and finalizers must not run twice
     descriptors = set(map(int, os.listdir("/proc/self/fd")))
     drop_inherited(descriptors - {pipe.fileno()})

@@ -65,7 +65,10 @@ class Forker:
         *,
         is_urgent: bool = False,
     ) -> Child | None:
-        """Fork a child for the remaining steps; with None, the caller must run the next slice.
+        """Fork a child that finishes ``steps``, and return it.
+
+        Returns None if a child exists already, or forking is unsafe or has failed recently. The
+        caller must then run the next slice of the steps itself.
 
         Arguments:
             encode: Converts the result, in the child.
@@ -74,6 +77,7 @@ class Forker:
                 that an attempt after a later slice succeeds.
         """
         if self._child is not None:
+            # Displace only once until other work has succeeded, or that work could starve.
             if is_urgent and self._may_displace and not self._child.is_cancelled:
                 self._may_displace = False
                 self._child.cancel()
@@ -129,7 +133,7 @@ class Forker:
         elif error is not None:
             self._on_failed(error)
         elif not is_urgent:
-            self._may_displace = True
+            self._may_displace = True  # other work has had its turn
         done(output)
 
     def _log_once(self, records: list[Logged]) -> None:

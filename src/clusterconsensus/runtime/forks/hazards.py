@@ -17,8 +17,9 @@ HARMLESS_THREADS = (b"iou-", b"libuv-worker")
 def fork_hazard() -> str:
     """Return why a fork would be unsafe now, or "".
 
-    A library with native threads may hang the *parent* in its fork handler, as OpenBLAS does. For a
-    moment, a Python thread that starts or ends looks like one of those.
+    The hazard is a thread that neither Python nor this library has started. A library with such
+    native threads may hang the *parent* in its fork handler, as OpenBLAS does. For a moment, a
+    Python thread that starts or ends looks like one of those.
 
     Raises:
         OSError: the threads cannot be listed.
@@ -27,7 +28,8 @@ def fork_hazard() -> str:
         return "it needs Linux"
     thread_ids = set(map(int, os.listdir("/proc/self/task")))
     expected_count = count_python_threads() + count_disk_threads()
-    # Few names are read, because each read can lose the interpreter lock to a busy thread.
+    # Count all threads but the harmless ones. Telling those apart means reading their names, and
+    # each read can lose the interpreter lock to a busy thread, so stop as early as possible.
     unidentified = thread_ids - {thread.native_id for thread in threading.enumerate()}
     counted = len(thread_ids) - len(unidentified)
     for thread_id in unidentified:

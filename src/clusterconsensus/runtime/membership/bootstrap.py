@@ -150,6 +150,7 @@ class Bootstrap:
     def is_open(self) -> bool:
         """Whether bootstrap is still pending: there is a member list, but no cluster yet."""
         parts = self._parts
+        # A founder has its cluster id before its first entry, and must still write that entry.
         return (
             bool(parts.expected)
             and not parts.replica.local.log.last_seq
@@ -173,6 +174,7 @@ class Bootstrap:
         silent = [other for other in self._others if not other.is_fresh(now, self._max_age)]
         responding = [other for other in self._others if other not in silent]
         existing = list(filter(None, map(self._existing, responding)))
+        # Each item is a log level and a text; report the most severe.
         log_level, obstacle = max(existing, key=itemgetter(0), default=(0, ""))
         if not obstacle:
             log_level = logging.WARNING
@@ -201,7 +203,11 @@ class Bootstrap:
             self._membership.found(other_voters)
 
     def _may_begin_alone(self, now: float) -> bool:
-        """Return whether a lone member may bootstrap: no cluster has contacted it in time (I7)."""
+        """Return whether a member that is alone on its list may bootstrap; if not, record why.
+
+        It first listens for a while. If an existing cluster contacts it, the member has lost its
+        disk, and must not create a second cluster (I7).
+        """
         parts = self._parts
         if (sought_by := parts.envelopes.sought_by) is not None:
             self._set_obstacle(
@@ -218,7 +224,7 @@ class Bootstrap:
     def _describe_missing(self, other: ExpectedMember, now: float) -> str:
         """Describe a missing member and, if known, why it is missing."""
         reason = printable(self._messenger.reason(other.member))
-        if reason and now - other.last_contact_at <= self._max_age:
+        if reason and now - other.last_contact_at <= self._max_age:  # its own probes arrive here
             reason = f"it is running but unreachable at that address: {reason}"
         elif not reason and other.unanswered_seconds(now) > self._max_age:
             own = self._parts.member.address
@@ -235,16 +241,20 @@ class Bootstrap:
             self._parts.logger.log(level, "%s", obstacle)
 
     def _existing(self, other: ExpectedMember) -> tuple[int, str] | None:
-        """Return a log level and a message if ``other`` already belongs to a cluster."""
+        """Return a log level and advice if ``other`` already belongs to a cluster, or else None.
+
+        The advice depends on what that cluster knows about this member.
+        """
         response = other.response
         own = self._parts.member
         if response is None or not response.cluster_id:
             return None
         fact = f"member {other.member} belongs to cluster {response.cluster_id} already"
-        if not response.configuration_seq:
+        if not response.configuration_seq:  # it has a cluster id, but an empty log
             if self._has_lost_first_entry(response.cluster_id):
-                return None
+                return None  # that is this member's own cluster, whose bootstrap may be repeated
             return logging.INFO, f"{fact}, but has no log entries yet; {LOST_BEGINNING}"
+        # ``seat_disk`` is the disk id that the cluster has recorded for this member's id, if any.
         if response.seat_disk == self._parts.envelopes.disk_id:
             return logging.INFO, f"{fact}, which will add this member"
         if response.seat_disk:
@@ -264,15 +274,17 @@ class Bootstrap:
     def _has_lost_first_entry(self, cluster_id: str) -> bool:
         """Return whether this member began that cluster, and crashed before its first sync.
 
-        It had then sent only probes, so it may write the first entry again.
+        It had then sent only probes, so it may safely write the first entry again.
         """
         local = self._parts.replica.local
+        # A promise, or a corrupt journal, would show that the member had got further.
         is_unused = not (local.promised.instance or local.recovering)
         return is_unused and self._parts.founding() and cluster_id == local.cluster_id
 
     def _advice_on_lost_disks(self, response: FormTell) -> str:
         """Return additional advice if other members have lost their disks too."""
         member_ids = {each.id for each in response.members}
+        # A member of that cluster that responds without a cluster id has an empty directory.
         lost = [
             other.member.id
             for other in self._others

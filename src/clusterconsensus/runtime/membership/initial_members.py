@@ -73,6 +73,7 @@ class Roster:
         if self._bootstrap.is_open:
             self._probe_all()
             if not self._others:
+                # A member that is alone on the list gets no response that would trigger this.
                 self._bootstrap.evaluate(now)
 
     def _on_address(self, source: Incarnation, at: Member) -> None:
@@ -90,7 +91,7 @@ class Roster:
             self.deadline = min(self.deadline, self._clock() + self._max_age / 2)
 
     def on_tick(self, now: float) -> None:
-        """Evaluate the responses so far and send the next probes."""
+        """Forget expired probes, and continue the bootstrap or, after it, the search for peers."""
         self.deadline = now + self._max_age / 2
         self._probes = {
             nonce: (sent_at, target)
@@ -129,11 +130,15 @@ class Roster:
         self._last_nonce += 1
         now = self._clock()
         self._probes[self._last_nonce] = (now, target)
+        # ``asked_at`` is the time of the oldest unanswered probe.
         target.asked_at = min(target.asked_at, now)
         self._messenger.contact(target.member, FormAsk(self._last_nonce))
 
     def on_asked(self, source: Incarnation, at: Member, cluster_id: str, message: FormAsk) -> None:
         """Respond to a peer's probe with this member's view of the cluster.
+
+        The probe is also evidence. In a cluster, it shows the sender's current address. During the
+        bootstrap, it shows that the sender has started.
 
         Arguments:
             source: The sender.
@@ -148,7 +153,7 @@ class Roster:
         now = self._clock()
         if not self._bootstrap.is_open:
             if cluster_id == self._parts.envelopes.cluster_id:
-                if message.found:
+                if message.found:  # the sender has reached this member at a new address
                     self._relocation.on_found()
                 self._relocation.on_advertised(source, at, now)
                 self.deadline = min(self.deadline, now + self._max_age / 2)

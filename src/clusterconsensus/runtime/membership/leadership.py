@@ -74,7 +74,8 @@ class Leadership:
         if local.role is Role.MASTER:
             return self._parts.member
         if local.leads or local.master == NO_MEMBER:
-            return None
+            return None  # unknown, or this member is elected but does not serve yet
+        # A new member may not have the configuration that lists its master yet.
         seat = local.log.configuration.seat(local.master)
         return seat.member if seat is not None else self._parts.envelopes.address_of(local.master)
 
@@ -89,6 +90,7 @@ class Leadership:
         """
         now = self._clock()
         local = self._local
+        # A time before the core's last reading means that the clock went back, which voids a lease.
         return (
             local.now <= now < self._core_reads.lease_ends
             and local.role is _MASTER
@@ -111,6 +113,7 @@ class Leadership:
         if self._is_master_known():
             future.set_result(None)
         else:
+            # Drop cancelled waiters, which would pile up while there is no master.
             self._master_waiters = [waiter for waiter in self._master_waiters if not waiter.done()]
             self._master_waiters.append(future)
         return future
@@ -118,11 +121,12 @@ class Leadership:
     def wait_for_successor(self, ballot: Ballot) -> asyncio.Future[None]:
         """Return a future that completes when a master with a higher ballot is known."""
         future: asyncio.Future[None] = self._loop.create_future()
+        # Drop finished and cancelled waiters, which would otherwise pile up.
         self._successor_waiters = [
             waiter for waiter in self._successor_waiters if not waiter[1].done()
         ]
         self._successor_waiters.append((ballot, future))
-        self._wake_waiters()
+        self._wake_waiters()  # such a master may be known already
         return future
 
     def _is_master_known(self) -> bool:
@@ -176,6 +180,7 @@ class Leadership:
         previous_leader = self._host.leader
         leader: Incarnation | None = effect.master or None
         if role in (Role.MASTER, Role.PENDING_MASTER):
+            # A pending master is elected but does not serve yet. Requests already go to it.
             leader = ITSELF
         changed = leader != previous_leader
         self._update_statistics(role, leader, changed)
@@ -183,7 +188,7 @@ class Leadership:
             self._host.follow(leader)
         if leader is not None:
             self.master_contact = True
-            self._host.wake()
+            self._host.wake()  # to send the waiting requests
         if role is Role.MASTER:
             self._announced_master = True
             self._host.publish(BecameMaster(effect.ballot))
@@ -228,11 +233,14 @@ class Leadership:
     async def hand_over(self) -> None:
         """Transfer leadership before a clean shutdown, if this is a master with a successor.
 
-        Waits for one election timeout, or longer while the successor is compared and repaired.
+        Waits until this member has stepped down, which may include comparing and repairing the
+        successor's state. Then waits up to one election timeout for the new master. A failure is
+        only logged.
         """
         replica = self._parts.replica
         if self._local.role is not Role.MASTER or replica.membership.handover.best() == NO_MEMBER:
             return
+        # Without a target, the core picks the successor.
         transfer = MembershipChange(messages.Action.TRANSFER, Member("", ""))
         election_timeout = self._parts.settings.election_timeout_seconds
         try:
@@ -255,7 +263,10 @@ class Leadership:
             self._parts.logger.log(level, "closing without handing over: %s", why)
 
     async def _wait_while_leading(self, request: asyncio.Future[None], interval: float) -> None:
-        """Wait for a request, but give it up if this member has stepped down."""
+        """Wait for a request and raise its error, but cancel it once this member has stepped down.
+
+        The role is checked every ``interval`` seconds.
+        """
         try:
             while self._local.leads and not request.done():
                 await asyncio.wait([request], timeout=interval)
@@ -265,7 +276,10 @@ class Leadership:
             request.cancel()
 
     def resign(self, reason: str) -> None:
-        """Publish ``LostMaster`` at shutdown. Exceptions from the handler are only logged."""
+        """Publish ``LostMaster`` at shutdown, if the last such event was ``BecameMaster``.
+
+        Exceptions from the handler are only logged.
+        """
         if self._announced_master:
             self._announced_master = False
             try:

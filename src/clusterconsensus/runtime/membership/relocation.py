@@ -98,7 +98,7 @@ class Relocation:
             name = seat.incarnation
             search = self._searches.get(seat.incarnation)
             if search is not None and search.here.member != self._messenger.address(seat):
-                del self._searches[name]
+                del self._searches[name]  # the address that it doubted has been replaced
             may_be_outdated = not self._local.leads or name not in self._previous_members
             if may_be_outdated and (at := self._parts.envelopes.address_of(name)):
                 self.on_advertised(name, at, now)
@@ -113,7 +113,10 @@ class Relocation:
         return self._parts.replica.master.responded_within(name, seconds)
 
     def on_tick(self, now: float) -> None:
-        """Probe each member that is unreachable or advertises a new address, and report moves."""
+        """Probe the possible addresses of each member that is silent or advertises a new address.
+
+        The searches for all other members end. Moves that were found are reported again.
+        """
         previous_searches = self._searches
         self._searches = {}
         for seat in self._local.log.configuration.seats:
@@ -126,6 +129,7 @@ class Relocation:
             if seat.id in self._listed:
                 search.consider("list", self._listed[seat.id])
             self._probe_addresses(search)
+        # Only a member that is still searched for can count as having an empty directory.
         self.emptied &= {member_id_of(name) for name in self._searches}
         self.report_moves()
 
@@ -143,6 +147,7 @@ class Relocation:
         """Search for a peer if the address ``at`` that it advertises is not the known one."""
         configuration = self._local.log.configuration
         seat = configuration.seat(source)
+        # A member that is not in its own configuration uses the advertised addresses anyway.
         if seat is None or source == self._local.name or not configuration.seat(self._local.name):
             return
         known_address = self._messenger.address(seat)
@@ -165,7 +170,8 @@ class Relocation:
         """Record what a probe's response shows, and redirect messages if the member has moved.
 
         A response from the known address ends the search. One from a candidate address wins only
-        after the known address has had time to respond.
+        after the known address has had time to respond. The response also shows whether the peer
+        has an empty directory, and which addresses it uses for this member and the others.
         """
         response = target.response
         if response is None:
@@ -181,7 +187,9 @@ class Relocation:
             if response.configuration_seq > self._local.log.configuration_seq:
                 self._add_peer_candidates(response.members)
         elif response.cluster_id:
-            return  # a new member, in contrast, has no cluster id until its first entry arrives
+            # It belongs to another cluster. An empty id is accepted, because a new member has none
+            # until its first entry arrives.
+            return
         search = self._searches.get(target.source)
         seat = self._local.log.configuration.seat(target.source)
         if search is None or seat is None:
@@ -194,6 +202,7 @@ class Relocation:
         ):
             del self._searches[target.source]
             self._redirect(seat, target.member)
+            # Notify the member that it was found at its new address.
             self._messenger.answer(target.source, target.member, FormAsk(0, found=True))
 
     def _add_peer_candidates(self, reached: Sequence[Member]) -> None:
@@ -216,7 +225,11 @@ class Relocation:
             self.report_moves()
 
     def report_moves(self) -> None:
-        """Request that the discovered addresses be written to the configuration."""
+        """Request that the discovered addresses be written to the configuration.
+
+        A master passes them to its core. A follower reports only a move of the master, to the
+        master itself.
+        """
         moved = self._messenger.redirected()
         master = self._local.master
         if self._local.leads:

@@ -55,8 +55,9 @@ class SplitGuard:
     def on_sought(self, peer: Member, cluster_id: str, message: Message) -> None:
         """Handle a message that another cluster sent to this member's id with another disk.
 
-        A message from its master stops a member that has always been alone. Any other leads to a
-        query.
+        If this member has never had a peer, it may have bootstrapped a second cluster after losing
+        its disk. An ``Accept`` proves that, and stops it. After any other message, it may query the
+        sender for more evidence.
         """
         if not self._has_always_been_alone():
             return
@@ -72,9 +73,13 @@ class SplitGuard:
             self._host.messenger.contact(peer, FormAsk(0))
 
     def on_response(self, source: Incarnation, peer: Member, response: FormTell) -> None:
-        """Stop once half of another cluster's members confirm that this member belongs there."""
+        """Stop once half of another cluster's members confirm that this member belongs there.
+
+        This member has then lost its disk, and has bootstrapped a second cluster by mistake. A
+        response confirms that if it lists this member's id and address with another disk.
+        """
         if not self._should_record(response.cluster_id):
-            return
+            return  # not another cluster, or this member would not yield to it
         knows_other_disk = response.seat_disk not in ("", self._parts.envelopes.disk_id)
         if not knows_other_disk or self._parts.member not in response.members:
             return

@@ -49,6 +49,7 @@ class JoinSponsor:
             return
         if len(self._pending) >= MAX_JOINS:
             refusal = f"the limit of {MAX_JOINS} joining members is reached"
+            # The last argument marks the refusal as retryable.
             self._messenger.send(source, MembershipReply(message.nonce, refusal, True))
             return
         action = Action.ADD_LEARNER if message.learner else Action.ADD
@@ -58,7 +59,11 @@ class JoinSponsor:
         future.add_done_callback(lambda done: self._respond(key, done))
 
     def _respond(self, key: tuple[Incarnation, int], done: asyncio.Future[None]) -> None:
-        """Send a joining member the result of its request, unless this member has closed."""
+        """Send a joining member the result of its request; an empty refusal means success.
+
+        Nothing is sent if this member has closed or the error is unexpected. The joining member
+        then repeats its request until it times out.
+        """
         del self._pending[key]
         source, nonce = key
         error = done.exception()
@@ -108,13 +113,18 @@ class MembershipTracker:
                 self._messenger.send(name, messages.Identify(0))
 
     def feature_level(self) -> int:
-        """Return the feature level in use, which does not fall while a member is down (R8)."""
+        """Return the feature level in use, which does not fall while a member is down (R8).
+
+        The master knows it from the members' reports. A follower uses the level that its master has
+        announced, or else the level of the changes that it has applied.
+        """
         local = self._local
         if local.leads:
             return self._parts.replica.master.rules_level()
         if local.cluster_level > OLDEST_LEVEL:
             return local.cluster_level
-        # No master has sent a level yet, or one of an earlier version lacks a member's report.
+        # The lowest level proves nothing: it is the initial value, and an older master also
+        # announces it while a member has not reported.
         return max(OLDEST_LEVEL, local.rules_level)
 
     # -- joining
@@ -128,7 +138,10 @@ class MembershipTracker:
             self._messenger.send(source, response)
 
     def on_join_ask(self, source: Incarnation, message: messages.JoinAsk) -> None:
-        """Forward a new member's request to join this cluster to the master, or refuse it."""
+        """Forward a new member's request to join this cluster to the master, or refuse it.
+
+        The last field of a refusal is whether the joining member should try again.
+        """
         name = self._parts.member.id
         if source == self._envelopes.name:
             refusal = f"the address belongs to member {name!r} itself"
@@ -166,6 +179,7 @@ class MembershipTracker:
         if self._founded or self.is_joining:
             return
         parts = self._parts
+        # Reuse the id that an earlier run has saved, or that a failed attempt has drawn.
         cluster_id = self._envelopes.cluster_id or self._new_cluster_id
         cluster_id = self._new_cluster_id = cluster_id or parts.environment.new_id()
         bootstrap = events.Bootstrap(
@@ -185,7 +199,11 @@ class MembershipTracker:
     def _adopt_cluster_id(
         self, cluster_id: str, make_durable: Callable[[], events.Event | None], message: str
     ) -> None:
-        """Persist and adopt a cluster id, then post the event that ``make_durable`` returned."""
+        """Persist and adopt a cluster id, then post the event that ``make_durable`` returned.
+
+        ``make_durable`` runs on the writer thread, and ``message`` is logged after it has
+        succeeded. Does nothing while another id is being persisted.
+        """
         if self.is_joining:
             return
         self.is_joining = True
@@ -214,8 +232,10 @@ class MembershipTracker:
     def on_configuration_changed(self, effect: effects.ConfigurationChanged) -> None:
         """Log and publish a configuration that has taken effect or been committed."""
         self._messenger.forget_routes()
+        # The first configuration carries the initial state, which the event should not keep.
         configuration = msgspec.structs.replace(self._local.log.configuration, initial=None)
         members = ", ".join(f"{seat.id} ({seat.standing})" for seat in configuration.seats)
+        # A learner's promotion will follow, so only that final configuration is worth an info line.
         is_transitional = any(seat.promoting for seat in configuration.seats)
         if effect.committed and not is_transitional:
             self._parts.logger.info("the members are %s (configuration %d)", members, effect.seq)
@@ -229,7 +249,10 @@ class MembershipTracker:
             self.report_catch_up(self._host.clock())
 
     def _persist_is_alone(self) -> None:
-        """Persist whether this member is the only voter, in case the log becomes corrupt (W4)."""
+        """Persist whether this member is the only voter, in case the log becomes corrupt (W4).
+
+        Does nothing without a configuration, or if the value is already recorded.
+        """
         voters = self._local.log.voters
         alone = voters == (self._envelopes.name,)
         if not voters or alone is self._was_alone:
@@ -251,7 +274,7 @@ class MembershipTracker:
         log = self._local.log
         progress = self._parts.replica.master.progress
         previous = self._catch_up_reported_at
-        self._catch_up_reported_at = {}
+        self._catch_up_reported_at = {}  # rebuilt, to forget the promoted members
         for seat in log.configuration.seats:
             name = seat.incarnation
             if not seat.promoting or name not in progress:

@@ -17,15 +17,16 @@ SKEWED_SECONDS = 2.0
 def describe_skews(skews: Mapping[str, float], voters: Collection[str]) -> list[str]:
     """Return a sentence with the remedy for each problem that ``Status.clock_skews`` shows.
 
-    If a majority of the voters lag, the replicated clock itself is ahead. The members are then
-    compared with that majority instead.
+    ``skews`` holds the seconds by which each member's clock is ahead of the replicated clock. If a
+    majority of the voters lag, the replicated clock itself is ahead. The members are then compared
+    with that majority instead.
     """
     wrong = {name: skew for name, skew in skews.items() if abs(skew) > MAX_SKEW_SECONDS}
     voter_lags = sorted(-skew for name, skew in wrong.items() if skew < 0 and name in voters)
     problems = []
     majority = majority_size(len(voters))
     if len(voter_lags) >= majority:
-        majority_lag = voter_lags[-majority]
+        majority_lag = voter_lags[-majority]  # a majority lags by at least this much
         problems.append(
             f"the replicated clock is {duration(majority_lag)} ahead of the members' clocks. "
             "If those are right, run `clusterconsensus master reset-clock`"
@@ -82,6 +83,7 @@ class ClockMonitor:
         skews = self.skews()
         problems = describe_skews(skews, [member_id_of(name) for name in self._local.log.voters])
         if not problems:
+            # Without skews, this member is no longer master, and cannot know that they agree.
             if skews and self._log_backoff is not None and self._log_backoff.logged:
                 logger.warning(
                     "the clocks of all reachable members agree with the replicated clock"

@@ -31,7 +31,10 @@ class RivalMonitor:
         self._log_backoff: LogBackoff | None = None
 
     def look(self) -> None:
-        """Update the known foreign members, and log the conflict at growing intervals."""
+        """Update the members seen of another cluster with this name, and log that conflict.
+
+        It is logged at growing intervals, and once more when all of them have fallen silent.
+        """
         now = self._clock()
         for member, cluster_id in self._parts.envelopes.take_rivals():
             if cluster_id == self._parts.envelopes.cluster_id:

@@ -168,6 +168,7 @@ class QuorumMonitor:
         reachable = len(voters) - len(missing)
         needed = majority_size(len(voters))
         reaches_majority = reachable >= needed
+        # ``double`` is the other address at which the peers look for this member's id.
         if reaches_majority and (double := self._roster.double):
             return (
                 f"the others reach member {double.id!r} at {double.address}, and this process is "
@@ -217,6 +218,7 @@ class QuorumMonitor:
                 "clusterconsensus recover, and add them to it"
             )
             return f"{count} needed; {', '.join(emptied)} started with an empty directory. {remedy}"
+        # No other voter responds, yet no connection has failed: responses may be misdirected.
         if (
             reachable == 1
             and not has_moved
@@ -307,7 +309,7 @@ class QuorumMonitor:
             name = seat.incarnation
             progress = self._master.progress.get(name)
             if progress is None:
-                continue
+                continue  # not a follower, such as this member itself
             absence = previous_absences.get(name)
             member = self._messenger.address(seat)
             if absence is None:

@@ -48,13 +48,17 @@ class TransferMonitor:
         """The measurement of each current transfer, by the receiver's id."""
 
     def read(self) -> dict[str, TransferProgress]:
-        """Sample the transfers, and return ``Status.transfers``."""
+        """Return the progress of each snapshot transfer from or to this member, by receiver id.
+
+        Each call also adds a sample to the measurement of the transfer's rate.
+        """
         replica = self._parts.replica
         now = self._clock()
+        # A transfer counts once the receiver has acknowledged data: it may have exited instead.
         offsets = {
             member_id_of(name): (sending.snapshot, sending.acked)
             for name, sending in replica.master.catch_up.sending.items()
-            if name in replica.local.log.seats and sending.acked  # the member may have exited
+            if name in replica.local.log.seats and sending.acked
         }
         if (receiving := replica.receiver.snapshot) and not replica.local.leads:
             offsets[self._parts.member.id] = (receiving, replica.receiver.received_bytes)
@@ -74,7 +78,8 @@ class TransferMonitor:
         total_bytes = measured.snapshot.size_bytes
         is_stalled = now - measured.moved_at >= self._stalled_seconds
         if done_bytes != measured.done_bytes:
-            # The first chunks arrive in a burst, which would overstate the rate.
+            # Measure the rate afresh after a stall or a restart. Also do so at the first progress,
+            # because the first chunks arrive in a burst, which would overstate the rate.
             has_begun_or_restarted = not 0 < measured.done_bytes < done_bytes
             if is_stalled or has_begun_or_restarted:
                 measured.began_at = now
@@ -85,6 +90,7 @@ class TransferMonitor:
             return TransferProgress(done_bytes, total_bytes, None)
         measured_bytes = done_bytes - measured.first_bytes
         seconds = now - measured.began_at
+        # Until there is a measurement, assume the configured limit.
         rate = measured_bytes / seconds if measured_bytes and seconds else self._rate_limit
         return TransferProgress(done_bytes, total_bytes, (total_bytes - done_bytes) / rate)
 

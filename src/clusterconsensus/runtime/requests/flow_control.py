@@ -114,8 +114,9 @@ class RetransmissionTimer:
     def expires(self, oldest: int, sent_at: float) -> float:
         """Return when the request ``oldest`` is due for retransmission.
 
-        Call this in every driver iteration, so that the timer notices when a request becomes the
-        oldest.
+        The timeout counts from when the request was sent or became the oldest, whichever is later,
+        because the master responds in order. Call this in every driver iteration, so that the timer
+        notices a new oldest request.
         """
         if oldest != self._oldest:
             self._oldest = oldest

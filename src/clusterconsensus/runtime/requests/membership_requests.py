@@ -62,7 +62,10 @@ class MembershipRequests(PendingRequests[MembershipRequest]):
         return request.future
 
     def on_leader(self) -> None:
-        """Resend requests to a new master, and complete transfers that had no specific target."""
+        """Resend requests to a new master, and complete transfers that had no specific target.
+
+        Such a transfer only asks for another master, so any change of master completes it.
+        """
         super().on_leader()
         leader = self._host.leader
         for number, request in tuple(self._waiting.items()):
@@ -185,6 +188,7 @@ class JoinRequests(PendingRequests[JoinRequest]):
         seat = configuration.seat(local.name)
         if seat is not None:
             for number, request in tuple(self._waiting.items()):
+                # Unconfirmed, the configuration may be that of another cluster than the requested.
                 if request.is_confirmed and (seat.is_voter or request.learner):
                     self._settle(number)
         super().flush()
@@ -198,7 +202,11 @@ class JoinRequests(PendingRequests[JoinRequest]):
         self._host.messenger.contact(Member("", request.address), message)
 
     def on_reply(self, message: MembershipReply) -> bool:
-        """Handle a response; return False if it matches no join request."""
+        """Handle the response to a join request; return False if it matches none.
+
+        A refusal fails the request, or retries it if temporary. A success only confirms it: the
+        join completes when this member has received the new configuration.
+        """
         request = self._waiting.get(message.nonce)
         if request is None:
             return False
@@ -209,6 +217,7 @@ class JoinRequests(PendingRequests[JoinRequest]):
             self._settle(message.nonce, MembershipError(message.refusal))
         else:
             request.is_confirmed = True
+            # This text explains a timeout from now on.
             request.last_refusal = "it was added, but has not received the new configuration yet"
         return True
 

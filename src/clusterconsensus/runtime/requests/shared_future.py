@@ -44,14 +44,14 @@ class SharedFuture:
 
     def __await__(self) -> Generator[SharedFuture, None, None]:
         """Suspend the task until the future is settled, and raise its error if it has one."""
-        while not self.done:
-            self._asyncio_future_blocking = True
+        while not self.done:  # another waiter's cancellation wakes this task too
+            self._asyncio_future_blocking = True  # asyncio requires it of a yielded future
             yield self
         if self.error is not None:
             try:
                 raise self.error.with_traceback(None)
             finally:
-                del self  # or a cycle would keep the waiter's request
+                del self  # or the traceback would form a cycle that keeps the waiter's frames
 
     def _wake_soon(self) -> None:
         if self._waiters and not self._is_waking:

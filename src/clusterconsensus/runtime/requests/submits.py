@@ -118,6 +118,7 @@ class SubmitQueue:
         self._resend_at = math.inf
         """When the pause after a refusal ends; infinite if there is no pause."""
         self._last_refusal = Refusal.NOT_APPENDED
+        """The master's latest reason for a refusal, which explains a timeout."""
         self.session = 0
         """The number of this member's session, or 0 if none is open."""
         self.nonce = int(host.parts.environment.wall_seconds() * 1e9)
@@ -125,6 +126,7 @@ class SubmitQueue:
         self._nonce_step = FIRST_NONCE_STEP
         """How much the nonce rises if the master refuses it."""
         self._session_requested_at = -math.inf
+        """When a session was last requested; minus infinity if it may be requested at once."""
         self._session_used_at = -math.inf
         self._samples: deque[tuple[int, float]] = deque(maxlen=MAX_SAMPLES)
         """The requests whose latency is measured: ascending numbers, and when each was made."""
@@ -157,20 +159,24 @@ class SubmitQueue:
                 f"max_pending_bytes ({settings.max_pending_bytes})"
             )
         number = self._next_number
+        # Members cache all results after the oldest open request, so that span is limited too.
         if number - self._lowest_number > 2 * settings.max_pending_changes:
             self._limit_unacknowledged(number)
         self._next_number = number + 1
+        # Latency is sampled for one request per driver iteration.
         if not self._queue:
             self._samples.append((number, self._clock()))
         return self._enqueue(number, request, size, timeout)
 
     def _limit_unacknowledged(self, number: int) -> None:
-        """Limit how many later results one old request can keep unacknowledged.
+        """Bound the span between the oldest open request and the new request ``number``.
 
-        Drop the old request if it has already timed out; otherwise reject the new one.
+        Every member caches the results of that whole span. If it is too long, forget the oldest
+        request with an unknown outcome, which can then not be retried. If there is none, raise
+        ``OverloadedError``.
         """
         limit = 2 * self._settings.max_pending_changes
-        self._lowest_number = self._acked_below()
+        self._lowest_number = self._acked_below()  # the caller saw only an outdated lower bound
         if number - self._lowest_number <= limit:
             return
         if not self._unknown:
@@ -214,7 +220,7 @@ class SubmitQueue:
         self.pending_bytes += size
         if deadline < self._next_deadline:
             self._next_deadline = deadline
-            self._wake()
+            self._wake()  # the driver must set its timer earlier
         elif not self._queue:
             self._wake()  # otherwise the first queued request has already woken the driver
         self._queue.append(number)
@@ -224,6 +230,7 @@ class SubmitQueue:
         """Return the lowest request number whose outcome this member may still need."""
         lowest = self._next_number
         if self._pending:
+            # Pending numbers ascend, except the retried ones, which are checked below.
             lowest = min(lowest, next(iter(self._pending)))
         if self._unknown:
             lowest = min(lowest, self._unknown.lowest)
@@ -249,7 +256,7 @@ class SubmitQueue:
         if not self._queue or self._host.leader is None:
             return
         now = self._clock()
-        is_paused = now < self._resend_at < math.inf
+        is_paused = now < self._resend_at < math.inf  # the pause after a refusal; infinite if none
         if is_paused:
             return
         self._resend_at = math.inf
@@ -267,7 +274,7 @@ class SubmitQueue:
         for index, number in enumerate(queue):
             submit = pending.get(number)
             if submit is None:
-                continue
+                continue  # it has completed or timed out meanwhile
             if requests and (
                 number != first + len(requests)
                 or group_bytes + submit.size > max_group_bytes
@@ -296,7 +303,8 @@ class SubmitQueue:
         attempt = self._next_attempt
         self._next_attempt += 1
         self._window.send(leader, attempt, group, size)
-        # Read the clock after sending, so the time is comparable with the send queue's age.
+        # Read the clock after sending, so that the attempt never seems older than its message in
+        # the transport's queue, which would cause a needless resend.
         sent = Attempt(first, first + len(requests) - 1, self._clock(), size)
         self._attempts[attempt] = self._in_flight[attempt] = sent
         self._attempt_of[first] = attempt
@@ -309,12 +317,15 @@ class SubmitQueue:
                 self._window.on_ended(attempt.size)
 
     def _ensure_session(self, now: float) -> bool:
-        """Return whether a session is open; if not, request one (X1)."""
+        """Return whether a session is open; if not, request one, at most once per retry interval.
+
+        A session that has been idle for long is replaced first, unless a request depends on it.
+        """
         expiry_seconds = self._settings.session_expiry_seconds
         idle_seconds = now - self._session_used_at
         is_needed = self._attempts or self._unknown or self._retried
         if self.session and idle_seconds > expiry_seconds / 2 and not is_needed:
-            self.forget_session()  # it may have expired; nothing depends on it
+            self.forget_session()  # it may expire before the next request arrives
         if self.session:
             return True
         leader = self._host.leader
@@ -333,9 +344,9 @@ class SubmitQueue:
         self._session_requested_at = -math.inf
 
     def on_session(self, nonce: int, session: int) -> None:
-        """Adopt a newly opened session, or raise the nonce if the request was refused (0)."""
+        """Adopt a newly opened session, or raise the nonce if ``session`` is 0 (refused)."""
         if nonce != self.nonce or self.session:
-            return
+            return  # a late or repeated response
         if session:
             self.session = session
             self._session_used_at = self._clock()
@@ -354,6 +365,7 @@ class SubmitQueue:
         An outcome of None means that the session has expired.
         """
         end = first + len(outcomes)
+        # If these outcomes cover the whole attempt that began at ``first``, it is finished.
         attempt = self._attempt_of.get(first, 0)
         sent = self._attempts.get(attempt)
         if sent is not None and sent.last < end:
@@ -361,6 +373,7 @@ class SubmitQueue:
             if self._in_flight.pop(attempt, None) is not None:
                 self._window.on_answered(sent.size, self._clock() - sent.sent_at)
         if self._unknown:
+            # Requests with an unknown outcome are forgotten after too many later results.
             self._unknown.on_results(sum(len(outcome) for outcome in outcomes if outcome))
         if self._retried:
             self._retried.difference_update(range(first, end))
@@ -433,10 +446,10 @@ class SubmitQueue:
         """
         sent = self._attempts.get(attempt)
         if sent is None:
-            return
+            return  # a late or repeated response
         if refusal is Refusal.NONE:
             group_size = sent.last - sent.first + 1
-            if 0 <= offset <= group_size - len(outcomes):
+            if 0 <= offset <= group_size - len(outcomes):  # ignore outcomes beyond the group
                 self.on_outcomes(sent.first + offset, outcomes)
             return
         del self._attempts[attempt]  # nothing of it was appended
@@ -453,7 +466,8 @@ class SubmitQueue:
     def _expire_session(self, unexecuted: Collection[int] = ()) -> None:
         """Drop the expired session, and fail the requests sent in it as unknown (X2).
 
-        Requests in ``unexecuted`` are known not to have been executed, and are resent.
+        Requests in ``unexecuted`` are known not to have been executed. They are resent in a new
+        session, like those that were never sent.
         """
         for attempt in tuple(self._attempts.values()):
             for number in range(attempt.first, attempt.last + 1):
@@ -508,6 +522,7 @@ class SubmitQueue:
         if now >= self._retransmit_at:
             self._requeue_unanswered(now)
         elif not (self._in_flight or self._queue):
+            # Nothing is in flight or queued, so any pending request would otherwise never be sent.
             self._queue = list(self._pending)
         if now >= self._next_deadline:
             self._fail_overdue(now)
@@ -515,7 +530,10 @@ class SubmitQueue:
                 self._reset()
 
     def _requeue_unanswered(self, now: float) -> None:
-        """Requeue overdue requests, except those still in the transport's send buffer."""
+        """Requeue the overdue attempts' requests, and slow down as after a loss.
+
+        An attempt that may still be in the transport's send queue is not lost, and is left alone.
+        """
         leader = self._host.leader
         backlog_seconds = 0.0 if leader is None else self._host.messenger.backlog_seconds(leader)
         to_send = set(self._queue)
@@ -550,13 +568,14 @@ class SubmitQueue:
         """Fail a timed-out request: as unknown if it may have been applied, else as not applied."""
         retried = number in self._retried  # an earlier attempt may have been applied
         if retried or any(sent.first <= number <= sent.last for sent in self._attempts.values()):
-            if retried or not submit.future.done():  # a cancelled call cannot be retried
+            # Keep the request for ``retry``, unless its caller was cancelled and so gets no error.
+            if retried or not submit.future.done():
                 self._unknown.add(number, submit.request, submit.size)
             error = OutcomeUnknownError(
                 f"request {number} timed out; it may have been applied, or may yet be",
                 number,
             )
-            error.asked = self.run
+            error.asked = self.run  # ``retry`` refuses a number from another run
             self._fail(number, error)
         elif self._host.leader is None:
             message = because(
@@ -574,7 +593,7 @@ class SubmitQueue:
             self._fail(number, NoMasterError(f"request {number} timed out: no master accepted it"))
 
     def close(self, error: NotAppliedError, reason: str) -> None:
-        """Fail all pending requests: unsent ones as not applied, the others as unknown."""
+        """Fail all pending requests: as unknown if possibly applied, else with ``error``."""
         sent = {
             number
             for attempt in self._attempts.values()

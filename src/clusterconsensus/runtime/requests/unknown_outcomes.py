@@ -36,7 +36,7 @@ class UnknownOutcomes:
         return min(self._requests)
 
     def add(self, number: int, request: Request, size: int) -> None:
-        """Remember a request."""
+        """Remember a request, and evict the oldest ones while there are too many or too large."""
         self._requests[number] = (request, size, self._total_result_size)
         self._size += size
         while len(self._requests) > MAX_UNKNOWN or (
@@ -51,7 +51,11 @@ class UnknownOutcomes:
         return request
 
     def on_results(self, size: int) -> None:
-        """Count ``size`` bytes of new results, and evict requests that are now too old."""
+        """Count ``size`` bytes of new results, and evict requests that are now too old.
+
+        Members cache every later result while a request is stored, so its age is measured in those
+        bytes.
+        """
         self._total_result_size += size
         while self._requests:
             oldest = next(iter(self._requests))
