@@ -103,10 +103,11 @@ class CallAdapter(Adapter):
         return {}
 
     def adapt_record(self, data: Data, records: list[Record], slot: Slot) -> Any:
-        """Adapt a record's data, and give its omitted fields the writer's defaults.
+        """Return a record's data, with the defaults that its omitted fields had when it was logged.
 
         The record's type is the first of ``records``. The result is plain data if that can carry
-        the old defaults, and otherwise the built record. Any changed default sets ``refusal``.
+        the old defaults, and otherwise the built record. Any changed default also sets ``refusal``,
+        an error that later checks raise if the substitution could be noticed.
 
         Raises:
             TypeError: an omitted field had another default, which cannot be reproduced.
@@ -129,41 +130,43 @@ class CallAdapter(Adapter):
                 # A ``TypedDict`` has no defaults, so the old one, if any, becomes an ordinary item.
                 if old.data:
                     data = data | {key: _decode(old.data)}
-            elif old.is_exact:
+            elif old.is_exact:  # the logged encoding restores the very same value
                 to_restore[key] = old.data
             else:
                 raise self.refusal
         if not to_restore:
             return data
         try:
+            # Build the record, and then set those fields as if they held their defaults.
             return self._apply_defaults(record, data, to_restore)
         except (TypeError, ValueError, msgspec.ValidationError) as error:
             raise changed_default(record.name, min(to_restore)) from error
 
     def is_unnoticed(self, bind: Callable[[], object]) -> bool:
-        """Return whether validators treat the built records like plain data that omits the fields.
+        """Return whether a call's validators cannot notice that some records were built in advance.
 
-        The writer's validators saw a dict without the fields, whereas here they get a record that
-        is already built. The writer's code is not available, so the call is converted in both ways
-        with this version's defaults, and the results are compared. Two failures count as equal.
-        ``bind`` must convert the call with this adapter.
+        To restore an old default, this adapter passes a built record where the original validators
+        saw a dict without the field. The original code is not available, so ``bind`` converts the
+        call in both ways with this version's defaults, and the results are compared. Two failures
+        count as equal.
 
         This changes how the adapter builds records, so it must not adapt a real call afterwards.
         """
         built = None
         omitted = None
-        self._apply_defaults = self._with_own_defaults
+        self._apply_defaults = self._with_own_defaults  # passes built records
         with suppress(Exception):  # the call may be invalid with these defaults
             built = bind()
-        self._apply_defaults = self._without_own_defaults
+        self._apply_defaults = self._without_own_defaults  # passes dicts that omit the fields
         with suppress(Exception):
             omitted = bind()
         return self._is_equal(built, omitted)
 
     def check_models(self, arguments: Data) -> None:
-        """Raise ``TypeError`` if a model in the converted arguments has got a changed default.
+        """Raise ``TypeError`` if a converted model has today's default where the call had another.
 
-        Plain data does not always show which model a union chooses, or what a validator builds.
+        This searches the converted ``arguments``, because plain data does not always show which
+        model a union chooses, or what a validator builds.
         """
         pending = list(arguments.values())
         seen = set()
@@ -177,45 +180,48 @@ class CallAdapter(Adapter):
             record = Record(type(value), {})
             for key in record.fields:
                 part = vars(value).get(key)
-                if key in value.model_fields_set:
+                if key in value.model_fields_set:  # it was given, but may contain further models
                     pending.append(part)
                     continue
-                default = self._old_default(record, key)
+                default = self._old_default(record, key)  # None if it has not changed
                 if default and encode_value(part) != default.data:
                     raise changed_default(record.name, key)
 
     def _with_own_defaults(self, record: Record, data: Data, changed: dict[str, bytes]) -> object:
-        """Build a record for the first trial of ``is_unnoticed``.
+        """Build a record whose ``changed`` fields hold this version's defaults, as a trial.
 
-        Each old default in ``changed`` is replaced with this version's, if that one is exact.
+        ``changed`` has the encoded old defaults by key. An old one stays if this version's cannot
+        be restored exactly from its encoding.
         """
         own = {key: default_of(record.fields[key]) for key in changed}
         exact = {key: each.data for key, each in own.items() if each.is_exact}
         return _build(record, data, changed | exact)
 
     def _without_own_defaults(self, record: Record, data: Data, changed: dict[str, bytes]) -> Data:
-        """Return a record's plain data for the second trial of ``is_unnoticed``.
+        """Return a record's plain data with the ``changed`` fields left to this version's defaults.
 
-        A field of ``changed`` stays omitted if this version's default is exact. Otherwise it gets
-        the old default, as in the first trial. The record may convert that given value, so this
-        also relaxes the comparison of the trials to ``is_close``.
+        ``is_unnoticed`` compares the outcome with that of a trial in which the record is built in
+        advance. ``changed`` has the encoded old defaults by key.
         """
         for key, default in changed.items():
             if not default_of(record.fields[key]).is_exact:
+                # The other trial cannot rebuild this version's default and uses the old one, so
+                # this trial must too. The record may convert that value, so compare leniently.
                 data = data | {key: _decode(default)}
-                self._is_equal = is_close
+                self._is_equal = is_close  # takes 1 for 1.0
         return data
 
     def _old_default(self, record: Record, key: str) -> Default | None:
-        """Return the writer's default of a field if it has changed, and otherwise None.
+        """Return the default that a field had when the call was logged, if it has changed since.
 
-        An empty ``Default`` means that the old value is unknown. The result is also None if the
-        call carries the value, or if the writer's record lacks the field.
+        The result is None if there is nothing to restore, and an empty ``Default`` if the old value
+        is unknown.
         """
         if (record.name, key) in self._attached:
-            return None
+            return None  # the field's value was logged with the call
+        # Without a description of the record, assume that the other version had the field.
         if key not in self._writer.records.get(record.name, [key]):
-            return None  # the writer describes this record, and the field is not in it
+            return None  # the field was added later
         if (record.kind, key) not in self._old_defaults:
             find = (
                 self._old_default_from_recorded
@@ -226,12 +232,13 @@ class CallAdapter(Adapter):
         return self._old_defaults[record.kind, key]
 
     def _old_default_from_recorded(self, record: Record, field: Field) -> Default | None:
-        """Look up a field among the defaults that the writer recorded with their records' names.
+        """Return a field's changed default, from the defaults that were logged with record names.
+
+        The result is None if the default is unchanged, and an empty ``Default`` if the old one is
+        ambiguous.
 
         Several record types may have a field with this key. They are matched by name. A record
         without a match may have been renamed, so all unmatched records are candidates.
-
-        Return the old default, None if it is unchanged, or an empty ``Default`` if it is ambiguous.
         """
         before = self._recorded_defaults[field.key]
         now = self._own_defaults.get(field.key, [])
@@ -265,6 +272,7 @@ class CallAdapter(Adapter):
         the factories of defaultdicts. A default with options may hold records that have since
         gained or lost fields. That is not a change, so it is adapted to this version first.
         """
+        # A default with options comes from a factory, which must be called for the comparison.
         own = default_of(field, is_constant=bool(old.options))
         data = old.data
         if old.options and data != own.data:
@@ -279,17 +287,17 @@ class CallAdapter(Adapter):
         return are_same_options(old.options, own.options, common_keys) and data == own.data
 
     def _old_default_from_signature(self, record: Record, field: Field) -> Default | None:
-        """Look up a field's default in the writer's signature.
+        """Return a field's changed default, from the signature with which the call was logged.
 
-        Return the old default, None if it is unchanged, or an empty ``Default`` if it is ambiguous.
-        A signature may list fields without their records, so the old default is exact only if it
-        certainly belongs to this record.
+        The result is None if the default is unchanged, and an empty ``Default`` if the old one is
+        ambiguous. A signature may list fields without their records, so the old default is marked
+        as exact, and thus as safe to restore, only if it certainly belongs to this record.
         """
         writer = self._writer
         candidates = writer.changed_defaults(record, field)
         if not candidates:
             return None
-        # Only one of the writer's records has this key, and this version has not dropped it.
+        # Only one of the logged records has this key, and this version still has it.
         has_one_owner = len(writer.fields.get(field.key, ())) == 1 and not writer.surplus(field.key)
         may_be_moved = may_have_moved(record.name, field.key, writer.fields, self._own_defaults)
         is_of_this_record = (has_one_owner and not may_be_moved) or record.name in writer.records
@@ -300,10 +308,11 @@ class CallAdapter(Adapter):
 
 
 def _build(record: Record, data: Data, defaults: dict[str, bytes]) -> object:
-    """Build a record as if it had other defaults, or raise ``TypeError``.
+    """Build a record from ``data`` as if its omitted fields had the encoded ``defaults``.
 
-    The defaults are passed as given values. If the conversion turns one into an equal value of
-    another type, such as 0 into 0.0, it is set back, unless a hook may have read it.
+    The defaults are passed as given values, which the record may convert, such as 0 into 0.0. Such
+    a value is set back. This raises ``TypeError`` if it is not even equal, or if a validator or
+    ``__post_init__`` may have read it.
     """
     given = deepcopy(data) | {key: _decode(each) for key, each in defaults.items()}
     built = convert(as_array(record, given) if record.is_array else given, record.full_type)
@@ -311,7 +320,7 @@ def _build(record: Record, data: Data, defaults: dict[str, bytes]) -> object:
         field = record.fields[key]
         if is_model(record.kind):
             arrived = attributes(built)[field.name]
-            built.model_fields_set.discard(field.name)
+            built.model_fields_set.discard(field.name)  # the caller has not set it
         else:
             arrived = convert(_decode(default), field.annotation)  # as ``__post_init__`` got it
         wanted = rebuild(field, default)

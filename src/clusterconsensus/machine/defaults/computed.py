@@ -92,6 +92,7 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
     # Decode the call again, because validators may have modified the data that ``bound`` came from.
     name, args, named = codec.decode_change(data)
     complete = []  # stays empty if the converted arguments cannot be encoded
+    # Unless a comparison shows otherwise, assume that the conversion has computed fields.
     change = _Change.FIELDS
     bound_args, bound_named = bound
     with suppress(*CODEC_ERRORS):  # the arguments may hold objects that only validators understand
@@ -105,6 +106,7 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
     if is_as_sent and not may_fill:
         return data
 
+    # Try the filled form.
     filler = _Filler(is_as_sent=is_as_sent)
     fill = partial(method.adapt_arguments, filler, args, named)
     filled = fill() if may_fill else [args, named]
@@ -164,10 +166,11 @@ class _Trial:
         return tuple(positional), by_name
 
     def reproduces(self, form: list[object], is_equal: Comparison) -> bool:
-        """Return whether a form is valid, and gives the wanted arguments.
+        """Return whether logging the call as ``form`` would give members the wanted arguments.
 
-        No form does if they hold a deque's ``maxlen`` or a defaultdict's factory (an *option*),
-        because plain data loses those.
+        ``form`` is ``[positional arguments, named arguments]`` as plain data, and may be invalid.
+        The result is always False if the wanted arguments hold a deque's ``maxlen`` or a
+        defaultdict's factory (an *option*), because plain data loses those.
         """
         with suppress(Exception):  # validators may raise anything
             return not has_option(self.wanted) and is_equal(self.arguments_from(form), self.wanted)
@@ -175,9 +178,12 @@ class _Trial:
 
 
 def _change_between(sent: Any, received: Any, constants: dict[str, list[object]]) -> _Change:
-    """Compare plain data with the encoding of the arguments that it has become.
+    """Classify how the conversion to typed arguments has changed the plain data that was sent.
 
-    An added key is no change if its value is among that key's ``constants``.
+    ``received`` is the converted value as plain data again. The result is ``FIELDS`` if a key was
+    added or the structure differs, ``GIVEN_VALUES`` if only scalars differ, and otherwise ``NONE``.
+    An added key is no change if its value is among that key's ``constants``, the defaults that all
+    members share.
     """
     if sent == received:
         return _Change.NONE
@@ -192,15 +198,16 @@ def _change_between(sent: Any, received: Any, constants: dict[str, list[object]]
         has_parts = isinstance(sent, dict | list | tuple) or isinstance(received, dict | list)
         return _Change.FIELDS if has_parts else _Change.GIVEN_VALUES
     changes = [_change_between(one, other, constants) for one, other in pairs if one != other]
-    return max(changes, default=_Change.NONE)
+    return max(changes, default=_Change.NONE)  # the greatest change of any part
 
 
 @lru_cache(maxsize=1024)
 def _constant_defaults_by_key(method: Method) -> dict[str, list[object]]:
-    """Return the constant defaults of the records that a method takes, as plain data by field key.
+    """Return the defaults in a method's records that are the same on all members, by field key.
 
-    ``count: int = 1`` gives ``{"count": [1]}``, with one item for each record type that has such a
-    default. A key is left out if its default may differ between members in any record type.
+    A call that omits only such fields can be logged as it was sent. ``count: int = 1`` gives
+    ``{"count": [1]}``, with one item for each record type that has such a default. A key is left
+    out if its default may differ between members in any record type.
     """
     found: dict[str, list[object]] = {}
     varying = set()
@@ -212,12 +219,14 @@ def _constant_defaults_by_key(method: Method) -> dict[str, list[object]]:
             if field.is_required:
                 continue
             # ``started: float = time()`` looks constant, but each process computes its own at
-            # import. As in ``must_log``, the scalars of models are exempt, and so are empty values.
+            # import. A model's float or bytes still counts as constant: adding it to the call would
+            # mark the field as set, which breaks partial updates.
             may_be_computed = any(
                 each in TIMES_AND_IDS and not (each in SIMPLE and is_model(kind))
                 for each in types_in(field.annotation)
             )
-            encoded_default = constant_of(field)
+            encoded_default = constant_of(field)  # empty unless the default is a constant
+            # A value such as 0.0 or None is not a computed time or id.
             if not encoded_default or (may_be_computed and _decode(encoded_default)):
                 varying.add(field.key)
             else:
@@ -276,7 +285,8 @@ class _Filler(Adapter):
         data = dict(adapted)
         record = records[0]
         if record.fields.keys() <= data.keys():
-            return data
+            return data  # no field is omitted
+        # Records of one type that give the same keys can share their constant defaults.
         shape = (record, *data)
         if shape in self._constants_by_shape:
             return data | self._constants_by_shape[shape]
@@ -291,11 +301,15 @@ class _Filler(Adapter):
                 self._constants_by_shape[shape] = values
             return data | values
         self._add_varying(record, data, [record.fields[key] for key in values])
+        # If the record's own code uses a clock or random numbers, compare it leniently.
         has_varying_hook = varies(partial(_build, record, data), record.kind)
         return _with_unchanged_values(record, data, is_close if has_varying_hook else is_same)
 
     def _add_varying(self, record: Record, data: Data, fields: list[Field]) -> None:
-        """Add to ``data``, in place, a new result of each factory of ``fields`` that varies."""
+        """Add to ``data``, in place, a value for each of ``fields`` whose default factory varies.
+
+        Such a factory uses a clock or random numbers, so each member would get another result.
+        """
         for field in fields:
             if not field.factory:
                 continue
@@ -311,6 +325,7 @@ class _Filler(Adapter):
         If so, the values to add can be reused for other records that omit the same fields. That is
         unsafe if a hook may derive them from the given values.
         """
+        # ``_is_as_sent`` means that no hook has changed any record of this call.
         if not self._is_as_sent and has_hook(record.kind):
             return False
         held = attributes(built)
@@ -337,6 +352,7 @@ class _Filler(Adapter):
         try:
             arrived = attributes(_build(record, data | {field.key: plain}))[field.name]
             for each in differences(value, arrived):
+                # Other differences are the work of the record's own hooks, which is allowed.
                 if each.is_in_record or each.is_other_class:
                     raise TypeError(each.describe(field.name))
         except CODEC_ERRORS as error:
@@ -364,6 +380,7 @@ def _with_unchanged_values(record: Record, data: Data, is_equal: Comparison) -> 
 
     values = {}
     for key, final in _omitted_values(record, data, built).items():
+        # Find a value that, if given, ends up as ``final``, the field's value when omitted.
         for value in _values_to_try(record.fields[key], final):
             if key not in keys_changed_by({key: value}):
                 values[key] = value
@@ -404,7 +421,10 @@ def _values_to_try(field: Field, final: object) -> Iterator[object]:
 
 
 def _omitted_values(record: Record, data: Data, built: object) -> Data:
-    """Return the values of the omitted fields that another member might compute differently."""
+    """Return the values of the omitted fields that another member might compute differently.
+
+    ``built`` is the record that was built from ``data``. The result is plain data, by field key.
+    """
     values = {}
     held = attributes(built)
     for key, field in record.fields.items():
@@ -418,15 +438,15 @@ def _omitted_values(record: Record, data: Data, built: object) -> Data:
 def _changed_keys(record: Record, data: Data, built: object, is_equal: Comparison) -> list[str]:
     """Build a record from ``data``, and return the keys of the fields that differ from ``built``.
 
-    All keys count as changed if ``data`` is invalid. Unless the comparison is the lenient
-    ``is_close``, they also do if an attribute differs that is not a field, since it cannot be
-    logged.
+    All keys count as changed if ``data`` is invalid.
     """
     with suppress(Exception):  # validators may raise anything
         before = attributes(built)
         after = attributes(_build(record, data))
         names = {name for name in before | after if not is_equal(before.get(name), after.get(name))}
         keys = [key for key, field in record.fields.items() if field.name in names]
+        # An attribute that is not a field cannot be logged. If one differs, all keys count as
+        # changed too, unless the caller has asked for the lenient comparison.
         only_fields_differ = len(keys) == len(names)
         if only_fields_differ or is_equal is is_close:
             return keys

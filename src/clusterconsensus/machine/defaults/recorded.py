@@ -74,7 +74,7 @@ def must_log(kind: type, field: Field, value: object) -> bool:
     if stays_omitted(value):
         return False  # a collection that the call's data cannot carry, such as a bounded deque
     if encode_value(value) != constant_of(field):
-        return True
+        return True  # it is not the declared constant
     if is_model(kind) and type(value) in SIMPLE:
         return False  # the model would mark the field as set, which breaks partial updates
     is_time_or_id = type(value) in TIMES_AND_IDS and bool(value)
@@ -82,14 +82,16 @@ def must_log(kind: type, field: Field, value: object) -> bool:
 
 
 def default_of(field: Field, *, is_constant: bool = False) -> Default:
-    """Describe a field's default, for calls whose logged data omits that field.
+    """Return a field's encoded default, with which another version can replay calls that omit it.
 
-    The result is an empty ``Default`` if the value is unknown. This may call the field's factory.
+    The result is an empty ``Default`` if the field has no default, or none that is known to be
+    constant. This may call the field's factory.
 
     Arguments:
         is_constant: Whether to assume that its factory always returns the same value.
     """
     is_constant |= not callable(field.factory) or bool(constant_of(field))
+    # Another factory is sampled only if it seems free of side effects, or builds a collection.
     may_call = is_safe_to_call(field.factory) or any_collection(types_in(field.annotation))
     if not field.has_default or not (is_constant or may_call):
         return Default()
@@ -102,15 +104,16 @@ def default_of(field: Field, *, is_constant: bool = False) -> Default:
         if not is_constant and cannot_be_given(field, value):
             is_constant = data == encode_value(field.factory())
         if is_constant:
+            # Decoding loses the options: a deque's ``maxlen`` and a defaultdict's factory.
             is_exact = not options and is_same(rebuild(field, data), value)
             return Default(data, is_exact, options)
     return Default()
 
 
 def defaults_in(*annotations: Any) -> tuple[Defaults, Defaults]:
-    """Return the defaults of the records in annotations, as ``(all, those to record)``.
+    """Return the defaults of all records in some annotations, and the subset that must be logged.
 
-    The second item has only the keys that a call may omit, and that the signature's ``Fields`` do
+    Both are by field key. The subset has the keys that a call may omit, and that a signature does
     not describe fully: for example, the default is inexact, or several record types have that key.
     """
     found: Defaults = {}

@@ -53,6 +53,7 @@ class _Converted:
     """The result of one conversion of a call, with its records by path."""
 
     def __init__(self, bound: Arguments, values: Mapping[int | str, object]) -> None:
+        """Find all records in the converted arguments ``values``, and note each under its path."""
         self.bound = bound
         """The arguments with which to call the method."""
         self.values = values
@@ -119,12 +120,14 @@ class AttachedCall:
         self._args = args
         self._named = named
         self._logged_parameters = attachment.parameters
+        """The logged values of the omitted parameters, by name."""
         self._logged_fields = [
             _Logged(omitted.record, key, path, saved, omitted.is_in_data)
             for omitted in attachment.fields
             for path in omitted.paths
             for key, saved in omitted.values.items()
         ]
+        """The logged values of the omitted fields, one item for each field of each record."""
         self._adapt = None if caller is None else partial(method.adapt_default, caller)
         """Gives the records in a logged value this version's fields; None if that is not needed."""
         self._saver = Saver()
@@ -145,21 +148,24 @@ class AttachedCall:
         current = self._method.by_name(bound)
         for name, saved in self._logged_parameters.items():
             field = self._method.optional_parameters.get(name)
+            # Skip a parameter that is no longer optional, or whose default is unchanged.
             if field is None or self._is_current(saved, field, current.arguments[name]):
                 continue
             try:
                 current.arguments[name] = saved.load(field.annotation, self._adapt)
-            except MemoryError:
+            except MemoryError:  # a local failure, which is no evidence about the class
                 raise
             except Exception as error:
-                if not saved.resembles(current.arguments[name]):
+                if not saved.resembles(current.arguments[name]):  # equal as plain data
                     raise TypeError(f"the default of {name!r} has changed") from error
         return current.args, current.kwargs
 
     def _bind_fields(self) -> Arguments:
         """Convert the arguments, and give the omitted fields of records their logged values.
 
-        If that fails, this version's defaults are accepted if they all resemble the logged ones.
+        If those cannot be restored, this version's defaults are accepted if they all resemble the
+        logged ones: they are equal as plain data, apart from added and removed fields. Otherwise
+        this raises.
         """
         try:
             converted = self._convert()
@@ -173,7 +179,7 @@ class AttachedCall:
         )
         try:
             return self._restore(converted, changes)
-        except MemoryError:
+        except MemoryError:  # a local failure, which is no evidence about the class
             raise
         except Exception as error:  # validators may raise anything
             if all_resemble_logged:
@@ -184,18 +190,20 @@ class AttachedCall:
     def _bind_after_failure(self, refusal: Exception) -> Arguments:
         """Bind a call whose usual conversion has failed with ``refusal``, or raise that error.
 
-        The attachment can remedy two causes. If the conversion has refused a changed default, it is
-        repeated without that check for the attached fields, which are then restored. If a field has
-        become required, the logged values are passed as given ones, which is safe only if no hook
-        can read them.
+        The field values that were logged with the call can remedy two causes, which are tried in
+        turn.
         """
+        # The conversion may have refused a changed default. Repeat it without that check for the
+        # logged fields, and then restore their values.
         if self._caller is not None:
             attached = frozenset((logged.record, logged.key) for logged in self._logged_fields)
             self._caller = msgspec.structs.replace(self._caller, attached=attached)
         with _SuppressRefusal():
             converted = self._convert()
             return self._restore(converted, self._find_changes(converted))
-        with _SuppressRefusal():  # a field may have become required
+        # A field may have become required. Pass the logged values as given ones, which is safe only
+        # if no validator or ``__post_init__`` can read them.
+        with _SuppressRefusal():
             known = [
                 each for each in self._logged_fields if each.key in self._method.signature.fields
             ]
@@ -207,7 +215,7 @@ class AttachedCall:
         raise refusal
 
     def _restore(self, converted: _Converted, changes: Changes) -> Arguments:
-        """Set the logged values on ``converted``, and return arguments that are consistent.
+        """Return the call's arguments with the logged values of ``changes`` in their fields.
 
         A hook may already have used this version's default, say to compute a total from a fee. Then
         the call is converted again with the logged values as given ones. That result is accepted if
@@ -225,13 +233,18 @@ class AttachedCall:
         raise TypeError("a hook treats a given value unlike a default")
 
     def _hooks_treat_given_like_default(self, changes: Changes) -> bool:
-        """Return whether giving this version's defaults has the same result as omitting them."""
+        """Return whether it makes no difference to the records if a default is passed explicitly.
+
+        A hook (a validator or ``__post_init__``) could tell the two apart, and then a logged value
+        must not be passed either. As a test, the call is converted twice: once without the fields
+        of ``changes``, and once with this version's own defaults given for them.
+        """
         omitted = self._convert()
         own: Changes = []
         for logged, field in changes:
             saved = save(omitted.value(logged, field), field.annotation)
             if saved is None:
-                return False
+                return False  # the default cannot be passed as data, so the test is impossible
             own.append((msgspec.structs.replace(logged, saved=saved), field))
         return is_same(self._convert_with(own).values, omitted.values)
 
@@ -245,7 +258,7 @@ class AttachedCall:
         return converted
 
     def _convert(self, given: Collection[_Logged] = ()) -> _Converted:
-        """Convert the call, with the logged values of ``given`` added to a copy of its data.
+        """Build the call's typed arguments, with the logged values of ``given`` added to its data.
 
         Models still report those fields as unset, because the caller omitted them.
         """
@@ -257,7 +270,7 @@ class AttachedCall:
             args, named = deepcopy((args, named))
         for logged in given:
             _data_of(logged, args, named)[logged.key] = msgspec.msgpack.decode(logged.saved.data)
-        if self._caller is None:
+        if self._caller is None:  # the call was logged with this version's signature
             bound = method.bind(self._machine, args, named)
         else:
             bound = method.bind_as(self._caller, self._machine, args, named)
@@ -283,11 +296,11 @@ class AttachedCall:
         fields, so that default is first loaded and saved again by this version, if possible.
         """
         own = self._saver.save(field, value)
-        if own is None or self._adapt is None:
+        if own is None or self._adapt is None:  # unsavable, or logged by this very version
             return own == saved
         key = (id(field), saved)
         if key not in self._in_this_version:
-            self._in_this_version[key] = saved
+            self._in_this_version[key] = saved  # stays if the conversion below fails
             with suppress(Exception):  # validators may raise anything
                 loaded = saved.load(field.annotation, self._adapt)
                 self._in_this_version[key] = save(loaded, field.annotation)
@@ -316,7 +329,12 @@ class _SuppressRefusal:
 def _data_of(
     logged: _Logged, args: Sequence[object], named: Mapping[str, object]
 ) -> dict[str, object]:
-    """Return the plain data of a value's record, or raise ``LookupError`` or ``TypeError``."""
+    """Return the dict in a call's plain arguments to which a logged field value can be added.
+
+    Raise ``LookupError`` or ``TypeError`` if the value's path leads to no such dict, for example
+    because a validator has built the record.
+    """
+    # A path starts with the index of a positional argument, or the name of a named one.
     data: Any = args if isinstance(logged.path[0], int) else named
     for step in logged.path:
         # Pydantic's ``RootModel`` has a field ``root``, for which its plain data has no level.

@@ -74,6 +74,7 @@ def is_same(one: object, other: object) -> bool:
 
 def is_close(one: object, other: object) -> bool:
     """Return whether two values are equal as plain data, as 1 and 1.0 are."""
+    # Try the exact comparison first, which also works for values that cannot be encoded.
     with suppress(RecursionError):
         if is_same(one, other):
             return True
@@ -94,7 +95,7 @@ def _comparable_form(value: Any) -> tuple[object, ...]:
     """Return the types and the contents of a value, in a form that ``==`` can compare."""
     kind: Any = type(value)
     if kind in SIMPLE:
-        is_nan = value != value
+        is_nan = value != value  # NaN would differ from itself
         return kind, None if is_nan else value
     if isinstance(value, SETS):
         return kind, sorted(repr(_comparable_form(part)) for part in value)
@@ -147,9 +148,11 @@ def deviates(
         subject: The field, record type or method whose code ``compute`` runs.
     """
     try:
+        # The positions of the parts in which all candidates so far differ from the sample.
         suspect_paths = set(_differing_paths(sample, next(candidates)))
         for count in range(MAX_SAMPLES):
             if suspect_paths:
+                # A part that also differs between results of ``compute`` is only random.
                 suspect_paths.difference_update(_differing_paths(sample, compute()))
             if not suspect_paths:
                 return False
@@ -162,7 +165,10 @@ def deviates(
 
 
 def _differing_paths(one: object, other: object, path: Path = ()) -> Iterator[Path]:
-    """Yield the position of each difference between two values, as indexes into ``parts``."""
+    """Yield the path of each innermost part in which two values differ as plain data.
+
+    A path is ``path`` plus one index for each level of nested fields, keys, values or items.
+    """
     if type(one) in SIMPLE and type(other) in SIMPLE and one == other:
         return
     first = parts(one)
@@ -171,6 +177,7 @@ def _differing_paths(one: object, other: object, path: Path = ()) -> Iterator[Pa
         for index, part in enumerate(first):
             yield from _differing_paths(part, second[index], (*path, index))
         return
+    # Values without parts, or with different numbers of them, are compared as a whole.
     with suppress(TypeError, ValueError):  # not encodable
         if is_close(one, other):
             return
@@ -196,8 +203,9 @@ class _ClockUse:
     def detect_in(self, compute: Callable[[], object]) -> bool:
         """Return whether ``compute`` uses a clock or random numbers.
 
-        It counts this use. If an observation is due, it runs ``compute`` under a profiler and
-        remembers the finding. Otherwise it returns whether any earlier observation had one.
+        It is run under a profiler at growing intervals, because a process can profile only a
+        limited number of times. In between, the result is whether any earlier run has found such a
+        use.
         """
         self._uses += 1
         if self._uses < self._next_observed_use or not may_observe():

@@ -30,7 +30,10 @@ HELPER = "()"
 
 
 def names_of(owners: Collection[Owner]) -> dict[Owner, str]:
-    """Return the names under which owners are saved. Ambiguous ones include their origin."""
+    """Return the name under which the defaults of each record type or function are saved.
+
+    Owners that share a name get their module, their qualified name and a serial number instead.
+    """
     counts = Counter(owner.__name__ for owner in owners)
     seen: Counter[str] = Counter()
     names = {}
@@ -43,7 +46,12 @@ def names_of(owners: Collection[Owner]) -> dict[Owner, str]:
 
 
 def counterpart(saved: Mapping[str, dict[str, T]], own: Table, name: str) -> dict[str, T]:
-    """Return the saved fields of an owner, or if it is renamed those of the most similar one."""
+    """Return the fields that ``saved`` has for the record or method ``name`` of the table ``own``.
+
+    If ``saved`` lacks that name, the owner may have been renamed. The result then belongs to the
+    vanished owner with the most similar fields, or is empty if none shares a field. Helper
+    functions take no part in this matching.
+    """
     if name in saved:
         return saved[name]
     keys = own[name].keys()
@@ -53,7 +61,11 @@ def counterpart(saved: Mapping[str, dict[str, T]], own: Table, name: str) -> dic
 
 
 def differences(saved: Table, own: Table) -> tuple[set[Place], set[Place]]:
-    """Return the defaults of the running class that have changed, and those that are new."""
+    """Return the defaults in ``own`` that differ from those in ``saved``, and those that are new.
+
+    Each is identified by its owner's name and its key. The tables hold checksums, and 0 stands for
+    a default that is absent or unknown, which is never reported.
+    """
     changed, added = set(), set()
     for name, fields in own.items():
         before = counterpart(saved, own, name)
@@ -61,5 +73,8 @@ def differences(saved: Table, own: Table) -> tuple[set[Place], set[Place]]:
             if default and before.get(key, 0) not in (0, default):
                 changed.add((name, key))
             elif default and key not in before and (before or ATTRIBUTES in saved):
+                # Only a table with ``ATTRIBUTES`` is complete. In an older one, a missing owner
+                # does not show that its fields are new.
                 added.add((name, key))
+    # Helper functions have no saved calls, so no data is older than their parameters.
     return changed, {place for place in added if not place[0].endswith(HELPER)}

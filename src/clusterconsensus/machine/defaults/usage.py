@@ -49,12 +49,18 @@ class DefaultUsage:
         return DefaultUsage, ()  # a copy of a machine does not belong to its member
 
     def on_snapshot(self, saved: Table, attributes: Collection[str]) -> None:
-        """Note the table and the attributes of a snapshot that is about to be decoded."""
+        """Compare the class's defaults with those of a snapshot that is about to be decoded.
+
+        ``saved`` is the snapshot's table of defaults, and ``attributes`` are the names in it. If
+        anything differs, the state depends on this class until a new snapshot is taken.
+        """
         self.saved = saved
         if self.history is not None and self.history.is_superseded_by(saved):
             self.history = None
         changed, added = differences(saved, self.table)
         missing = {(ATTRIBUTES, key) for key in self.table.get(ATTRIBUTES, {}).keys() - attributes}
+        # A missing attribute gets its initial value. So may a new field of a record whose data does
+        # not show its fields. ``fill`` notes all other fields during decoding.
         self.filled = missing | {place for place in added if place[0] in self.undescribed}
         self.added |= added
         if changed or added or missing:
@@ -65,11 +71,16 @@ class DefaultUsage:
         self.unsaved_seq, self.is_uncompared = self.position(), True
 
     def computed_defaults(self) -> Records:
-        """Return a result of each added field's factory. In a rollback, that value is no data."""
+        """Return an encoded result of each added field's factory, by record name and key.
+
+        Snapshots store these. After a rollback, the older class may then drop such a field if it
+        holds just that value, because no data is lost.
+        """
         found: Records = {}
         places = self.added | self.filled
         for owner, name in self.names.items():
             for each in record_fields(owner) or ():
+                # A constant default (``full_default``) is stored with the record's description.
                 if (name, each.key) in places and not each.full_default:
                     with suppress(Exception):  # a factory may need the other fields
                         value = encode_default(default_value(owner, each))
@@ -77,7 +88,10 @@ class DefaultUsage:
         return found
 
     def fill(self, owner: Owner, missing: Field) -> SavedValue | None:
-        """Note that some data is older than a field. Return its value, unless that is the default.
+        """Note that older data lacks a field or parameter, and therefore gets a default.
+
+        Return None if that is the current default. If release 0.11.0 has already given the data
+        another one, which ``history`` shows, return that value.
 
         Raises:
             TypeError: the data had another default, which is unknown or no longer fits.
@@ -86,6 +100,7 @@ class DefaultUsage:
         if self.history is not None and self.history.has(place):
             self.on_unsaved()
             return self.history.earlier_default(place, owner, missing)
+        # The table has 0 for a default that is unknown, whose changes cannot be detected.
         if self.table.get(place[0], {}).get(missing.key):
             self.filled.add(place)
             self.on_unsaved()

@@ -70,6 +70,7 @@ class Column:
         """Return the column of an attribute, or of a field of this column's records."""
         found = self._children.get(source.label)
         if found is None:
+            # Recursive or deep fields get no columns below them, which limits the number of keys.
             is_flat = source.is_recursive or self._depth >= MAX_DEPTH
             found = Column(self._depth + 1, is_flat=is_flat)
             self._children[source.label] = found
@@ -77,13 +78,15 @@ class Column:
         return found
 
     def dependent(self) -> Column:
-        """Return the column for contents that may depend on layouts, such as the items of a dict.
+        """Return the column for the contents of dicts and sets, and for fields without their own.
 
-        It has the same key as this one, unless it gets a layout.
+        The sum of such contents may depend on which fields a record type has (its *layout*), which
+        differs between versions. In a separate column, it does not affect this column's sum. The
+        two have the same key until the separate one gets a layout.
         """
         if self._is_dependent:
             return self
-        found = self._children.get("")
+        found = self._children.get("")  # the empty label adds nothing to the key
         if found is None:
             found = Column(self._depth, is_flat=self.is_flat)
             self._children[""] = found
@@ -91,7 +94,9 @@ class Column:
         return found
 
     def collect(self, key: str, digests: dict[str, int]) -> None:
-        """Add the sums of this column and its descendants to ``digests``."""
+        """Add the sums of this column and its descendants to ``digests``, starting at ``key``."""
+        # The sum depends on the fields of some records. With their checksum in the key, only
+        # versions that have the same fields compare it.
         if self.layouts:
             key += f"/#{small_crc32(' '.join(sorted(self.layouts)).encode()):08x}"
         if self._total is not None:
@@ -101,9 +106,10 @@ class Column:
 
 
 def with_names_of(own: dict[str, int], other: dict[str, int]) -> dict[str, int]:
-    """Return another version's digests, with the names that this version has for renamed records.
+    """Return the digests ``other``, also under the keys that ``own`` has for renamed records.
 
-    Two keys belong together if each side has only one with that attribute and those fields.
+    A key looks like ``orders/Order.item``. Two keys belong together if they are equal without their
+    class names, and each side has only one such key.
     """
 
     def by_path(digests: dict[str, int]) -> dict[str, str]:
@@ -127,7 +133,10 @@ def attribute_sources(kind: Any) -> tuple[Source, ...]:
 
 @lru_cache(maxsize=1024)
 def field_sources(kind: Any) -> tuple[Source, ...]:
-    """Return the fields of a record class. There is at least one, so that the class has a key."""
+    """Describe each field of a record class for a digest: its name, and its part of the key.
+
+    A class without fields gets one nameless entry, so that the class still has a key.
+    """
     description, names = record_layout(kind) or ("", ())
     annotations = {field.name: field.annotation for field in record_fields(kind) or ()}
     prefix = f"/{class_name(kind)}"
@@ -141,14 +150,19 @@ def field_sources(kind: Any) -> tuple[Source, ...]:
         for name in names
     ]
     if is_model(kind) and kind.model_config.get("extra") == "allow":
-        # An extra of one version may be a field of another.
+        # An extra of one version may be a field of another, so the sum of the extras is comparable
+        # only between versions with the same fields.
         layouts = frozenset([description])
         sources.append(Source("model_extra", f"{prefix}.model_extra", layouts, is_exact=False))
     return tuple(sources) or (Source("", prefix),)
 
 
 def _typed_dicts(annotation: Any) -> frozenset[str]:
-    """Describe the TypedDicts in an annotation, except those in the fields of other records."""
+    """Return the sorted keys of each TypedDict in an annotation, as one text per TypedDict.
+
+    A TypedDict is summed like any dict, so its digest is comparable only between versions with the
+    same keys. The fields of other records are not searched, as they have their own digests.
+    """
     found = set()
     pending = [annotation]
     for each in pending:  # the list grows

@@ -129,6 +129,7 @@ def representative(value: Any) -> Any:
     if isinstance(value, bool) or (isinstance(value, float) and value.is_integer()):
         return int(value)
     if isinstance(value, datetime) and value.utcoffset() is not None:
+        # The distance from a fixed moment is the same in every time zone.
         return value - datetime.min.replace(tzinfo=UTC)
     return value
 
@@ -140,7 +141,10 @@ def class_name(kind: type[Any]) -> str:
 
 @lru_cache(maxsize=1024)
 def record_layout(kind: type[Any]) -> tuple[str, tuple[str, ...]] | None:
-    """Return a description of a record class and its sorted field names; None for other types."""
+    """Return a text like ``Order(count,item)`` for a record class, and its sorted field names.
+
+    Return None for other types. An enum is a scalar, even if it has fields.
+    """
     fields = None if issubclass(kind, Enum) else record_fields(kind)
     if fields is None:
         return None
@@ -150,9 +154,12 @@ def record_layout(kind: type[Any]) -> tuple[str, tuple[str, ...]] | None:
 
 
 def encode_key(value: Any, layouts: set[str], *, is_exact: bool) -> bytes:
-    """Encode a hashable value, and add the description of each record class in it to ``layouts``.
+    """Encode a dict key or set member for a digest, in the same way in every process.
 
     Without ``is_exact``, scalars that compare equal have the same encoding.
+
+    The description of each record class in it is added to ``layouts``, because the encoding depends
+    on that class's fields.
 
     Raises:
         RecursionError: the value contains itself.

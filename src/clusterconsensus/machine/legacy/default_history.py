@@ -63,21 +63,24 @@ class DefaultHistory:
         )
 
     def earlier_default(self, place: Place, owner: Owner, field: Field) -> SavedValue | None:
-        """Return the value for data that is older than a field, unless that is today's default.
+        """Return the default that release 0.11.0 gave to data which is older than a field.
+
+        Return None if today's default can be used instead.
 
         Raises:
             TypeError: the value is unknown, or does not fit the field.
         """
-        if self.loss:
+        if self.loss:  # the file with those defaults is corrupt
             raise TypeError(f"the value of {owner.__name__}.{field.key} is unknown: {self.loss}")
         value = self._value(place)
         with suppress(Exception):  # factories and validators may raise anything
             if value == save(default_value(owner, field), field.annotation):
                 return None
         with suppress(Exception):
-            value.load(field.annotation)
+            value.load(field.annotation)  # raises if the value no longer fits the annotation
             return value
         with suppress(Exception):
+            # It does not fit, but today's default may differ only by added or removed fields.
             if value.resembles(default_value(owner, field)):
                 return None
         raise lost_default(owner.__name__, field.key)
@@ -104,7 +107,10 @@ def arrive_exactly(record: Record, defaults: Mapping[str, SavedValue]) -> bool:
 
 
 def correct(made: Any, record: Record, defaults: Mapping[str, SavedValue], adapt: Adapt) -> None:
-    """Turn the values that a record has got as plain data into the exact defaults.
+    """Set the fields of the record ``made`` to the exact values of their earlier ``defaults``.
+
+    The record was built with those defaults as plain data, which loses details such as a tuple or a
+    time zone, and makes a model regard the fields as set.
 
     Raises:
         TypeError: a validator has changed a value, and might not have changed the default.
@@ -114,6 +120,8 @@ def correct(made: Any, record: Record, defaults: Mapping[str, SavedValue], adapt
         if not has_hook(record.kind) or saved.resembles(getattr(made, field.name)):
             force_setattr(made, field.name, saved.load(field.annotation, adapt))
         elif saved.corrections or is_model(record.kind):
+            # The record's own code has changed the value, and might have treated the default
+            # differently: it saw an inexact form, or it validates only given values.
             raise lost_default(record.name, key)
         if is_model(record.kind):
             made.model_fields_set.discard(field.name)

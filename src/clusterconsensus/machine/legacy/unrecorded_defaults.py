@@ -34,17 +34,19 @@ def lost_defaults(fields: Fields, records: Records, kinds: list[type], own: Defa
     for kind in kinds:
         for field in record_fields(kind) or ():
             key = field.key
+            # One record has this key in each version, and the signature shows no default for it.
             is_unique_without_default = fields.get(key) == [NO_DEFAULT] and len(own[key]) == 1
             has_recorded_default = any(defaults.get(key) for defaults in records.values())
             if has_recorded_default or not is_unique_without_default:
                 continue
+            # If the key belonged to another record then, the signature says nothing about this one.
             if _could_be_empty(field) and not may_have_moved(kind.__name__, key, fields, own):
                 lost[key] = [(kind.__name__, Default())]
     return lost
 
 
 def _could_be_empty(field: Field) -> bool:
-    """Return whether a field accepts an empty value, but has another constant as its default."""
+    """Return whether a field accepts ``[]``, ``{}`` or False, but has another constant default."""
     if field.full_default in (NO_DEFAULT, *_EMPTY):
         return False
     for empty in _EMPTY:

@@ -43,22 +43,26 @@ class UnvalidatedCalls:
     def note_earlier_call(self, change: Sequence[Any]) -> None:
         """Count a call from before the snapshot as evidence that its method is unchanged.
 
-        ``change`` is ``[method name, arguments, named arguments]``. It counts only if it fits.
+        ``change`` is ``[method name, arguments, named arguments]``. It counts only if the class
+        still has the method and accepts the arguments; otherwise ``resolve`` raises.
         """
         with suppress(Exception):
             resolve(self._machine, change)
             self.fitting.add(change[0])
 
     def check(self) -> None:
-        """Raise ``ReplayError`` if a suspect indicates a changed class; else forget the suspects.
+        """Raise ``ReplayError`` if a logged call that the class refuses shows a changed class.
 
-        A missing method counts as renamed if a method without fitting calls accepts its arguments.
+        Such a call, a *suspect*, may also have been invalid from the start. If all suspects can be
+        explained in that way, they are forgotten.
         """
         methods = methods_of(type(self._machine))
         unused = [method for name, method in methods.items() if name not in self.fitting]
         for name, suspect in self.suspects.items():
             if name in self.fitting:
-                continue
+                continue  # other calls of this method are valid, so it has not changed
+            # The method exists but accepts none of its calls, or it seems to have been renamed to a
+            # method that has no valid calls and accepts these arguments.
             if name in methods or any(self._fits(method, suspect) for method in unused):
                 raise suspect.error
         self.suspects.clear()

@@ -18,7 +18,11 @@ _decode_owners = msgspec.msgpack.Decoder(list[tuple[str, list[int]]]).decode
 
 
 def encode_owners(*annotations: Any) -> bytes:
-    """Encode the name of each record type, and the positions of its keys in ``Fields``."""
+    """Encode which record type in some annotations has which fields; b"" if there are no records.
+
+    The result lists each type's name with the positions of its fields among the keys of all types.
+    It is logged beside a signature, which has those keys without their types.
+    """
     keys = list(fields_in(*annotations))
     owners = [
         (kind.__name__, [keys.index(field.key) for field in record_fields(kind) or ()])

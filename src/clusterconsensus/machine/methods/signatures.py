@@ -61,9 +61,11 @@ def signatures_of(name: str, method: Method) -> list[tuple[str, bytes]]:
 
 
 def with_attachments(signatures: bytes, attachments: Mapping[bytes, bytes]) -> bytes:
-    """Add encoded attachments, given by ``call_key``, to the signatures of a group.
+    """Add attachments to ``signatures``, the encoded map that is logged with a group of calls.
 
-    The map is stored inverted, so that an attachment which several calls share is logged once.
+    An attachment holds the values of the defaults that a call omits. ``attachments`` has them by
+    the key of the call. They are stored inverted, so that one which several calls share is logged
+    once.
     """
     call_keys: dict[bytes, list[bytes]] = {}
     for key, attachment in attachments.items():
@@ -73,7 +75,10 @@ def with_attachments(signatures: bytes, attachments: Mapping[bytes, bytes]) -> b
 
 
 def with_master_defaults(signatures: bytes, describe: Callable[[Collection[str]], bytes]) -> bytes:
-    """Add the master's item to the signatures of a group, unless that item is empty.
+    """Return ``signatures`` with the master's description of the defaults that the methods may use.
+
+    ``signatures`` is the encoded map that is logged with a group of calls. It is returned unchanged
+    if the description is empty.
 
     Arguments:
         describe: Returns the item for the keys of the signatures, which include the called methods.
@@ -89,7 +94,11 @@ def master_defaults_in(signatures: bytes) -> bytes:
 
 
 def logged_with(change: object, signatures: bytes) -> LoggedItems:
-    """Return the items of a group's signatures that belong to one call."""
+    """Return the signature, defaults and attachment that were logged with one call.
+
+    ``signatures`` is the encoded map that holds these for a whole group of calls. All items are
+    empty if there is no map, or if the change is not a call.
+    """
     match change:
         case [str(name), _, _] if signatures:
             methods, attachments = _decode(signatures)
@@ -103,12 +112,17 @@ def logged_with(change: object, signatures: bytes) -> LoggedItems:
 
 @lru_cache(maxsize=32)
 def _decode(signatures: bytes) -> tuple[dict[str, LoggedItems], dict[bytes, bytes]]:
-    """Return the items by method name, and the attachments by ``call_key``."""
+    """Decode the map that is logged with a group of calls.
+
+    Return the logged items by method name, and the attachments by the key of their call.
+    """
     items = _decode_items(signatures)
     attachments = {}
     if _ATTACHMENTS in items:
+        # Each attachment is stored once, with the keys of all calls that share it.
         for attachment, keys in _decode_attachments(items.pop(_ATTACHMENTS)).items():
             attachments.update(dict.fromkeys(keys, attachment))
+    # A method's further items are stored under its name plus a suffix.
     methods = {
         name: LoggedItems(data, items.get(name + _DEFAULTS, b""), items.get(name + _OWNERS, b""))
         for name, data in items.items()

@@ -25,9 +25,13 @@ def _free_names(function: Callable[..., Any]) -> tuple[str, ...]:
 def pop_timeout(function: object, named: dict[str, Any]) -> float | None:
     """Remove the call's timeout from its keyword arguments, and return it, if there is one.
 
+    The timeout is named ``timeout`` or ``call_timeout``. A name that the method ``function``
+    accepts itself stays in ``named``.
+
     Raises:
         InvalidChangeError: the timeout is given twice, or is not a number.
     """
+    # Anything but a function is refused later, when the call is validated.
     if named.keys().isdisjoint(NAMES) or not inspect.isfunction(function):
         return None
     match [named.pop(name) for name in _free_names(function) if name in named]:

@@ -134,7 +134,9 @@ class CallDetector:
         """The thread's CPU time when ``run`` began."""
         self._is_observing = False
         self._was_gc_enabled = False
+        """Whether the garbage collector must be enabled again after ``run``."""
         self._previous_profiler: Any = None
+        """The profiler to restore after ``run``."""
 
     def run(
         self,
@@ -166,9 +168,10 @@ class CallDetector:
             self._stop()
 
     def on_open(self, *, is_allowed: bool) -> None:
-        """Record the pending opening of a file, unless its path is allowed.
+        """Report the latest call that opened a file as forbidden, unless its path ``is_allowed``.
 
-        A profiler does not see a C function's arguments, so the caller checks the path.
+        The profiler only keeps that call in ``_opening``, because it cannot see a C function's
+        arguments. The caller checks the path.
         """
         call = self._opening
         self._opening = None
@@ -176,7 +179,10 @@ class CallDetector:
             self._add(call)
 
     def _stop(self) -> None:
-        """Remove the hooks, except those that the function has replaced. Idempotent."""
+        """Stop observing: restore the hooks and the garbage collector, and note the time taken.
+
+        A hook that the observed function has installed itself stays. Idempotent.
+        """
         if not self._is_observing:
             return
         if sys.getprofile() in (None, self._on_profile_event):
@@ -195,16 +201,21 @@ class CallDetector:
         return self._check_limit if self._is_observing else None
 
     def _on_profile_event(self, frame: FrameType, event: str, called: Any) -> None:
-        """Check one event of ``sys.setprofile`` for a forbidden call."""
+        """Record the forbidden call that an event of ``sys.setprofile`` shows, if any.
+
+        The observation ends if its time is up, or if this check fails.
+        """
         try:
             if event == "c_call":
                 self._on_c_call(frame, called)
             elif event == "call" and frame.f_code.co_name in _PYTHON_NAMES:
+                # ``os.environ`` and ``Random.seed`` are written in Python. ``a`` is the seed.
                 if frame.f_code in _ENVIRONMENT:
                     self._note(Forbidden.OUTSIDE, frame, "os.environ", os.environ)
                 elif frame.f_code is _SEED and frame.f_locals.get("a") is None:
                     self._note(Forbidden.CHANCE, frame, "random.Random() without a seed", None)
             elif event == "return" and frame.f_code.co_qualname == "BaseModel.__init__":
+                # pydantic calls default factories from compiled code, which raises no events.
                 for factory in _used_c_factories(frame):
                     self._on_c_call(frame, factory)
             self._check_limit()
@@ -212,13 +223,19 @@ class CallDetector:
             self._stop()
 
     def _on_c_call(self, frame: FrameType, called: Any) -> None:
-        """Record a call of a C function if it is forbidden, or else if it deserves a hint."""
+        """Record a call of a C function if it is forbidden, or note a hint if it can vary.
+
+        Hints are for ``id``, ``hash`` and ``set.pop``, which are allowed, but often explain why
+        copies differ.
+        """
         owner = getattr(called, "__self__", None)
         if (kind := _classify(called)) is not None:
             if not (self.allows_files and _is_file_operation(called)):
                 self._note(kind, frame, _name_of(called), owner)
             elif called.__name__ in ("open", "connect"):
+                # Only its path decides whether this is allowed, which ``on_open`` learns next.
                 self._opening = self._describe(kind, frame, _name_of(called), owner)
+        # Inside a ``__hash__`` method, ``hash`` is the ordinary way to compute the result.
         elif called is _ID or (called is _HASH and frame.f_code.co_name != "__hash__"):
             self._note_hint(frame, called.__name__)
         elif type(owner) is set and called.__name__ == "pop" and len(owner) > 1:
@@ -234,10 +251,13 @@ class CallDetector:
     def _describe(
         self, kind: Forbidden, frame: FrameType, called: str, owner: object
     ) -> ForbiddenCall | None:
-        """Return a call as the user's code has made it, or None if it is allowed there."""
+        """Return a forbidden call with its place in the user's code, or None if it is exempt.
+
+        ``frame`` has called the function named ``called``, which is a method of ``owner``, if any.
+        """
         frames = self._stack(frame)
         if not frames or (self.allows_files and "tempfile" in map(_module, frames)):
-            return None  # temporary files have random names
+            return None  # such as logging, or the random name of a temporary file
         # Use the innermost frame of the user's code, or else of a third-party library.
         user_frame = min(frames, key=self._distance)
         # Name the call after the library function that this frame has called, if there is one.
@@ -253,7 +273,11 @@ class CallDetector:
             self.calls.append(call)
 
     def _stack(self, frame: FrameType) -> list[FrameType]:
-        """Return the frames inside ``run``, innermost first, or [] if their calls are allowed."""
+        """Return the frames from ``frame`` out to ``run``, or [] if their calls are exempt.
+
+        Exempt are the calls of finalizers, of signal handlers, of replaced standard streams, and of
+        libraries that only import or report, such as ``logging``. They do not affect the state.
+        """
         frames: list[FrameType] = []
         is_inside_method = True  # further out, a tracing library may be the method's decorator
         while frame.f_code is not _RUN:
@@ -271,11 +295,17 @@ class CallDetector:
         return any(name == base.__qualname__ for base in self.owner.__mro__)
 
     def _distance(self, frame: FrameType) -> int:
-        """Classify a frame: 0 for the user's code, 1 for a third party's, and 2 for the rest."""
+        """Return how far a frame is from the user's code, so that a report names the nearest frame.
+
+        The result is 0 for the user's code, 1 for a third party's, and 2 for this library, the
+        standard library and generated code.
+        """
         filename = frame.f_code.co_filename
         module = _module(frame)
+        # Generated code has a file name like ``<string>``, but so may the state's own methods.
         if module.startswith(_OWN_MODULES) or (filename[:1] == "<" and not self._is_method(frame)):
             return 2
+        # The package of the state's class is the user's code, even if it is installed.
         if module.partition(".")[0] == self.owner.__module__.partition(".")[0]:
             return 0
         if "site-packages" in filename or "dist-packages" in filename:
@@ -338,7 +368,7 @@ def _classify(called: Any) -> Forbidden | None:
     """Return the kind of a forbidden C function, by its module and name; None if it is allowed."""
     module = getattr(called, "__module__", None)
     name = called.__name__
-    if module is None:
+    if module is None:  # a method of an object
         return _classify_method(called.__self__, name)
     if module == "time":
         if name == "sleep":
@@ -347,6 +377,7 @@ def _classify(called: Any) -> Forbidden | None:
     if module in ("posix", "nt"):
         if name in _RANDOM_CALLS:
             return Forbidden.CHANCE
+        # Also allow private helpers, and macros such as ``WIFEXITED``.
         if name in _PURE_SYSTEM_CALLS or name[0] == "_" or name[0].isupper():
             return None
         return Forbidden.OUTSIDE
@@ -375,7 +406,7 @@ def _classify_method(owner: Any, name: str) -> Forbidden | None:
         if isinstance(owner, type) and issubclass(owner, datetime.date):
             return Forbidden.CLOCK
         return None
-    if owner is _SHARED_RANDOM:
+    if owner is _SHARED_RANDOM:  # the generator behind ``random.random``; a state's own is allowed
         return Forbidden.CHANCE
     if isinstance(owner, _FILES):
         is_read_or_written = name in _FILE_METHODS and _is_real_file(owner)
@@ -388,13 +419,17 @@ def _is_real_file(stream: Any) -> bool:
     if stream in (sys.stdout, sys.stderr):
         return False
     try:
-        return bool(stream.fileno() > 2)
-    except (OSError, ValueError):
+        return bool(stream.fileno() > 2)  # 0 to 2 are the standard streams
+    except (OSError, ValueError):  # it is in memory, or closed
         return False
 
 
 def _used_c_factories(frame: FrameType) -> Iterator[BuiltinFunctionType]:
-    """Yield the C functions that a pydantic constructor has called for defaults, unobserved."""
+    """Yield the C functions that have computed the defaults of a new pydantic model.
+
+    ``frame`` is that of the model's constructor. The profiler does not see those calls, so they are
+    inferred from the fields that were not given.
+    """
     model = frame.f_locals.get("self") if _module(frame) == "pydantic.main" else None
     given = getattr(model, "__pydantic_fields_set__", None)
     if model is not None and given is not None:
@@ -404,7 +439,12 @@ def _used_c_factories(frame: FrameType) -> Iterator[BuiltinFunctionType]:
 
 
 def _unrelated_code() -> Iterator[object]:
-    """Yield the code of the signal handlers, and of a replacement of the standard streams."""
+    """Yield the code objects that may run during a change without belonging to the state machine.
+
+    They are those of the signal handlers, and of ``write`` and ``flush`` of replaced standard
+    streams. A function that is written in C has no code object, and yields 0, which matches no
+    frame.
+    """
     functions: list[Any] = [*filter(callable, map(signal.getsignal, _SIGNALS))]
     for stream in (sys.stdout, sys.stderr):
         functions += (getattr(stream, name, None) for name in ("write", "flush"))
@@ -465,7 +505,12 @@ def _name_of(called: Any) -> str:
 
 
 def _public_name(frame: FrameType, called: str, owner: object) -> str:
-    """Return the name of the library function through which the user's code reached ``called``."""
+    """Return the name to report for a library function that has made a forbidden call.
+
+    ``frame`` is that function's frame, and ``owner`` the object whose method it has called. The
+    name is the one that users write, such as ``random.choice`` for a method of the shared
+    generator.
+    """
     name = f"{_module(frame)}.{frame.f_code.co_qualname}"
     if owner is os.environ and frame.f_locals.get("self") is owner:
         return "os.environ"

@@ -37,8 +37,12 @@ class Check:
         self._undo: list[Callable[[], None]] = []
 
     def restore(self, undo: Iterable[Callable[[], None]]) -> bool:
-        """Undo changes, unless a writer may have made them. Return whether they were undone."""
-        self._undo += undo
+        """Run the steps that undo a checked call's changes, and return whether they were run.
+
+        They are not if the check was cancelled: another thread may then have changed the machine
+        legitimately.
+        """
+        self._undo += undo  # kept where ``cancel`` can clear it, to stop a stalled restoration
         # This method and ``cancel`` each set their own flag first, so one sees that of the other.
         self._is_restoring = True
         try:
@@ -67,11 +71,13 @@ class WriteAccess:
         """The time that checks may take, including the delays that they cause."""
 
     def __enter__(self) -> None:
-        """Join the queue as a writer, and wait briefly for the checks ahead."""
+        """Let this thread change the machine, after a brief wait for running checks."""
         queue = self.queue
         thread = get_ident()
+        # A nested entry has nothing to wait for. It goes first, as ``__exit__`` removes the first
+        # occurrence and must leave the outer entry in its place.
         if thread in queue:
-            queue.insert(0, thread)  # ``__exit__`` removes the first occurrence
+            queue.insert(0, thread)
             return
         queue.append(thread)
         if len(queue) > 1:
@@ -90,21 +96,26 @@ class WriteAccess:
         return any(isinstance(each, Check) and each.thread == thread for each in self.queue.copy())
 
     def wait_for_head(self, check: Check) -> bool:
-        """Wait briefly until a queued check may run, and return whether it may."""
+        """Wait briefly until a check is first in the queue, and return whether it may now run."""
         if self.queue[0] is check:
             return True
         if not self.budget.is_available():
-            return False
+            return False  # waiting counts against the time budget for checks
         began = time.monotonic()
         is_first = _wait_until(lambda: self.queue[0] is check, CHECK_WAIT_SECONDS)
         self.budget.spend(time.monotonic() - began)
         return is_first
 
     def _wait_for_checks(self, thread: int) -> None:
-        """Wait briefly for the checks ahead of a writer, and cancel those that remain."""
+        """Wait briefly for the checks that are queued before a thread with changes to make.
+
+        They are then cancelled, so that one which is still running cannot undo that thread's
+        changes.
+        """
         queue = self.queue.copy()
         began = time.monotonic()
         checks = [each for each in queue[: queue.index(thread)] if isinstance(each, Check)]
+        # Waiting is useless for a check that is already cancelled, or that this thread is inside.
         running = [each for each in checks if not each.is_cancelled and each.thread != thread]
         if running:
             _wait_until(

@@ -21,7 +21,12 @@ class AddedFields:
         self._defaults: dict[tuple[type, str], SavedValue | None] = {}
 
     def earlier_default(self, record: Record, key: str) -> SavedValue | None:
-        """Note a missing field. Return its value if release 0.11.0 has given it another default."""
+        """Return the value for a field that a record's data lacks, or None to use today's default.
+
+        There is a value only if the field is newer than the data, and release 0.11.0 has already
+        given the data another default. ``usage`` also notes that the state depends on such a
+        field's default.
+        """
         if (record.kind, key) not in self._defaults:
             default = None
             if self._is_added(record, key):
@@ -30,14 +35,16 @@ class AddedFields:
         return self._defaults[record.kind, key]
 
     def _is_added(self, record: Record, key: str) -> bool:
+        """Return whether a record has got a field only after the version that wrote the data."""
         writer, history, names = self._writer, self._usage.history, self._usage.names
-        if record.name in writer.records:
+        if record.name in writer.records:  # that version has listed this record's fields
             return key not in writer.records[record.name]
-        if writer.surplus(key) >= 0:
+        if writer.surplus(key) >= 0:  # no more records have this key now than had it then
             return False
         if key not in writer.fields or history is None:
-            return True
-        # The writer names no records, and had this key in fewer of them: those that had it first.
+            return True  # no record had it, or nothing shows which ones did
+        # Some records had this key, but which ones is not stored. They are those that got it first,
+        # so the field is new here if enough other records got it earlier.
         kinds = set(filter(self._may_be_known, types_in(*self._annotations))) - {record.kind}
         others = [names.get(kind, "") for kind in kinds]
         return history.count_older(names.get(record.kind, ""), others, key) >= len(

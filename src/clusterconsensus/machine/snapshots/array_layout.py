@@ -19,7 +19,9 @@ from clusterconsensus.machine.snapshots.writer import Writer
 def name_items(
     record: Record, items: Sequence[Any], writer: Writer, earlier: set[str]
 ) -> dict[str, Any]:
-    """Return the items after the tag by the writer's field names. Unknown names are positions.
+    """Return the items of an array-like record by the field names of the version that wrote it.
+
+    ``items`` does not include the tag. An item whose name is unknown gets its position as its name.
 
     Arguments:
         earlier: The field names of the record types that precede this one in ``Fields``.
@@ -28,12 +30,13 @@ def name_items(
         TypeError: the position of a field cannot be determined.
     """
     own = list(record.fields)
-    if record.name in writer.records:
+    if record.name in writer.records:  # that version has listed this record's fields
         layout = list(writer.records[record.name])
     elif writer.is_known and any(key in writer.fields for key in own):
+        # It has listed the fields of all its records together, so derive this one's order.
         layout = _Inference(record, writer, earlier).layout(items)
     else:
-        layout = own
+        layout = own  # nothing is known, so assume the same fields
     layout = layout + [str(index) for index in range(len(layout), len(items))]
     return dict(zip(layout, items, strict=False))
 
@@ -62,16 +65,19 @@ class _Inference:
         """The fields whose place in ``Fields`` is their place in this record."""
 
     def layout(self, items: Sequence[Any]) -> list[str]:
-        """Return the writer's field names for the items of an array, as far as they are known.
+        """Return the names that an array's items had in the version that wrote it, if known.
 
         It starts from the fields that both versions have, and inserts those that this version has
-        removed.
+        removed. Raises ``TypeError`` if the order has changed or is ambiguous.
         """
         layout = [key for key in self._record.fields if key in self._writer.fields]
+        # Anchors are the fields whose relative order in the writing version is certain.
         if [key for key in layout if key in self._anchors] != self._anchors:
             raise TypeError(f"the order of the fields of {self._record.name} has changed")
         self._remove_absent(layout, len(items))
         for key in self._removed_keys:
+            # A removed field belongs to this record if it lies between two anchors, or if this
+            # record has retired it.
             is_inside = key not in self._earlier_keys and all(self._anchors_around(key))
             if len(layout) < len(items) and (
                 is_inside or self._writer.is_retired(self._record, key)
@@ -80,10 +86,16 @@ class _Inference:
         return layout + self._trailing(items[len(layout) :], layout)
 
     def _remove_absent(self, layout: list[str], length: int) -> None:
-        """Remove the fields that the writer has only in other record types."""
+        """Remove from ``layout`` the fields that the writing version had only in other records.
+
+        ``length`` is the number of items in the array. Raises ``TypeError`` if it does not show
+        which fields the array lacks.
+        """
+        # Fewer record types had these keys than have them now, so they may be new in this one.
         absent = [key for key in layout if self._writer.surplus(key) < 0]
         if length >= len(layout) or absent == layout[len(layout) - len(absent) :]:
-            return
+            return  # the array has all fields, or the doubtful ones come last and shift no others
+        # With ``omit_defaults``, an array may also be short because its last fields hold defaults.
         if len(layout) - len(absent) != length or omits_defaults(self._record.kind):
             raise self._ambiguous(absent[0])
         for key in absent:
@@ -103,11 +115,13 @@ class _Inference:
         """
         lowest = 0
         highest = len(layout)
-        if all(self._writer.other_defaults(key)):
+        if all(self._writer.other_defaults(key)):  # the removed field had a default
             # A positional field with a default follows the required ones.
             fields = self._record.fields.values()
             positional = self._record.kind.__match_args__
             lowest = sum(each.is_required and each.name in positional for each in fields)
+        # The signature lists each name where it first occurs. Unless that is in an earlier record,
+        # it gives the field's order relative to others of which the same holds.
         if key not in self._earlier_keys:
             index = self._written_keys.index(key)
             for position, other in enumerate(layout):
@@ -122,12 +136,13 @@ class _Inference:
         return lowest
 
     def _trailing(self, items: Sequence[Any], layout: list[str]) -> list[str]:
-        """Return the names of the items that follow all known fields.
+        """Guess the field names of ``items``, which follow all the fields in ``layout``.
 
-        Removed fields that directly follow this record's keys in ``Fields`` are preferred. If those
-        do not suffice, each item gets an unused name whose default it holds, or else the first
-        unused one.
+        They belong to fields that this version has removed. The result is shorter than ``items`` if
+        there are too few candidates.
         """
+        # Find where this record's known fields end among all names in the signature. The removed
+        # fields directly after that place are the best candidates.
         placed = [
             key for key in self._written_keys if key in layout and key not in self._earlier_keys
         ]
@@ -137,12 +152,14 @@ class _Inference:
         adjacent = list(takewhile(self._removed_keys.__contains__, following))
         if placed and len(adjacent) >= len(items):
             return adjacent[: len(items)]
+        # A name that an earlier record also has is listed only there, so its position is unknown.
         shared = [
             key for key in self._removed_keys if key in self._earlier_keys and key not in layout
         ]
         unused = adjacent + shared
         names = []
         for item in items[: len(unused)]:
+            # Prefer a field whose default the item holds.
             fitting = [key for key in unused if self._writer.holds_default(self._record, key, item)]
             names.append((fitting or unused)[0])
             unused.remove(names[-1])

@@ -46,9 +46,10 @@ def hint_for(error: Exception) -> str:
 
 
 def dated_fields(*annotations: Any) -> Iterator[str]:
-    """Yield the fields of models that must be in the past or in the future, at any depth.
+    """Yield a text for each field of a pydantic model that must be a past or a future date.
 
-    pydantic reads that clock in compiled code, which no detector observes.
+    pydantic reads that clock in compiled code, where no profiler sees it, so this searches the
+    models' schemas, at any depth.
     """
     pending: list[tuple[Any, str, str]] = []  # nodes of schemas, each with its model and field
     for model in filter(is_model, types_in(*annotations)):
@@ -60,8 +61,10 @@ def dated_fields(*annotations: Any) -> Iterator[str]:
             continue
         seen.add(id(node))
         parts = node if isinstance(node, dict) else dict(enumerate(node))
+        # ``now_op`` is pydantic's key for that constraint, and holds "past" or "future".
         if parts.get("type") in ("date", "datetime") and "now_op" in parts:
             yield f"{owner}.{field} must be in the {parts['now_op']}"
+        # Pass down the names of the innermost model and field, for the text.
         owner = getattr(parts.get("cls"), "__name__", owner)
         for key, part in parts.items():
             is_field = isinstance(part, dict) and str(part.get("type")).endswith("-field")
@@ -82,9 +85,13 @@ class ObservedDecoder:
         """Whether the next chunk is the first of a snapshot."""
 
     def __call__(self, data: bytes, annotation: Any) -> Any:
-        """Decode a chunk. If an observation is due, warn of a validator that reads a clock."""
+        """Decode a chunk of a snapshot, and warn if a validator reads a clock while doing so.
+
+        Profiling is slow, so only the first chunk of a limited number of snapshots is observed.
+        """
         is_due = self.is_due and self._observations_left > 0
         self.is_due = False
+        # Do not displace another profiler, nor exceed the process's limit of observations.
         if not is_due or sys.getprofile() is not None or not may_observe():
             return decode_as(data, annotation)
         self._observations_left -= 1
@@ -93,7 +100,8 @@ class ObservedDecoder:
             return detector.run(decode_as, data, annotation)
         finally:
             for call in detector.calls:
+                # Clocks such as ``perf_counter`` only measure durations, and are harmless.
                 if call.kind is Forbidden.CLOCK and not call.called.startswith(STOPWATCHES):
-                    self._observations_left = 0
+                    self._observations_left = 0  # warn only once
                     logger.warning(HAZARD, self._name, f"{call.called} at {call.where}")
                     break

@@ -31,6 +31,7 @@ def hazards(attributes: Attributes, values: Mapping[str, Any]) -> Iterator[str]:
         value = values[name]
         initial = attributes.initial[name]
         with suppress(TypeError, ValueError):  # an initial value that cannot be compared
+            # Objects without ``__eq__`` always differ from their copies, so compare encodings too.
             if value != initial and encode_field(value) != encode_field(initial):
                 yield (
                     f"{attributes.owner}.{name} does not start with the value that the class "
@@ -40,7 +41,10 @@ def hazards(attributes: Attributes, values: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _unsupported(annotation: Any) -> list[type]:
-    """Return the classes in an annotation that cannot be decoded. Models decode their own."""
+    """Return the classes in an annotation that a snapshot cannot decode.
+
+    Pydantic models are not searched, because they decode their own fields.
+    """
     found = []
     pending = [annotation]
     for each in pending:  # the list grows
@@ -48,12 +52,15 @@ def _unsupported(annotation: Any) -> list[type]:
         if is_model(kind):
             continue
         with suppress(TypeError, NameError):  # not a complete type, or a Protocol
+            # msgspec calls each class that it does not know custom. Of those, this library handles
+            # the ones saved as text, such as paths, and abstract classes of plain data.
             is_custom = isinstance(kind, type) and type_info(each) == CustomType(kind)
             if is_custom and not (
                 is_text_type(kind) or any(issubclass(one, kind) for one in _PLAIN)
             ):
                 found.append(kind)
         parts = [*get_args(each), *(field.annotation for field in record_fields(kind) or ())]
+        # These attributes hold the target of a NewType, and of the type statement.
         parts += [getattr(kind, name, None) for name in ("__supertype__", "__value__")]
         pending += [part for part in parts if part not in pending]
     return list(dict.fromkeys(found))

@@ -36,7 +36,10 @@ def find_inherited(kind: type, attributes: list[dict[str, Any]]) -> list[Inherit
 
 @lru_cache(maxsize=1024)
 def _class_defaults(kind: type) -> dict[str, Any]:
-    """Return the class attributes of a dataclass that an instance shows for a missing field."""
+    """Return, by field name, the class attribute that a dataclass shows if an instance lacks one.
+
+    Descriptors and a custom ``__getattribute__`` could compute another value, so they are left out.
+    """
     if not is_dataclass(kind) or kind.__getattribute__ is not object.__getattribute__:
         return {}
     found = {
@@ -51,7 +54,7 @@ def _class_defaults(kind: type) -> dict[str, Any]:
 
 @contextmanager
 def stored_in_records(defaults: list[Inherited]) -> Iterator[None]:
-    """Store the defaults in their records for the duration of the block.
+    """Store inherited class defaults in their records during the block, so that they are encoded.
 
     They are removed again, or ``vars`` would show whether this member has taken a snapshot.
     """

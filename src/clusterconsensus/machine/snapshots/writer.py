@@ -33,6 +33,7 @@ class Writer:
         computed: Records | None = None,
     ) -> None:
         self.is_known = fields is not None
+        """Whether the other version's fields are known at all."""
         self.fields = fields or {}
         self.current = current
         self.records = records or {}
@@ -40,6 +41,7 @@ class Writer:
         self._retired = {
             (owner, _spelling(key)) for owner, _, key in (each.rpartition(".") for each in retired)
         }
+        """The record name and the normalized key of each field whose data may be dropped."""
 
     def surplus(self, key: str) -> int:
         """Return how many more record types have a field in the other version than in this one."""
@@ -69,7 +71,8 @@ class Writer:
         """Return whether plain data is one of some encoded defaults, or a record of defaults."""
         if any(_is_encoding_of(default, value) for default in defaults if default):
             return True
-        # The default of ``default_factory=Address`` is unknown, but those of its fields are not.
+        # An empty default is unknown, as with ``default_factory=Address``. The value then counts as
+        # that default if it is a record whose fields all hold their own defaults.
         return (
             not all(defaults)
             and isinstance(value, dict)
@@ -78,10 +81,15 @@ class Writer:
         )
 
     def changed_defaults(self, record: Record, field: Field) -> list[bytes]:
-        """Return what the default of a field may have been, or [] if it is unchanged."""
+        """Return the encoded defaults that a changed field may have had in the other version.
+
+        The result is [] if the default is unchanged, or if the field had none.
+        """
         if (written_fields := self.records.get(record.name)) is not None:
             default = written_fields.get(field.key)
             return [default] if default and default != field.full_default else []
+        # Only the defaults of all records with this key are known. If today's default is no more
+        # frequent among them than before, this record cannot be shown to have changed.
         before = self.fields.get(field.key, [])
         now = self.current.get(field.key, [])
         if now.count(field.default) <= before.count(field.default):

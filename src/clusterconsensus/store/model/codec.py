@@ -48,10 +48,11 @@ def to_change(change: Any) -> Change:
     """Convert plain data to a change; raises ``msgspec.ValidationError`` if it is not one."""
     if isinstance(change, msgspec.Struct):
         return cast(Change, change)
+    # Converting inside a wrapper is faster, because msgspec analyses a bare union on each call.
     try:
         return msgspec.convert((change,), _Wrapped).change
     except msgspec.ValidationError:
-        return cast(Change, msgspec.convert(change, Change))  # raises with the change's own path
+        return cast(Change, msgspec.convert(change, Change))  # raises without the wrapper's path
 
 
 SHALLOW_CHANGES = frozenset(get_args(Change)) - {Transaction}
@@ -100,10 +101,14 @@ def _key_values(many: list[Mapping[str, Any]]) -> tuple[KeyValue, ...]:
 
 
 def result_of(change: Change | Operation, fields: Mapping[str, Any]) -> Any:
-    """Build the result of a request from its named fields."""
+    """Build the typed result of a request from the JSON object that a member has returned.
+
+    The object does not name its type, so that follows from the type of ``change``.
+    """
     revision = fields["revision"]
     if kind := RESULT_TYPES.get(type(change)):
-        # An atomic result is a tagged array. Only a ``Position`` can be nested in one.
+        # An atomic operation. Its result is converted from an array of its tag and its field
+        # values. The only object that can be nested in one is a ``Position``.
         values = [
             ["position", *each.values()] if isinstance(each, Mapping) else each
             for each in fields.values()
@@ -122,4 +127,5 @@ def result_of(change: Change | Operation, fields: Mapping[str, Any]) -> Any:
         return TransactionResult(revision, succeeded, tuple(responses))
     if isinstance(change, Compact | SetQuota):
         return Done(revision)
+    # The remaining requests of clients grant, renew or revoke a lease.
     return LeaseResult(revision, fields["id"], fields["ttl"])

@@ -26,7 +26,7 @@ _TEXT_FIELDS = ("key", "range_end", "value")
 
 def encoded(text: Text) -> bytes:
     """Return a key or a value as bytes."""
-    if type(text) is bytes:
+    if type(text) is bytes:  # the common case; a subclass is converted below
         return text
     if isinstance(text, str):
         return text.encode()
@@ -36,7 +36,10 @@ def encoded(text: Text) -> bytes:
 
 
 def in_bytes(part: PartT) -> PartT:
-    """Return a comparison or an operation with its strings encoded as bytes."""
+    """Return a comparison or an operation with its keys and values as bytes instead of strings.
+
+    A transaction's parts are converted too, and malformed conditions raise ``InvalidChangeError``.
+    """
     fields = {name: getattr(part, name, b"") for name in _TEXT_FIELDS}
     changed: dict[str, Any] = {
         name: encoded(value) for name, value in fields.items() if not isinstance(value, bytes)
@@ -52,7 +55,11 @@ def in_bytes(part: PartT) -> PartT:
 
 
 def _check_comparison(comparison: object) -> None:
-    """Reject a condition that is no ``Compare``, or confuses ``value`` and ``number``."""
+    """Reject a condition that is no ``Compare``, or confuses ``value`` and ``number``.
+
+    A comparison of the value reads only ``value``, and all others read only ``number``. With just
+    the wrong one set, it would silently compare with an empty value or with 0.
+    """
     if not isinstance(comparison, Compare):
         raise InvalidChangeError(
             f"the conditions of a transaction must be Compare objects, got {comparison!r:.80}; "

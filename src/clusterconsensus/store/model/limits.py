@@ -133,8 +133,9 @@ class Cost:
         self.result_bytes = 0
 
     def charge(self, steps: int) -> None:
-        """Count work, and raise ``CostLimitError`` if there is too much."""
+        """Count work, or raise an error if it would exceed the limit."""
         if self.steps + steps > self.max_steps:
+            # If earlier changes of the batch have used steps, this one may succeed alone.
             if self.batch_steps:
                 raise BatchLimitError(
                     f"the batch exceeds the limit of {MAX_STEPS} steps with this change; submit "
@@ -187,7 +188,7 @@ class SharedBudget:
         self._sequence = -1
 
     def begin(self, context: Context) -> None:
-        """Admit the next change, or raise ``BatchLimitError``."""
+        """Admit the next change, or raise ``BatchLimitError`` if its batch has no steps left."""
         if not context.position:  # the first change of its batch
             self.steps = 0
             self._batch_bytes = 0
@@ -205,9 +206,9 @@ class SharedBudget:
             self._entry_bytes += size
 
     def check_result(self, size: int, context: Context) -> None:
-        """Raise ``BatchLimitError`` if there is no room for a result of this size."""
+        """Raise ``BatchLimitError`` if the batch or the log entry has no room for such a result."""
         if size <= SMALL_RESULT_BYTES:
-            return
+            return  # small results are not counted
         if context.sequence != self._sequence:  # a new log entry
             self._sequence = context.sequence
             self._entry_bytes = 0

@@ -80,4 +80,5 @@ def _reveals_data(part: op.Change | op.Range | op.Compare) -> bool:
     if isinstance(part, op.Compare):
         # Repeated comparisons find a value, or the keys of a range, by binary search.
         return part.target == op.CompareTarget.VALUE or bool(part.range_end)
+    # That leaves a ``Range``, which does, and a nested transaction, whose parts are judged alone.
     return not isinstance(part, op.Transaction)

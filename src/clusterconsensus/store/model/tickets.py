@@ -29,7 +29,10 @@ _decode = msgspec.json.Decoder(Ticket).decode
 
 
 def task_of(key: bytes, value: bytes) -> tuple[str, str]:
-    """Return the name and the id of the task in an entry or a dead letter; empty if it has none."""
+    """Return the function path and the id of the task in a queue entry or a dead letter.
+
+    Both are empty if the key is not in a queue of tasks, or if the value is not a task's ticket.
+    """
     if not key.startswith(TASK_QUEUES) or len(value) > MAX_TICKET_BYTES:
         return "", ""
     try:

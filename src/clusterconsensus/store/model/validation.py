@@ -55,13 +55,16 @@ _AFTER_ALL_KEYS = b"\0"
 
 
 def check(change: Change, cost: Cost | None = None) -> None:
-    """Refuse a change that is invalid in every store.
+    """Refuse a change that is invalid in every store, whatever its data.
+
+    The work of checking a transaction is added to ``cost``, if one is given.
 
     Raises:
         InvalidOperationError: the message names the problem and the limit.
     """
     if type(change) is Put and not (change.ignore_value or change.ignore_lease):
-        # The usual case makes no further call, unless a length is invalid.
+        # A plain put is the most frequent change, so its limits are tested inline. ``check_fields``
+        # is called only to raise the error.
         if not 0 < len(change.key) <= MAX_KEY_BYTES or len(change.value) > MAX_VALUE_BYTES:
             check_fields(change)
     elif (check_atomic := ATOMIC_CHECKS.get(type(change))) is not None:
@@ -99,7 +102,7 @@ def walk(change: Change, limit: float = MAX_TOTAL_OPERATIONS) -> Iterator[Change
     yield change
     transactions = [(change, 1)] if isinstance(change, Transaction) else []
     total = 0
-    for transaction, depth in transactions:
+    for transaction, depth in transactions:  # the list grows
         if depth > MAX_DEPTH:
             raise InvalidOperationError(f"transactions are nested more than {MAX_DEPTH} deep")
         for parts in (transaction.compare, transaction.success, transaction.failure):
