@@ -6,9 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from clusterconsensus import NotAppliedError
+from clusterconsensus.celery import messages
 from clusterconsensus.celery.deliveries import QueueFeed
 from clusterconsensus.celery.reader import ABSENCE_SECONDS
-from clusterconsensus.store.model.atomic_operations import Settle, Verdict
+from clusterconsensus.store.model.atomic_operations import Settle, Take, Verdict
 from tests.celery_adapter.broker_parts import new_prefetch
 from tests.celery_adapter.virtual_workers import PoolWorker, disturb, numbered
 from tests.store.virtual import at_levels, started, stop
@@ -70,6 +72,59 @@ async def test_worker_gets_its_prefetch_count_in_each_round_trip(
     assert worker.numbers() == list(range(len(worker.received)))
     rate = (last - first) / (worker.ends[last] - worker.ends[first])
     assert rate > 0.9 * limit / ROUND_TRIP
+
+
+@at_levels(9)
+async def test_large_prefetch_count_is_claimed_in_few_rounds(cluster):
+    store, channel = cluster.process(), new_prefetch()
+    await store.queue("celery:a").put_many(numbered(255))
+    store.response_seconds = 1
+    await channel.add_feed(store, QueueFeed("a"))
+    await asyncio.sleep(8.5)  # the rounds double from 1 to 128
+    assert len(channel.deliveries.held) == 255
+
+
+@at_levels(9)
+async def test_rounds_start_small_again_after_a_failure(cluster):
+    async def change_over_narrow_link(operation, *, timeout=None):
+        if not isinstance(operation, Take):
+            return await change(operation)
+        in_flight.append(operation)
+        try:
+            await asyncio.sleep(ROUND_TRIP)
+            if len(in_flight) > 4:
+                raise NotAppliedError("timed out")
+            return await change(operation)
+        finally:
+            in_flight.remove(operation)
+
+    store, channel, in_flight = cluster.process(), new_prefetch(), []
+    await store.queue("celery:a").put_many(numbered(20))
+    change, store.change = store.change, change_over_narrow_link
+    await channel.add_feed(store, QueueFeed("a"))
+    await asyncio.sleep(30)
+    assert len(channel.deliveries.held) == 20
+
+
+@at_levels(9)
+async def test_delay_keys_of_a_round_are_read_in_one_round_trip(cluster):
+    async def ask_from_afar(questions, **options):
+        await asyncio.sleep(ROUND_TRIP)
+        return await ask_all(questions, **options)
+
+    store, deliveries, feed = distant_store(cluster), new_prefetch().deliveries, QueueFeed("a")
+    for number, value in enumerate(numbered(8)):
+        key = f"delay/{number}" if number % 4 else None
+        payload = messages.decode(value) | {messages.DELAY_KEY_FIELD: key}
+        await store.queue("celery:a").put(messages.encode(payload), id_key=key)
+    await store.delete("delay/5")
+    ask_all, store.ask_all = store.ask_all, ask_from_afar
+    began_at = store.now()
+    claim = deliveries.begin_claim(store, feed, count=8)
+    payloads = await deliveries.receive(store, feed, claim, room=lambda: 8)
+    assert store.now() - began_at < 3 * ROUND_TRIP
+    assert [each["headers"]["number"] for each in payloads] == list(range(8))
+    assert [each["headers"]["number"] for each in payloads if each.get("is_revoked")] == [5]
 
 
 @at_levels(9)
