@@ -11,6 +11,7 @@ from clusterconsensus.celery import messages
 from clusterconsensus.celery.deliveries import QueueFeed
 from clusterconsensus.celery.reader import ABSENCE_SECONDS
 from clusterconsensus.store.model.atomic_operations import Settle, Take, Verdict
+from clusterconsensus.store.model.errors import LeaseNotFoundError
 from tests.celery_adapter.broker_parts import new_prefetch
 from tests.celery_adapter.virtual_workers import PoolWorker, disturb, numbered
 from tests.store.virtual import at_levels, started, stop
@@ -104,6 +105,34 @@ async def test_rounds_start_small_again_after_a_failure(cluster):
     await channel.add_feed(store, QueueFeed("a"))
     await asyncio.sleep(30)
     assert len(channel.deliveries.held) == 20
+
+
+@at_levels(9)
+@pytest.mark.parametrize("steps", range(6))
+@pytest.mark.parametrize("error", [NotAppliedError, LeaseNotFoundError])
+async def test_round_that_fails_as_it_is_cancelled_ends_quietly(cluster, error, steps):
+    async def change_or_fail(operation, *, timeout=None):
+        if isinstance(operation, Take):
+            answers.append(asyncio.get_running_loop().create_future())
+            await answers[-1]
+        return await change(operation)
+
+    store, channel, feed, answers = cluster.process(), new_prefetch(), QueueFeed("a"), []
+    await store.queue("celery:a").put_many(numbered(9))
+    change, store.change = store.change, change_or_fail
+    await channel.add_feed(store, feed)
+    await asyncio.sleep(0.1)
+    answers.pop().set_result(None)
+    await asyncio.sleep(0.1)
+    task, (first, _) = channel._rounds[feed].task, answers
+    first.set_exception(error("failed"))
+    for _ in range(steps):
+        await asyncio.sleep(0)
+    await channel.remove_feed(store, feed)
+    await asyncio.sleep(5)
+    assert task.cancelled() or task.result() is None
+    assert not channel._feeds
+    channel._reader.fail.assert_not_called()
 
 
 @at_levels(9)
