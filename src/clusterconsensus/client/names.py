@@ -33,7 +33,10 @@ _OR = " or "
 
 
 def resolved_addresses(listed: str, found: Addresses) -> list[str]:
-    """Return the addresses that stand for a listed name, in the order of its lookup."""
+    """Return an address like ``name:port (ip:port)`` for each host that a lookup has found.
+
+    They are in the order of the lookup. A name with only one host is returned unchanged.
+    """
     # Sorted, so that a name server that rotates its records does not change the pairs.
     families = [sorted(each for each in found if each[0] == family) for family in dict(found)]
     # Each host has up to one address of each family.
@@ -45,7 +48,10 @@ def resolved_addresses(listed: str, found: Addresses) -> list[str]:
 
 
 def split_resolved(address: str) -> tuple[str, Addresses]:
-    """Return the listed address, and the numeric ones if the address is a resolved one."""
+    """Split ``name:port (ip:port or ip:port)`` into the name and its numeric addresses.
+
+    Any other address is returned unchanged, with no numeric ones.
+    """
     listed, _, numeric = address.partition(" (")
     if not numeric.endswith(")"):
         return address, ()
@@ -86,6 +92,8 @@ class Names:
         self._connector = connector
         self._addresses = addresses
         self._on_changed = on_changed
+        # How many of the addresses belong to each name. A single resolved address means one
+        # particular member, and so its name is not looked up.
         counts = Counter(split_resolved(each)[0] for each in addresses)
         self._names = [
             name
@@ -105,11 +113,12 @@ class Names:
     async def prepare(self, deadline: float) -> None:
         """Look up the names before a call. Only the first calls wait for the result."""
         clock = asyncio.get_running_loop().time
-        if self.due_at == -math.inf:
+        if self.due_at == -math.inf:  # no lookup was awaited yet
             self._start(self._names)
             # A slow lookup must not keep a call from the other listed addresses.
             await self._wait(deadline, math.inf if len(self._addresses) == 1 else REFRESH_SECONDS)
         else:
+            # Only the names that were replaced by the addresses of several hosts need a refresh.
             self._start(name for name in self._names if name not in self._addresses)
         self.due_at = clock() + MAX_AGE_SECONDS
 

@@ -62,7 +62,11 @@ def member_failure(body: bytes) -> calls.Failure | None:
 
 
 def error_of(address: str, status: int, body: bytes) -> Exception:
-    """Return the error for a response whose status is not 200."""
+    """Return the error for a response whose status is not 200.
+
+    It is a member's own error if a member wrote the body. A redirection or a 4xx status from
+    another server means that the request reached no member; after any other status it may have.
+    """
     is_too_large = status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE
     if (failure := member_failure(body)) is not None:
         return InvalidChangeError(failure.detail) if is_too_large else calls.error(failure)

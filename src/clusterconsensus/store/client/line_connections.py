@@ -135,7 +135,7 @@ class LoopConnection(LineConnection, asyncio.Protocol):
             timer.cancel()
             self._waiting.pop(id, None)
             if self._is_retired:
-                self.retire()
+                self.retire()  # closes the connection if this was its last request
 
     def _on_timeout(self, id: int, received_at: float) -> None:
         """End a request, and retire the connection if nothing has arrived since it was sent."""
@@ -158,7 +158,7 @@ class LoopConnection(LineConnection, asyncio.Protocol):
             self._buffer += cipher.decrypt(data) if cipher else data
             frames = line.take_frames(self._buffer, line.MAX_RESPONSE_BYTES)
         except ssl.SSLError:
-            frames = None
+            frames = None  # as for a corrupt frame
         for id, body in frames or ():
             self._on_response(id, body)
         if frames is None or (cipher and cipher.has_ended):
@@ -218,8 +218,10 @@ class ThreadConnection(LineConnection):
         began = time.monotonic()
         self.waited_seconds = 0.0
         self.is_at_follower = False
+        # A negative time means that an earlier request was interrupted, or got no response.
         if sock is None or self._usable_until < 0 or not (data := line.frame(0, request)):
             return line.REFUSED
+        # Unusable until a response arrives, so that an interrupt leaves nothing to undo.
         self._usable_until = -math.inf
         failure = line.REFUSED
         deadline = began + seconds
@@ -229,7 +231,7 @@ class ThreadConnection(LineConnection):
             sent = sock.send(data, _NO_SIGPIPE)
             while sent < len(data) and _becomes_writable(sock, deadline):
                 sent += sock.send(data[sent:], _NO_SIGPIPE)
-            if sent == len(data):  # a member ignores a part of a frame
+            if sent == len(data):  # otherwise the member ignores the incomplete frame
                 failure = line.UNKNOWN
                 while self._readable.poll(1000 * max(0.0, deadline - time.monotonic())):
                     chunk = sock.recv(CHUNK_BYTES)
@@ -242,10 +244,12 @@ class ThreadConnection(LineConnection):
                         if not (cipher and cipher.has_ended):
                             self._usable_until = began + self._idle_seconds
                         return body
+                    # The data is corrupt, or the member has closed the connection.
                     if frames is None or not chunk or (cipher and cipher.has_ended):
                         break
         except OSError as error:
-            # A further frame is that of TLS, of a signal handler, or of a tracing tool's wrapper.
+            # The socket's own errors have no deeper traceback entry. One that has comes from TLS, a
+            # tracing tool's wrapper or a signal handler. A handler's error must reach the caller.
             if error.__traceback__ and error.__traceback__.tb_next:
                 if error.errno not in _BROKEN and not isinstance(error, ssl.SSLError):
                     raise

@@ -67,10 +67,12 @@ class Dialer:
         return is_busy and self._upgrader is not None and not self.is_paused(address)
 
     def spawn(self, owner: object, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Start a task in the event loop, from any thread, unless its owner already has one."""
+        """Run ``work`` as a task of the event loop, unless ``owner`` already has a running task.
+
+        Any thread may call this. Nothing starts once the client or its loop has closed.
+        """
         if owner in self._tasks:
             return
-        # The task must not inherit the context of the call that happened to start it.
         if is_in_event_loop():
             self._start(owner, work)
         elif (loop := self.loop) is not None:
@@ -79,6 +81,7 @@ class Dialer:
 
     def _start(self, owner: object, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         if not self.is_closed and owner not in self._tasks:
+            # The task must not inherit the context of the call that happened to start it.
             task = asyncio.create_task(work(), name="store line", context=Context())
             self._tasks[owner] = task
             task.add_done_callback(lambda _: self._tasks.pop(owner))
@@ -98,7 +101,11 @@ class Dialer:
         return upgraded
 
     def _pause(self, address: str, error: ConnectError) -> None:
-        """Stop opening lines to an address for a while, because an attempt has failed."""
+        """Stop opening lines to an address for a while, because an attempt has failed.
+
+        The pause is long if the server has declined. After other failures it is short, and doubles
+        with each one unless the address is a Unix socket.
+        """
         if self.is_paused(address):  # several lanes have tried at once
             return
         seconds = RECONNECT_SECONDS

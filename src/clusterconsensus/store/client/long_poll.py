@@ -30,8 +30,13 @@ async def poll(
     seconds: float,
     patience_seconds: float,
 ) -> None:
-    """Wait up to ``seconds`` for events, and deliver them. Raises as ``Failover.post``."""
+    """Make one long poll for all watches, and deliver to each the events in its range.
+
+    The member waits up to ``seconds`` for events, and may take ``patience_seconds`` longer to
+    respond. The errors are those of ``Failover.post``.
+    """
     subscriptions.remove_abandoned()
+    # A member keeps no watches between polls, so it needs no notice of removed ones.
     subscriptions.removed.clear()
     cursors = dict(subscriptions.active)
     if not cursors:
@@ -47,6 +52,7 @@ async def poll(
             address, "read", {}, request, seconds + patience_seconds, math.inf
         )
     except CompactedError as error:
+        # Only the watches at the oldest revision are known to have lost their history.
         for cursor in cursors.values():
             if cursor.next == oldest_revision:
                 subscriptions.end(cursor, error)
@@ -55,10 +61,11 @@ async def poll(
         result = follow_result(msgspec.json.decode(answer.body))
     except (msgspec.MsgspecError, LookupError, TypeError, ValueError) as error:
         raise ResponseLostError(f"the response is not from a member: {error!r}") from None
-    # An older member may report a revision twice.
+    # An older member may report a revision twice; the dict keeps one.
     events = [
         (revision, event) for revision, part in dict(result.revisions).items() for event in part
     ]
+    # With the events sorted by key, bisection finds those of each watch.
     indexes_by_key = sorted(range(len(events)), key=lambda index: events[index][1].kv.key)
     sorted_keys = [events[index][1].kv.key for index in indexes_by_key]
     for id, (start, end) in bounds.items() if events else ():
@@ -67,4 +74,5 @@ async def poll(
         matches = indexes_by_key[low:high]
         for revision, indexes in groupby(sorted(matches), lambda index: events[index][0]):
             subscriptions.deliver(id, revision, tuple(events[index][1] for index in indexes))
+    # The watches of this poll, whose ids reach up to the maximum, have now missed nothing.
     subscriptions.advance(result.next - 1, max(cursors))

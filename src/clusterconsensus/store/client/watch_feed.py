@@ -137,6 +137,7 @@ class WatchFeed:
 
     async def _run(self) -> None:
         """Follow one member after another, for as long as there are watches."""
+        # Start the time until an outage is reported from now.
         self._on_current()
         try:
             while self.subscriptions.active:
@@ -164,12 +165,14 @@ class WatchFeed:
         failover.note_failure(address, failure)
         failover.leave(address)
         failover.follow_restore(self._failures)
-        # A bare ConsensusError comes from an old member that got an update.
+        # A permanent error ends all watches. A bare ConsensusError does not: it comes from an old
+        # member that got an update.
         if isinstance(failure, ConsensusError) and type(failure) is not ConsensusError:
             is_temporary = failure.retryable or isinstance(failure, MEMBER_ERRORS)
             if not is_temporary or failover.are_all_foreign(self._failures):
                 self.subscriptions.end_all(failure)
                 return
+        # All members may just be slow. A ping moves the client to the one that responds first.
         if is_timeout(failure) and clock() < self._report_at:
             with suppress(ConsensusError):  # the next stream reports what is wrong
                 await failover.ask(calls.Ping(), self._report_at, patience=PATIENCE)
@@ -179,6 +182,7 @@ class WatchFeed:
             self.subscriptions.report_outage(error)
             self._report_at = now + self._outage_seconds
             self._has_reported = True
+        # Pause each time that all addresses have failed, and longer with each such round.
         rounds, tried_in_round = divmod(self._failure_count, len(failover.addresses))
         if not tried_in_round:
             await asyncio.sleep(min(rounds * PAUSE_SECONDS, MAX_PAUSE_SECONDS))
@@ -194,8 +198,10 @@ class WatchFeed:
         just_polled = self._polled_address
         self._polled_address = None
         if address in self._poll_until:
+            # An earlier stream to this address did not start.
             await self._poll(address)
             return
+        # A new stream knows no watches, so all of them must be sent.
         subscriptions.added = dict(subscriptions.active)
         subscriptions.removed = []
         stream_name = f"{self._random_bits(128):032x}"
@@ -211,10 +217,12 @@ class WatchFeed:
                     chunk = await _first_chunk(response)
             except TimeoutError:
                 if just_polled != address:  # it may just be frozen
+                    # Poll once next time: a response then shows that the member is alive.
                     self._poll_until[address] = 0.0
                     raise
                 self._poll_until[address] = clock() + POLL_SECONDS
                 return
+            # A member of an earlier version has no streams, and refuses the request as bad.
             if response.status != HTTPStatus.BAD_REQUEST:
                 failover.check(address, WATCH_ENDPOINT, response, chunk)
                 failover.response_seconds = clock() - began
@@ -225,13 +233,18 @@ class WatchFeed:
         await self._poll(address)
 
     def _take_request(self, name: str, *, open: bool = False) -> bytes:
-        """Encode the pending additions and removals of watches, and mark them as sent."""
+        """Encode the pending additions and removals of watches, and mark them as sent.
+
+        The request is for the stream ``name``, which ``open`` creates. Additions beyond
+        ``MAX_REQUEST_BYTES`` stay pending.
+        """
         subscriptions = self.subscriptions
         additions = []
         size = 0
         for id, cursor in subscriptions.added.items():
             revision = min(max(1, cursor.next), MAX_INTEGER)
             additions.append((id, cursor.keys.key, cursor.keys.range_end, revision))
+            # An estimate, with an allowance for the id and the revision.
             size += 32 + len(cursor.keys.key) + len(cursor.keys.range_end)
             if size >= MAX_REQUEST_BYTES:
                 break
@@ -252,27 +265,39 @@ class WatchFeed:
         return bool(subscriptions.reporting) and self._now() >= self._requested_at + CLOCK_SECONDS
 
     async def _send_updates(self, address: str, name: str) -> None:
-        """Send the added and removed watches to the stream's member, one request at a time.
+        """Keep the member of the stream ``name`` informed of added and removed watches.
 
-        Returns if a load balancer takes a request to another member. A new stream then carries all
-        watches in its first request.
+        Runs until it is cancelled, or until a load balancer takes a request to a member that does
+        not have the stream. The caller then opens a new stream with all watches.
         """
         while True:
-            if not self.subscriptions.added:  # removals wait for an addition or a heartbeat
+            # Additions are sent without waiting, and each request takes some of them. Anything else
+            # waits for the event, which a new watch or a heartbeat sets.
+            if not self.subscriptions.added:
                 await self._has_updates.wait()
             self._has_updates.clear()
             if not self._is_update_due:
-                continue
+                continue  # there are no additions either, so the next iteration waits
             request = self._take_request(name)
             seconds = self._patience_seconds + len(request) / UPLOAD_BYTES_PER_SECOND
             answer = await self._failover.post(
-                address, WATCH_ENDPOINT, {}, request, seconds, math.inf
+                # No extra headers, and no deadline other than ``seconds`` of silence.
+                address,
+                WATCH_ENDPOINT,
+                {},
+                request,
+                seconds,
+                math.inf,
             )
-            if answer.body != b"true":
+            if answer.body != b"true":  # the member does not have the stream
                 return
 
     async def _receive(self, response: Response, chunk: bytes) -> None:
-        """Dispatch frames until the stream ends, or has had no watches for two heartbeats."""
+        """Pass a stream's events, heartbeats and errors to the watches, beginning with ``chunk``.
+
+        Returns when the stream ends, or has had no watches for two heartbeats. Raises if the stream
+        fails, falls silent, or ends without any heartbeat.
+        """
         subscriptions = self.subscriptions
         reader = wire.FrameReader()
         events: list[Event] = []
@@ -283,22 +308,25 @@ class WatchFeed:
             for frame in reader.feed(chunk):
                 if isinstance(frame, wire.Events):
                     events += frame.events
+                    # The member still sends events for a watch that was closed.
                     if frame.watch not in subscriptions.active:
                         unwanted_frames += 1
                         if frame.more or unwanted_frames % MAX_UNWANTED_FRAMES == 0:
                             self._has_updates.set()  # its removal should not wait for a heartbeat
                     if frame.first_waiter is not None:
                         self.first_waiters.appendleft(frame.first_waiter)
+                    # A large revision spans several frames, and is delivered whole.
                     if not frame.more:
                         subscriptions.deliver(frame.watch, frame.revision, tuple(events))
                         events.clear()
-                elif isinstance(frame, wire.Progress):
+                elif isinstance(frame, wire.Progress):  # a heartbeat
                     position = frame.revision, frame.last_watch
                     if position != last_position:
                         subscriptions.advance(*position)
                     if frame.current_at is not None:
                         subscriptions.confirm(*position, min(frame.current_at, self._now()))
                     self._on_current()
+                    # This cluster still runs, so the client must not move to a restored one.
                     self._failover.forget_successor()
                     subscriptions.remove_abandoned()
                     if was_idle and not subscriptions.active:
@@ -308,7 +336,7 @@ class WatchFeed:
                     if self._is_update_due:
                         self._has_updates.set()
                 elif isinstance(frame, wire.Failed):
-                    if not frame.watch:
+                    if not frame.watch:  # the error concerns the whole stream
                         raise calls.error(frame.failure)
                     if (cursor := subscriptions.active.get(frame.watch)) is not None:
                         subscriptions.end(cursor, calls.error(frame.failure))
@@ -334,6 +362,7 @@ class WatchFeed:
             if not self._has_updates.is_set():
                 await _race(poll_once(failover.election_seconds / 2), self._has_updates.wait())
             is_due = asyncio.get_running_loop().time() >= self._poll_until.get(address, 0.0)
+            # A member that reports no cluster id is too old for streams.
             if is_due and failover.info is not None and failover.info.cluster_id:
                 self._poll_until.pop(address, None)
                 self._polled_address = address

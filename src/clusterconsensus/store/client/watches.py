@@ -113,7 +113,7 @@ class Subscriptions:
             self.remove(self.abandoned.popleft())
 
     def deliver(self, id: int, revision: int, events: tuple[Event, ...]) -> None:
-        """Pass a whole revision to a watch."""
+        """Queue the events of one revision for a watch, unless it has ended or has had them."""
         cursor = self.active.get(id)
         if cursor is None or revision < cursor.next:
             return
@@ -123,6 +123,7 @@ class Subscriptions:
         cursor.next = revision + 1
         cursor.changed.set()
         if cursor.unread_bytes >= MAX_UNREAD_BYTES:
+            # The reader has fallen behind. It subscribes again once it has read these events.
             self.remove(cursor)
 
     def advance(self, revision: int, last_id: int) -> None:
@@ -200,7 +201,10 @@ class RemoteWatch(AsyncClosing):
             self._subscriptions.abandoned.append(self._cursor)
 
     async def __aenter__(self) -> Self:
-        """Wait until the start is known. If that fails, the first read raises the error."""
+        """Wait until the watch's first revision is known, for at most ``entry_timeout``.
+
+        A failure or a timeout is not raised here, but by the first read.
+        """
         if self._start is not None:
             self._check()
             done, _ = await asyncio.wait([self._start], timeout=self.entry_timeout)
@@ -217,11 +221,13 @@ class RemoteWatch(AsyncClosing):
         """Return the next revision with its events. Subscribe first, if that is necessary."""
         cursor = self._cursor
         while not cursor.unread:
+            # An error ends the watch, whereas an outage is raised only once.
             error = cursor.error or cursor.outage
             cursor.outage = None
             if error is not None:
                 raise copy(error)
             self._check()
+            # The request for the watch's first revision has ended.
             if self._start is not None and self._start.done():
                 start = self._start
                 self._start = None
@@ -229,6 +235,7 @@ class RemoteWatch(AsyncClosing):
                     self._request_start()  # for the next read
                     raise copy(failure)
                 cursor.next = start.result()
+            # The watch is not subscribed before its first read, or after its reader fell behind.
             if self._start is None and not cursor.id:
                 self._subscriptions.add(cursor)
             cursor.changed.clear()
