@@ -107,6 +107,8 @@ def restore(
         # promise to its ballot (R1b).
         journal.append([Persist(0, promised=ballot)])
         scan = msgspec.structs.replace(scan, promised=ballot)
+    # The log lacks the snapshot's last entry, as after a crash during an installation. Restart the
+    # log at the snapshot, unless that would drop a conflicting committed entry.
     if newest is not None and ballot_at(scan, newest.seq) != newest.position.ballot:
         if newest.seq <= scan.commit_hint:
             raise DamagedError(
@@ -122,6 +124,7 @@ def restore(
             runs=[],
             configurations=[],
         )
+    # A member that has lost its log uses the readable parts to find its peers.
     remains = _remains(files, path, identity) if scan.recovering else SalvageResult()
     configuration_entry = remains.configuration
     remembered_seats = (
@@ -133,10 +136,10 @@ def restore(
 
 
 def _remains(files: Files, path: str, identity: Identity) -> SalvageResult:
-    """Read what remains of a lost log.
+    """Read the configuration and the log's end from the files of a corrupt journal.
 
-    It shows which peers to ask whether this member was removed (M8), and which candidates it may
-    support (W4).
+    They show which peers to ask whether this member was removed (M8), and which candidates it may
+    support (W4). The result is empty if the files cannot be read.
     """
     with contextlib.suppress(OSError):  # best effort: the corruption is reported either way
         return read_remains(files, path, identity.disk_id)
@@ -172,6 +175,7 @@ def ballot_at(found: ScanResult, seq: int) -> Ballot | None:
     if not found.base.seq < seq <= found.last_seq:
         return None
     ballot_so_far = found.base.ballot
+    # A run is a series of entries with one ballot, and the runs are in the log's order.
     for first_seq, ballot in found.runs:
         if first_seq > seq:
             break
@@ -203,10 +207,9 @@ def _is_alone(
 ) -> bool:
     """Return whether this member is the only voter of its cluster.
 
-    The identity file records this, because the configuration entries may be corrupt. Directories of
-    older versions lack the flag. For them, the newest readable configuration decides, before or
-    after the corruption, if it includes this member. One that does not belongs to the cluster from
-    which this one was restored.
+    The identity file records this, because the configuration entries may be corrupt. If an older
+    version wrote that file, the newest readable configuration in the snapshot or the journal
+    decides.
     """
     if identity.alone is not None:
         return identity.alone
@@ -222,6 +225,8 @@ def _is_alone(
         entry = read_in_place(files, path, identity.disk_id).configuration
     if entry is not None and entry.seq > configuration_seq:
         configuration = decode_configuration(entry.payload)
+    # A configuration without this member belongs to the cluster from which this one was restored,
+    # so a founder then counts as alone.
     return configuration.voters == (name,) or (
         configuration.seat(name) is None and identity.founder
     )

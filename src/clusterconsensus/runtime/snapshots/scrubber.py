@@ -153,6 +153,7 @@ class Scrubber:
             self._report_damage(error)
         elif size_bytes is not None:
             self.bytes += size_bytes
+            # Pause for as long as these bytes take at the permitted rate.
             self._call_later(
                 size_bytes / max(self._bytes_per_second, self._min_read_rate), self._read
             )
@@ -165,6 +166,7 @@ class Scrubber:
                 self._slices = self._verify(snapshot)
                 self._read()
                 return
+        # The pass is over. The first complete one ends the verification after startup.
         self._slices = None
         self.passes += 1
         self._call_later(self._pass_pause_seconds, self._begin_pass)

@@ -60,7 +60,10 @@ class SnapshotTransfers:
         self._stopped = True
 
     def load(self, effect: effects.LoadChunk) -> None:
-        """Read a snapshot chunk on a worker and post it to the core; renew a missing snapshot."""
+        """Read a snapshot chunk on a worker, and post it to the core.
+
+        If the snapshot is missing or corrupt, a new one is taken.
+        """
         snapshot = effect.snapshot
         offset = effect.offset
 
@@ -85,6 +88,7 @@ class SnapshotTransfers:
         """
         store = self._store
         snapshot = effect.snapshot
+        # A local snapshot would be older than this one, and would occupy the same worker.
         self._snapshotter.abandon()
         self._receiving = snapshot
 
@@ -98,6 +102,7 @@ class SnapshotTransfers:
             if self._stopped:
                 return
             if isinstance(error, SnapshotError | DiskFullError):
+                # The master keeps resending the chunk, so report each kind of failure only once.
                 if error.code != self._reported_error_code:
                     self._reported_error_code = error.code
                     self._listener.on_trouble(error.code, str(error))
@@ -122,7 +127,11 @@ class SnapshotTransfers:
             self._worker.call(self._store.drop_received, lambda *_: None)
 
     def install(self, effect: effects.Install) -> None:
-        """Install a received snapshot on a worker. If the state fails, it is quarantined (V2)."""
+        """Replace the state with a received snapshot, on a worker.
+
+        If the state cannot load the snapshot (``ReplayError``), the copy is quarantined (V2). Any
+        other error stops the member.
+        """
         store = self._store
         applier = self._applier
         applier.begin_install()
@@ -147,6 +156,7 @@ class SnapshotTransfers:
         """Resume applying after an installation, and report its success or failure to the core."""
         applier = self._applier
         host = self._host
+        # The snapshot is a repair if the copy was quarantined or undefined before.
         is_repair = self._snapshotter.is_suspended or bool(applier.failure)
         self.has_failed = error is not None
         if error is not None:
@@ -165,7 +175,8 @@ class SnapshotTransfers:
         elif is_repair:
             host.post(events.CopyReplaced())
         if is_repair:
-            # The log was kept, and a quarantined member takes no snapshots that would compact it.
+            # A repair keeps the log, and a quarantined member takes no snapshots. Report this one
+            # as taken, so that the core compacts the log.
             older = [other.seq for other in self._store.ids if other.seq < snapshot.seq]
             host.post(events.SnapshotTaken(snapshot, max(older, default=0)))
 

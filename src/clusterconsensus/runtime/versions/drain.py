@@ -44,10 +44,13 @@ class Drain:
         if local.program <= LIBRARY_PROGRAM:
             return
         if host.leader is not None:
-            self.is_active = True
+            self.is_active = True  # the entries are now removed from incoming accepts
+            # A master holds back new submits.
             self._master.holding = local.leads
             await self._wait_for(self._has_last_results)
-            acknowledged = local.trust.acknowledged  # an earlier master may have crashed
+            acknowledged = local.trust.acknowledged
+            # Mark the results as those of a clean stop, unless they are an earlier master's, which
+            # may have crashed.
             its_ballot = local.log.ballot_at(acknowledged.seq)
             if its_ballot in (None, local.master_ballot):
                 local.trust.acknowledged = msgspec.structs.replace(acknowledged, is_final=True)
@@ -64,7 +67,11 @@ class Drain:
             await asyncio.sleep(POLL_SECONDS)
 
     def _has_last_results(self) -> bool:
-        """Return whether the log is applied, and the results to check it against have arrived."""
+        """Return whether the log is applied, and the results to check it against have arrived.
+
+        The master needs no such results, nor does a follower with the same code. A quarantined
+        member applies nothing, and so has nothing to wait for.
+        """
         local = self._local
         acknowledged = self._local.trust.acknowledged
         master_code = acknowledged.program, acknowledged.build.packages
@@ -75,7 +82,10 @@ class Drain:
         return local.quarantined or (local.applied >= local.log.last_seq and has_record)
 
     async def _announce(self) -> None:
-        """Send the commit and the last results, and wait until the followers have them."""
+        """Send the commit and the last results, and wait briefly for the followers to respond.
+
+        A follower whose log is still being probed is not waited for.
+        """
         since = self._host.clock()
         master = self._master
         master.beat_soon()

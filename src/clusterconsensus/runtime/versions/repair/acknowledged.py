@@ -7,13 +7,15 @@ from clusterconsensus.runtime.host import Host
 
 
 def check_acknowledged(host: Host) -> bool:
-    """Return whether this member may keep its copy. If not, have it quarantined.
+    """Compare the copy with the results that a master has acknowledged; return whether it passes.
 
-    A copy passes if it has not reached the acknowledged results, or its checksum there is unknown.
-    So do those of the only voter and of that master itself: there is no better copy to wait for.
+    If its checksum differs there, the core is asked to quarantine it. The only voter and that
+    master itself always pass: there is no better copy to wait for.
     """
     local = host.parts.replica.local
     acknowledged = local.trust.acknowledged
+    # No check is needed if the copy is quarantined already, has matched since those results, or
+    # runs the program that computed them.
     if local.quarantined or not local.trust.must_reproduce(local.program, local.build.packages):
         return True
     ballot = local.log.ballot_at(acknowledged.seq)
@@ -21,12 +23,14 @@ def check_acknowledged(host: Host) -> bool:
     was_master = ballot is not None and ballot.owner == local.name
     if is_only_voter or was_master:
         return True
+    # None means that the copy has not reached that sequence, or its checksum there is unknown.
     if host.parts.applier.checksum_at(acknowledged.seq) in (None, acknowledged.checksum):
         return True
     reason = (
         f"its results up to sequence {acknowledged.seq} differ from those that a master "
         "acknowledged"
     )
+    # Unless a snapshot covers the results, the master's program could still reproduce them.
     is_replayable = local.snapshot is None or local.snapshot.seq < acknowledged.seq
     host.post(events.CopyFailed(reason, is_replayable))
     return False

@@ -21,7 +21,11 @@ Copies = Mapping[Incarnation, Summary]
 
 
 def takes_part(local: ReplicaState, own: Summary, progress: Progress, report: Summary) -> bool:
-    """Return whether a follower's copy was computed in the same way as the master's."""
+    """Return whether a follower's copy was computed in the same way as the master's.
+
+    Both must have digests, and the same results, program and packages. Neither may have changed its
+    program or packages since it last matched another copy.
+    """
     return (
         report.checksum == own.checksum
         and bool(report.digests and own.digests)

@@ -28,13 +28,15 @@ def blame(applier: Applier, equal_seq: int, attributes: Collection[str]) -> str:
 
 
 def suspects(applier: Applier, equal_seq: int, attributes: Collection[str]) -> str:
-    """Return the suspected methods, newest call first.
+    """Name the methods that may have made two copies differ, as text, newest call first.
 
     Arguments:
         equal_seq: The copies were equal up to this sequence; 0 if unknown.
         attributes: The attributes that are known to differ.
     """
     kind, last = type(applier.state), applier.last_calls
+    # ``last`` has the sequence of each method's latest call, or 0. Each filter below applies only
+    # if it leaves a suspect.
     called = [name for name in sorted(last, key=last.__getitem__, reverse=True) if last[name]]
     called = [name for name in called if last[name] > equal_seq] or called
     called = [name for name in called if _names_used(kind, name) & {*attributes}] or called

@@ -37,7 +37,11 @@ class Declarations:
         self._describe = cache(_describe)
 
     def checksum(self, owner: Owner, name: str) -> int:
-        """Identify the declaration of a field or parameter. Return 0 if its source is unknown."""
+        """Return a checksum of the source code that declares a field's or a parameter's default.
+
+        It includes the declarations in the application's base classes. It is 0 if the source is
+        unknown.
+        """
         texts: list[bytes] = []
         with suppress(AttributeError, KeyError, ImportError, RecursionError):
             for each in owner.__mro__ if isinstance(owner, type) else [owner]:
@@ -47,13 +51,18 @@ class Declarations:
         return 0
 
     def _texts(self, owner: Owner, name: str) -> Iterator[bytes]:
-        """Yield the code that declares a name in a class or function, and all that it leads to."""
+        """Yield the code that declares ``name`` in a class or function, and the code that it uses.
+
+        Names are followed to the statements that bind them, also in imported modules. Raises
+        ``KeyError`` if the owner's definition is not in its module's source.
+        """
         home = sys.modules[owner.__module__]
         is_current = (  # the module may have been imported again
             owner.__globals__ is vars(home)
             if isinstance(owner, FunctionType)
             else attrgetter(owner.__qualname__)(home) is owner
         )
+        # The scopes from the module down to the owner.
         scopes = [self._top_level(home) if is_current else {}]
         for part in owner.__qualname__.split("."):  # fails for a local definition
             scopes.append(_inner_scope(scopes[-1][part]))
@@ -66,11 +75,15 @@ class Declarations:
                 if (module, used) not in seen:
                     seen.add((module, used))
                     for scope in scopes if module is home else [self._top_level(module)]:
+                        # A star import may bind any name.
                         nodes = [*scope.get(used, ()), *scope.get("*", ())]
                         pending += [(module, each, used) for each in nodes]
 
     def _read(self, module: ModuleType) -> Scope:
-        """Return the top level of a module. It is empty for other packages, or without a source."""
+        """Return the statements that bind each name at the top level of a module.
+
+        The result is empty for a module that is not the application's, or has no source.
+        """
         with suppress(OSError, TypeError, SyntaxError, ValueError):
             is_own = module.__name__.partition(".")[0] == self._package
             is_installed = "-packages" in inspect.getfile(module)
@@ -80,7 +93,11 @@ class Declarations:
 
 
 def _describe(module: ModuleType, node: ast.AST, name: str) -> tuple[bytes, list[Reference]]:
-    """Return the text of some code that binds a name, and the names that it uses."""
+    """Return the text of some code that binds a name, and the names that it uses.
+
+    The text is a dump of the syntax tree, so comments and layout do not count. Each name comes with
+    the module in which it is looked up.
+    """
     references: list[Reference] = []
     if isinstance(node, ast.ImportFrom):
         source = resolve_name("." * node.level + (node.module or ""), module.__package__)
@@ -94,7 +111,10 @@ def _describe(module: ModuleType, node: ast.AST, name: str) -> tuple[bytes, list
 
 
 def _reference(module: ModuleType, node: ast.AST) -> Reference | None:
-    """Return what an expression such as ``CURRENCY`` or ``config.CURRENCY`` refers to."""
+    """Return the module and the name that ``CURRENCY`` or ``config.CURRENCY`` refers to.
+
+    Returns None for any other expression, including an attribute of something that is no module.
+    """
     if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load):
         return module, node.id
     if isinstance(node, ast.Attribute) and (outer := _reference(module, node.value)) is not None:
@@ -118,12 +138,17 @@ def _inner_scope(definitions: list[ast.AST]) -> Scope:
 
 
 def _contents(definition: ast.AST) -> Iterator[tuple[str, ast.AST]]:
+    """Yield the names that a module or a class binds, each with the code that binds it.
+
+    For a function, yield the parameters that have a default, each with that default.
+    """
     if isinstance(definition, ast.Module | ast.ClassDef):
         for statement in definition.body:
             yield from _bindings(statement, statement)
     elif isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef):
         args = definition.args
         pairs = [
+            # Positional defaults belong to the last parameters.
             *zip(reversed(args.posonlyargs + args.args), reversed(args.defaults), strict=False),
             *zip(args.kwonlyargs, args.kw_defaults, strict=True),
         ]
@@ -136,6 +161,7 @@ def _bindings(node: ast.AST, statement: ast.AST) -> Iterator[tuple[str, ast.AST]
         yield node.name, node
     elif isinstance(node, ast.ImportFrom):
         for alias in node.names:
+            # One import for each name, so that editing the others does not affect this one.
             yield alias.asname or alias.name, ast.ImportFrom(node.module, [alias], node.level)
     elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
         yield node.id, statement

@@ -61,6 +61,11 @@ class ClassDefaults:
     """The defaults and initial values of one member's ``Machine``, whose usage it then tracks."""
 
     def __init__(self, machine: Machine) -> None:
+        """Collect every default that the class's data may depend on, with a checksum of each.
+
+        An *owner* is a method, record or helper function with defaults, or the class itself with
+        its initial values. A *place* is an owner's name together with the key of one of its fields.
+        """
         kind = self._kind = type(machine)
         self._methods, attributes = methods_of(kind), attributes_of(kind)
         annotations = list(attributes.annotations.values())
@@ -70,6 +75,7 @@ class ClassDefaults:
             owners[method.function] = method.optional_parameters.values()
         declared = record_types_in(*annotations)
         self._classes = [kind, *declared]
+        # The records and functions that the methods' code uses, even if no annotation names them.
         passed = omissions([getattr(kind, name) for name in self._methods], self._classes)
         built = list(filter(is_application_code, passed))
         records: list[Owner] = [*declared, *built]
@@ -94,6 +100,7 @@ class ClassDefaults:
             names[owner]: {field.key: _checksum(owner, field, self._classes) for field in fields}
             for owner, fields in owners.items()
         }
+        # The data of a record that only a type variable names does not show which fields it has.
         described = types_in(*annotations)
         undescribed = {names[each] for each in declared if each not in described}
         self.usage = DefaultUsage(table, names, undescribed)
@@ -104,7 +111,10 @@ class ClassDefaults:
         """Whether the code of any method names a record or function that has a default."""
 
     def declarations(self) -> dict[Place, int]:
-        """Identify the source code of each default that a method reaches, if it can be read."""
+        """Return a checksum of the source code of each default that a method reaches.
+
+        A default whose source cannot be read is left out.
+        """
         reader = Declarations(self._kind.__module__.partition(".")[0])
         found = {}
         for place in self._reached:
@@ -114,9 +124,13 @@ class ClassDefaults:
         return found
 
     def differences(self, previous: Program | None) -> tuple[set[Place], set[Place]]:
-        """Return the changed and the added defaults since a program, or else since the snapshot."""
+        """Return the defaults that have changed, and those that were added, since ``previous`` ran.
+
+        If that program is unknown or has recorded no defaults, the snapshot's are compared instead.
+        """
         saved = previous.defaults if previous is not None else {}
         changed, added = self.differences_from(saved or self.usage.saved)
+        # Releases up to 0.11.0 recorded no table, but their signatures show some defaults.
         if not saved and previous is not None and previous.machine is not None:
             for name, method in self._methods.items():
                 for owner, key in legacy.changed_defaults(name, method, previous.machine):
@@ -125,7 +139,11 @@ class ClassDefaults:
         return changed, self._with_enclosing(added)
 
     def unconfirmed(self, changed: set[Place], master: Table) -> set[Place]:
-        """Return those changed defaults that a master's table lacks, or has with another value."""
+        """Return those of the ``changed`` defaults that a master may not have shared.
+
+        The master's table lacks them or has another value, or their factory uses such a default. A
+        checksum of 0 in that table means that the master did not use the default.
+        """
         own = self.usage.table
         others = {
             (name, key)
@@ -141,7 +159,10 @@ class ClassDefaults:
         return changed | (self._with_enclosing(changed) - added), added
 
     def _has_only_grown(self, place: Place, saved: Table, added: set[Place]) -> bool:
-        """Return whether a default is the saved one, except for new fields of its records."""
+        """Return whether a default differs from the saved one only by new fields of its records.
+
+        It does if it has the saved checksum once the ``added`` fields are removed from it.
+        """
         (name, key), (owner, field) = place, self._fields[place]
         nested = types_in(field.annotation)
         new_keys = {each[1] for each in added if self._fields[each][0] in nested}
@@ -152,13 +173,14 @@ class ClassDefaults:
         return False
 
     def _with_enclosing(self, places: set[Place]) -> set[Place]:
-        """Add the fields whose factory may use one of some defaults."""
+        """Return ``places`` and all fields whose default factory may use one of those defaults."""
         found = set(places)
         for place, (owner, field) in self._fields.items() if places else ():
             _, factory = declared_default(owner, field)
             if factory is not None:
                 used = self._unpassed(omissions([partial(factory)], self._classes))
                 found |= {place} if places & used else set()
+        # Repeat until nothing is added, because a factory may use a field that was just found.
         return found if found == places else self._with_enclosing(found)
 
     def check_filled(self, changed: set[Place]) -> None:
@@ -189,7 +211,11 @@ class ClassDefaults:
         return self._places_of([*owners, *record_types_in(*filter(record_fields, owners))])
 
     def describe_guesses(self, called: Collection[str]) -> str:
-        """List the fields that the loaded data does not have, with the values that they get."""
+        """List the defaults that replace values missing from the stored data, as ``A.b = value``.
+
+        They are those that loading has filled in, and the added ones that the ``called`` methods
+        use.
+        """
         _, added = self.differences(None)
         texts = []
         used = {place for name in called for place in self.used_by(name, added)}
@@ -225,7 +251,10 @@ def _is_own_factory(owner: Owner, field: Field) -> bool:
 
 
 def _parameters(helper: Owner, machine: type) -> tuple[Field, ...]:
-    """Return the parameters with a constant default, for a named function of the application."""
+    """Return a helper function's parameters that have a constant default, as fields.
+
+    The result is empty for a class, a lambda, a special method, or code of another package.
+    """
     is_named = type(helper) is FunctionType and not helper.__name__.startswith(("__", "<"))
     if not is_named or is_third_party(helper, machine.__module__.partition(".")[0]):
         return ()
@@ -252,12 +281,16 @@ def _encoded(owner: Owner, field: Field) -> bytes:
 
 
 def _checksum(owner: Owner, field: Field, classes: list[type]) -> int:
-    """Identify a default by its value, or by the code of a factory, which may have side effects."""
+    """Return a checksum that changes if a field's default does; 0 if it has no real default.
+
+    It covers the encoded value if there is one. Otherwise it covers the code, because calling a
+    factory may have side effects.
+    """
     value, factory = declared_default(owner, field)
     if not field.has_default or (factory is None and is_sentinel(value)):
         return 0
     if _is_own_factory(owner, field):
-        return 1  # the fields of that record have their own checksums
+        return 1  # any constant will do: the fields of that record have their own checksums
     with suppress(Exception):  # the value has no encoding
         if data := _encoded(owner, field):
             return crc32(data)

@@ -90,19 +90,25 @@ class DeployGate:
         methods = {} if self._machine is None else methods_of(type(self._machine))
         self._signatures = {name: signatures_of(name, method) for name, method in methods.items()}
         self._logged = {name: logged_defaults_of(method) for name, method in methods.items()}
+        """By method, the defaults whose values must be logged with its calls."""
         self._has_attachments = type(self._codec) is MsgpackCodec and any(
             defaults.exist for defaults in self._logged.values()
         )
         self._queue: deque[Submission] = deque()
+        """On the master, the groups that wait for the verdicts of other voters, oldest first."""
         self._queued_bytes = 0
         self._number = host.first_number
+        """The number of the latest ``CheckCalls`` request."""
         self._asked: tuple[list[Incarnation], int] = [], 0
-        """The result of ``_doubters`` with which the queued groups were checked."""
+        """The voters that were asked about the queued groups, and how many must accept a call."""
 
     # -- the submitter's side
 
     def submit(self, master: Incarnation, attempt: int, group: Group) -> None:
-        """Pass a group of this member to the master, which may be the local core."""
+        """Send a group of this member's calls, with their signatures, to the master.
+
+        If this member is the master, the group is admitted directly.
+        """
         if self._has_attachments:
             group, signatures = self._sign_with_attachments(group)
         else:
@@ -114,11 +120,15 @@ class DeployGate:
             self._host.messenger.send(master, message)
 
     def _sign(self, group: Group) -> bytes:
-        """Return this member's signatures of the methods that a group calls, if they fit."""
+        """Return this member's encoded signatures of the methods that a group calls.
+
+        The result is empty with a custom codec, or if it would make the group too large.
+        """
         if type(self._codec) is not MsgpackCodec:
             return b""
         names: dict[str, None] = {}
         for data in _calls(group.body):
+            # A change that is not a method call has no signature.
             with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
                 names[_split_call(data)[0]] = None
         own = self._signatures
@@ -127,7 +137,10 @@ class DeployGate:
         return signatures if len(group.body) + len(signatures) <= self._max_bytes else b""
 
     def _sign_with_attachments(self, group: Group) -> tuple[Group, bytes]:
-        """Return a group without the attachments of its calls, and signatures that hold them."""
+        """Move the defaults that are attached to a group's calls into its signatures; return both.
+
+        If that would make the group too large, the attachments are dropped with a warning.
+        """
         calls: dict[int, bytes] = {}
         attachments: dict[bytes, bytes] = {}
         by_method: set[tuple[str, bytes]] = set()
@@ -176,11 +189,15 @@ class DeployGate:
 
     def on_submit(self, source: Incarnation, message: messages.Submit) -> None:
         """Check a group of another member, and pass it to the core."""
+        # There is nothing to check without a ``Machine``. The core deals with a group that is
+        # malformed, or has reached a member that does not lead.
         if not self.is_active or not self._local.leads or not is_well_formed(message.group):
             self._receive(events.Received(source, message))
             return
         # Older versions send no signatures, and run the same class during an upgrade.
         signatures = message.signatures or self._sign(message.group)
+        # Replace the calls that this member's class does not accept. If even that fails, the group
+        # is dropped.
         own = self._objections(message.group.body, signatures)
         group = self._reject(
             message.group, {index: _blame(self._local.name, why) for index, why in own.items()}
@@ -191,12 +208,16 @@ class DeployGate:
     def _admit(
         self, source: Incarnation, message: messages.Submit, pass_on: Callable[[events.Event], None]
     ) -> None:
-        """Pass a group to the core now, or queue it. Groups must keep their order (X4)."""
+        """Pass a group to the core through ``pass_on``, or queue it until other voters accept it.
+
+        The master's defaults are first added to its signatures, if they fit.
+        """
         if self._defaults is not None:
             with contextlib.suppress(msgspec.MsgspecError, ValueError):  # its calls were rejected
                 signatures = with_master_defaults(message.signatures, self._defaults.describe)
                 if len(message.group.body) + len(signatures) <= self._max_bytes:
                     message = messages.Submit(message.attempt, message.group, signatures)
+        # A group may skip the queue only if no voter must be asked, and it overtakes none (X4).
         if not self._queue and self._local.role is Role.MASTER and not self._doubters()[0]:
             pass_on(_event(source, message, message.group))
             return
@@ -207,13 +228,18 @@ class DeployGate:
         self.advance()
 
     def _doubters(self) -> tuple[list[Incarnation], int]:
-        """Return the voters to ask about a call, and how many of them must accept it."""
+        """Return the voters with another program, and how many of them must accept each call.
+
+        The master and the responsive voters with its program accept without being asked. If they
+        are a majority already, the result is ``([], 0)``.
+        """
         local, master = self._local, self._master
         seconds = self._host.settings.election_timeout_seconds
         needed, others = majority_size(len(local.log.voters)) - 1, []
         for name, progress in master.progress.items():
             if name not in local.log.voters:
                 continue
+            # A program of 0 is unknown, and is assumed to be the master's.
             if progress.program not in (0, local.program):
                 others.append(name)
             elif master.responded_within(name, seconds):
@@ -221,9 +247,10 @@ class DeployGate:
         return (others, needed) if needed > 0 else ([], 0)
 
     def on_checked(self, source: Incarnation, message: messages.CallsChecked) -> None:
-        """Record a voter's verdict."""
+        """Record which calls of a queued group a voter rejects, and pass on what is now decided."""
         for waiting in self._queue:
             if waiting.number == message.number and source in waiting.verdicts:
+                # A voter sends reasons only for its first few rejections.
                 found = dict.fromkeys(message.rejected, "it rejects the call")
                 waiting.verdicts[source] = found | dict(
                     zip(message.rejected, message.reasons, strict=False)
@@ -237,12 +264,16 @@ class DeployGate:
         self._queued_bytes = 0
 
     def advance(self) -> None:
-        """Ask about new groups, and pass on the leading groups that are decided."""
+        """Ask the voters about newly queued groups, and pass decided ones to the core, in order.
+
+        A group that stays undecided for ``retry_seconds`` is dropped, and its submitter resends it.
+        """
         if self._local.role is not Role.MASTER:
             return  # the programs of the voters are not known yet
         # Ask again when more programs are known: the voters that were asked may have stopped.
         doubters = self._doubters()
         have_changed, self._asked = doubters != self._asked, doubters
+        # The groups without a request number are at the end of the queue.
         unasked = takewhile(lambda each: have_changed or not each.number, reversed(self._queue))
         for waiting in reversed(list(unasked)):
             self._ask(waiting)
@@ -250,7 +281,7 @@ class DeployGate:
         while self._queue:
             waiting = self._queue[0]
             rejected = _decide(waiting, is_complete=not self._awaits_verdict(waiting))
-            if rejected is None and waiting.since > overdue:
+            if rejected is None and waiting.since > overdue:  # undecided, and still in time
                 return
             self._queue.popleft()
             self._queued_bytes -= len(waiting.message.group.body)
@@ -269,6 +300,7 @@ class DeployGate:
         )
 
     def _ask(self, waiting: Submission) -> None:
+        """Send a queued group to the voters that must check it, and forget any earlier verdicts."""
         self._number += 1
         names, waiting.needed = self._asked
         waiting.number, waiting.since = self._number, self._host.clock()
@@ -279,7 +311,11 @@ class DeployGate:
             self._host.messenger.send(name, request)
 
     def _reject(self, group: Group, reasons: Objections) -> Group | None:
-        """Replace calls by rejections. Return None if no form of them fits or can be encoded."""
+        """Return the group with each call in ``reasons`` replaced by a change that is rejected.
+
+        The replacement states the reason if the codec and the size limit allow, and is otherwise
+        just invalid. Returns None if neither form works.
+        """
         if not reasons:
             return group
         forms: list[Callable[[str], object]] = [
@@ -291,6 +327,7 @@ class DeployGate:
                 rejections = {
                     index: self._codec.encode_change(form(why)) for index, why in reasons.items()
                 }
+                # Every member must be able to decode the replacements.
                 for data in rejections.values():
                     self._codec.decode_change(data)
                 body = _replaced(group.body, rejections)
@@ -305,7 +342,7 @@ def _calls(body: bytes) -> Iterator[bytes]:
 
 
 def _replaced(body: bytes, replacements: dict[int, bytes]) -> bytes:
-    """Return the encoded group with the given calls replaced."""
+    """Return an encoded group with some calls replaced, by their index among all its calls."""
     indexes = count()
 
     def replaced(data: bytes) -> bytes:
@@ -320,8 +357,13 @@ def _replaced(body: bytes, replacements: dict[int, bytes]) -> bytes:
 
 
 def _decide(waiting: Submission, *, is_complete: bool) -> Objections | None:
-    """Return the calls that lack a majority, or None while that depends on missing verdicts."""
+    """Return the calls that too few voters accept, with a reason for each; None if undecided.
+
+    The group is undecided while too few verdicts have arrived. A rejection also waits until
+    ``is_complete``, because a missing verdict could still accept the call.
+    """
     verdicts = {name: each for name, each in waiting.verdicts.items() if each is not None}
+    # How many of the voters that have responded may object to a call that still passes.
     spare = len(verdicts) - waiting.needed
     objections = Counter(index for each in verdicts.values() for index in each)
     rejected: Objections = {}

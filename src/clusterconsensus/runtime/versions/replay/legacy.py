@@ -18,7 +18,11 @@ from clusterconsensus.storage.identity import DEFAULTS
 def read_history(
     files: Files, directory: str, own: Table, applied_seq: Callable[[], int], *, is_latest: bool
 ) -> DefaultHistory | None:
-    """Read the file ``defaults``, if it exists. Blocks."""
+    """Read the file in which release 0.11.0 recorded earlier defaults; None if there is none.
+
+    Only the records in ``own``, the running class's table, are kept. A corrupt file gives an empty
+    history that carries the text of the error. Blocks.
+    """
     if DEFAULTS not in files.list_directory(directory):
         return None
     path = f"{directory}/{DEFAULTS}"
@@ -33,7 +37,11 @@ def read_history(
 
 
 def changed_defaults(name: str, method: Method, other: Description) -> Iterator[tuple[Owner, str]]:
-    """Yield the owner and key of each default that a method's signature had otherwise."""
+    """Yield the owner and key of each of a method's defaults that has changed since ``other``.
+
+    ``other`` describes the previous class. The defaults are those of the method's parameters, and
+    of the records that it takes.
+    """
     written, recorded = other.methods.get(name, method.signature), other.defaults.get(name, {})
     for key, parameter in method.optional_parameters.items():
         is_changed = written.defaults.get(key) not in (None, method.signature.defaults.get(key))
@@ -43,7 +51,9 @@ def changed_defaults(name: str, method: Method, other: Description) -> Iterator[
         for field in record_fields(kind) or ():
             named = [each for owner, each in recorded.get(field.key, ()) if owner == kind.__name__]
             match named, written.fields.get(field.key), method.signature.fields.get(field.key):
+                # The previous class has recorded the exact default under this record's name.
                 case [old], _, _ if old.is_exact and old.data and old != default_of(field):
                     yield kind, field.key
+                # Otherwise the signatures decide, if each has just one default for this key.
                 case _, [before], [now] if before and now and before != now:
                     yield kind, field.key

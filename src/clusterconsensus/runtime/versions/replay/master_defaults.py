@@ -77,10 +77,15 @@ class MasterDefaults:
         return self._item_for(self._methods.intersection(names) if names else self._methods)
 
     def _encode(self, methods: frozenset[str]) -> bytes:
-        """Return the item, or if it is too large that of the direct calls, or else none."""
+        """Encode the checksums of the defaults that some methods reach, for the master to log.
+
+        If that is too large, only the defaults that they reach by a direct call are described. The
+        result is empty if that is too large as well, or there are no defaults.
+        """
         defaults, sources = self._defaults, self._declarations
         for only_direct in (False, True):
             reached = defaults.reached_by(methods, only_direct=only_direct)
+            # The fields that the methods always pass, so that their defaults go unused.
             passed = reached.difference(*(defaults.used_by(name, reached) for name in methods))
             table = {name: defaults.usage.table[name] for name, _ in sorted(reached)}
             declarations = sorted(sources[place] for place in reached & sources.keys())
@@ -102,13 +107,21 @@ class MasterDefaults:
             self._defaults.check_method(method, conflicts)
 
     def _find_conflicts(self, method: str, item: bytes) -> set[Place]:
+        """Return the defaults that a method may use here, and that differ from the master's.
+
+        ``item`` holds the checksums that the master has logged with the call.
+        """
         master = decode_logged(item)
+        # The checksum of a factory depends on the interpreter, so nothing can be compared.
         if master.python != _PYTHON:
             return set()
-        # A newer master passes the old value. What an older one passes is unknown.
+        # Ignore the fields that the master passes explicitly, unless it is older: a newer master
+        # passes the old value, but what an older one passes is unknown.
         table = master.table if master.version < self._version else master.used
+        # A default with the same source code, such as ``time()``, may differ without a deploy.
         declarations = set(master.declarations)
         unedited = {place for place, each in self._declarations.items() if each in declarations}
         changed, _ = self._defaults.differences_from(_without(table, unedited))
+        # Between equal versions, a merely possible use must not quarantine a healthy member.
         only_direct = master.version == self._version
         return self._defaults.used_by(method, changed, only_direct=only_direct)

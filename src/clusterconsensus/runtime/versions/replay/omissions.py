@@ -79,12 +79,15 @@ class _Search:
         self._only_direct = only_direct
         machine, *self._records = classes
         self.passed: dict[Owner, set[str]] = {}
+        """Each record or function that the code uses, with the parameters that every use passes."""
         self.holders: dict[int, type | ModuleType] = {}
+        """By id, the classes and modules in which the name of an attribute is looked up."""
         self._package = machine.__module__.partition(".")[0]
         self._pending: list[Any] = []
         fields = [field for kind in self._records for field in record_fields(kind) or ()]
         annotations = [*attributes_of(machine).annotations.items()]
         annotations += [(field.name, field.annotation) for field in fields]
+        # The records that a ``defaultdict`` builds for a missing key, each with the field's name.
         self._on_demand = [
             (name, kind) for name, each in annotations for kind in _built_on_demand(each)
         ]
@@ -92,7 +95,7 @@ class _Search:
             self._add_holder(kind)
 
     def follow(self, roots: list[Any]) -> None:
-        """Note the uses in all code that the roots lead to."""
+        """Visit all application code that the roots lead to, and record its uses in ``passed``."""
         self._pending = list(roots)
         seen: set[int] = set()
         for value in self._pending:  # the list grows
@@ -101,6 +104,7 @@ class _Search:
                 continue
             seen.add(id(value))
             if f"{kind.__module__}.{kind.__name__}" in _DECODERS:
+                # A decoder can build any record, and omit any of its fields.
                 self._note_all((each, None) for each in self._records)
             elif is_third_party(value, self._package):
                 continue
@@ -109,6 +113,7 @@ class _Search:
             elif kind is ModuleType:
                 self._add_holder(value)
             elif not issubclass(kind, type):
+                # A container or an instance may hold functions and classes.
                 self._note_all((unwrapped(part), None) for part in parts_of(value))
             elif is_application_code(value):
                 self._add_holder(value)
@@ -120,11 +125,17 @@ class _Search:
                 self.holders[id(each)] = each
 
     def _note_all(self, uses: Iterable[Use]) -> None:
+        """Record uses of functions and classes in ``passed``, and queue each object for a visit.
+
+        Each use has the parameters that it passes, or None if it is no direct call and may omit
+        all.
+        """
         for value, names in uses:
             self._pending.append(value)
             if names is None and self._only_direct:
                 continue
             if type(value) is FunctionType or issubclass(type(value), type):
+                # Keep only the parameters that every use passes.
                 self.passed[value] = self.passed.get(value, names or set()) & (names or set())
             # pydantic builds nested records from plain data, and so does a decoder.
             is_decoded = _is_annotation(value) and (
@@ -135,7 +146,10 @@ class _Search:
                 self.passed |= {kind: set() for kind in nested}
 
     def _uses(self, function: FunctionType) -> Iterator[Use]:
-        """Yield each object that a function names, and the parameters that it passes."""
+        """Yield each object that a function names, and the parameters that it passes.
+
+        The parameters are None if the object is not called directly.
+        """
         code, variables = function.__code__, dict(function.__globals__)
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             with suppress(ValueError):  # an empty cell
@@ -146,16 +160,19 @@ class _Search:
             for target in self._members(name) if is_attribute else [variables.get(name)]:
                 given = _bound(unwrapped(target), arguments, is_method=is_attribute)
                 uses.setdefault(id(target), (unwrapped(target), []))[1].append(given)
+        # A function that reads ``context.version`` is trusted to pass the old value in its branch
+        # for older versions. So a parameter counts if any of its calls passes it.
         reads_version = {"context", "version"} <= {*names_in(code), *code.co_freevars}
         for target, calls in uses.values():
             direct = [each for each in calls if each is not None]
             if direct and reads_version:
-                yield target, set.union(*direct)  # its branch for older versions passes the value
+                yield target, set.union(*direct)
             else:
                 yield from ((target, each) for each in calls)
 
     def _members(self, name: str) -> Iterator[Any]:
         """Yield everything that an attribute's name may refer to."""
+        # Reading a ``defaultdict`` of that name may build a record.
         yield from (kind for field, kind in self._on_demand if field == name)
         for holder in self.holders.values():
             if name in vars(holder):
@@ -166,7 +183,10 @@ class _Search:
     def _unnamed_uses(
         self, name: str, is_attribute: bool, variables: Mapping[str, Any]
     ) -> list[Use]:
-        """Return the records that a name can build, although it is not theirs."""
+        """Return the records that code may build through a name such as ``type`` or ``replace``.
+
+        Each comes with the fields that are then passed, or None if any may be omitted.
+        """
         if (name, is_attribute) in _REFLECTION:
             return [(each, None) for each in self._records]
         if name == "replace" if is_attribute else variables.get(name) is dataclasses.replace:
@@ -204,7 +224,11 @@ def _is_annotation(value: Any) -> bool:
 
 @lru_cache(maxsize=4096)
 def _loads(code: CodeType) -> tuple[Load, ...]:
-    """Return the names that some code loads, or that its operators and imports stand for."""
+    """Return the names that some code loads, including the code that is nested in it.
+
+    Each comes with whether it is an attribute, and with its arguments if it is called. An import
+    counts as ``import_module``, and an operator as all the special methods of operators.
+    """
     steps = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
     found: list[Load] = []
     for index, step in enumerate(steps):
@@ -221,14 +245,16 @@ def _loads(code: CodeType) -> tuple[Load, ...]:
 
 
 def _is_only_inspected(steps: list[dis.Instruction], index: int) -> bool:
-    """Return whether a loaded class is only tested for, or asked for its name."""
+    """Return whether the name that ``steps[index]`` loads is used in a way that builds nothing."""
     following = [each for each in steps[index + 1 : index + 4] if each.opname != "PRECALL"]
     match [each.opname for each in following[:2]]:
-        case ["LOAD_CONST", "MATCH_CLASS"]:
+        case ["LOAD_CONST", "MATCH_CLASS"]:  # as in ``case Order():``
             return True
-        case ["CALL", *_] if following[0].arg == 2:
+        case ["CALL", *_] if following[0].arg == 2:  # perhaps ``isinstance(value, Order)``
             callee = _start(following[0])
             return any(each.argval == "isinstance" and _start(each) == callee for each in steps)
+    # That leaves ``type(value) is Order``, ``type(value).__name__`` and the like. The steps of one
+    # such expression all begin at the same position in the source.
     if steps[index].argval not in ("type", "__class__"):
         return False
     rest = [each for each in steps[index + 1 :] if _start(each) == _start(steps[index])]
@@ -236,18 +262,23 @@ def _is_only_inspected(steps: list[dis.Instruction], index: int) -> bool:
 
 
 def _arguments(code: CodeType, steps: list[dis.Instruction], index: int) -> Arguments | None:
-    """Return the arguments of the call whose source begins with that of a loaded name."""
+    """Return how the name that ``steps[index]`` loads is called; None if not directly.
+
+    The result is the number of arguments, and the names of the keyword arguments. The call is found
+    by its position in the source, which begins with that of the name.
+    """
     start = _start(steps[index])
     for at in range(index + 1, len(steps)):
         step = steps[at]
         if None in start or _start(step) != start or step.opname in ("PUSH_NULL", "PRECALL"):
             continue
         if step.opname in ("CALL", "CALL_KW"):
+            # The step before the call refers to the keywords. Python 3.11 has a PRECALL between.
             before = steps[at - 2] if steps[at - 1].opname == "PRECALL" else steps[at - 1]
             has_names = step.opname == "CALL_KW" or before.opname == "KW_NAMES"
             return step.arg or 0, code.co_consts[before.arg or 0] if has_names else ()
         if step.opname not in ("KW_NAMES", "LOAD_CONST"):
-            break
+            break  # the name is used in another way
     return None
 
 
@@ -256,10 +287,14 @@ def _start(step: dis.Instruction) -> tuple[int | None, int | None]:
 
 
 def _bound(target: Any, arguments: Arguments | None, *, is_method: bool) -> set[str] | None:
-    """Return the parameters that a call passes to a record or a method, or None if unknown."""
+    """Return the names of the parameters that a call passes to a record or a function.
+
+    Returns None if that is unknown.
+    """
     if arguments is None or not (type(target) is FunctionType or _is_annotation(target)):
         return None
     count, named = arguments
+    # Count only the positional arguments, including a method's ``self``.
     count += (is_method and type(target) is FunctionType) - len(named)
     with suppress(Exception):  # a signature evaluates annotations
         return {*named, *(list(inspect.signature(target).parameters)[:count] if count else ())}

@@ -26,8 +26,11 @@ class DefaultsSaver:
         self._local = host.parts.replica.local
         self._applier = host.parts.applier
         self._inherited_seq = self._local.log.last_seq
+        """The end of the log when this member started."""
         self._due_at = math.inf
+        """When it is this member's turn to take a snapshot; infinite if none is planned."""
         self._rests_until = -math.inf
+        """The end of the minimum interval after the latest snapshot."""
         self._version = -1
         """The version that was in force at the latest snapshot."""
         self._timer: asyncio.TimerHandle | None = None
@@ -44,7 +47,10 @@ class DefaultsSaver:
             self._look()
 
     def _look(self) -> None:
-        """Take a snapshot if it is this member's turn, and set the timer."""
+        """Take a snapshot if the copy has unsaved defaults, and set the timer for the next check.
+
+        The members take turns, so that their snapshots do not pause them all at once.
+        """
         now, settings = self._host.clock(), self._host.settings
         is_unsaved = self._usage.unsaved_seq >= self._saved_seq
         if not (is_unsaved and self._may_save(now)):
@@ -55,7 +61,7 @@ class DefaultsSaver:
             self._version, self._due_at = self._applier.version, math.inf
             rest = max(REST_TIMEOUTS * settings.election_timeout_seconds, self._cost() / SHARE)
             self._rests_until = now + rest
-            # The snapshotter reports a failure, and retries.
+            # The error is only marked as retrieved: the snapshotter reports it, and retries.
             self._snapshotter.request().add_done_callback(lambda done: done.exception())
         seconds = settings.heartbeat_seconds if is_unsaved else settings.election_timeout_seconds
         self._timer = asyncio.get_running_loop().call_later(seconds, self._look)
@@ -66,7 +72,9 @@ class DefaultsSaver:
             self._timer.cancel()
 
     def _may_save(self, now: float) -> bool:
+        """Return whether a snapshot would now be safe, and is worth its cost."""
         local, applier = self._local, self._applier
+        # After an undeclared change, a follower's copy may be wrong until it has been compared.
         is_doubted = local.build.is_undeclared and local.condition is not Condition.INTACT
         if local.quarantined or (is_doubted and not local.leads) or self._snapshotter.is_busy:
             return False
@@ -74,7 +82,8 @@ class DefaultsSaver:
             return False  # a snapshot must be newer than the previous one (S5)
         if applier.applied < min(self._inherited_seq, local.log.last_seq):
             return False  # the rest of the log is of the previous class, too
-        # Older members send calls until this member's version is in force.
+        # Older members send calls without the new fields until this member's version is in force.
+        # Until then, take only one snapshot for each version in force.
         is_in_force = max(1, applier.version) >= local.build.version
         return applier.version > self._version or (is_in_force and now >= self._rests_until)
 
