@@ -96,7 +96,8 @@ def test_suite_detects_faulty_transport(
 
 
 def test_suite_detects_missing_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(frames, "crc32", lambda data, start=0: 0)
+    for name in ("crc32", "small_crc32"):
+        monkeypatch.setattr(frames, name, lambda data, start=0: 0)
     assert "no sent message" in found(Hasty, "test_damaged_bytes_are_never_believed")
 
 

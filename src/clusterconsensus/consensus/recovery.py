@@ -81,10 +81,8 @@ class Recovery:
         local.effects.append(FoundRegressed(position.seq))
 
     def end_of_turn(self) -> None:
-        """Request the recovery target, and persist the end of recovery once it is reached."""
+        """While the member recovers, request the target, and persist the end once it is reached."""
         local = self._local
-        if not local.recovering:
-            return
         if self._ticket:
             if not local.tickets or local.tickets[0].number > self._ticket:
                 local.recovering = False

@@ -27,7 +27,7 @@ from struct import Struct
 
 import msgspec
 
-from clusterconsensus.util.checksum import crc32
+from clusterconsensus.util.checksum import LARGE_BYTES, crc32, small_crc32
 
 MAGIC = b"CLCONS"
 VERSION = 1
@@ -153,7 +153,7 @@ def frame(channel: int, size: int, parts: Sequence[bytes]) -> tuple[bytes, ...]:
     """
     if size < JOINED_BYTES:
         content = b"".join(parts)
-        return (HEADER.pack(size, crc32(content, channel), channel) + content,)
+        return (HEADER.pack(size, small_crc32(content, channel), channel) + content,)
     crc = channel
     for part in parts:
         crc = crc32(part, crc)
@@ -267,7 +267,8 @@ class FrameParser:
                 need = HEADER_BYTES + length
                 break
             content = bytes(view[begin:stop])
-            if crc32(content, channel) != crc:
+            checksum = small_crc32 if length < LARGE_BYTES else crc32
+            if checksum(content, channel) != crc:
                 raise FrameError(
                     Fault.CHECKSUM, f"a frame of {length} bytes fails its checksum", frames
                 )
