@@ -82,7 +82,8 @@ class MasterDefaults:
         If that is too large, only the defaults that they reach by a direct call are described. The
         result is empty if that is too large as well, or there are no defaults.
         """
-        defaults, sources = self._defaults, self._declarations
+        defaults = self._defaults
+        sources = self._declarations
         for only_direct in (False, True):
             reached = defaults.reached_by(methods, only_direct=only_direct)
             # The fields that the methods always pass, so that their defaults go unused.

@@ -64,7 +64,8 @@ def omissions(
         classes: The machine's class, and then the records that it declares.
         only_direct: Whether to leave out the uses that are not a direct call.
     """
-    search, roots = _Search(classes, only_direct=only_direct), list(map(unwrapped, roots))
+    search = _Search(classes, only_direct=only_direct)
+    roots = list(map(unwrapped, roots))
     while True:  # each class or module that is found may explain attributes in the earlier code
         known = len(search.holders)
         search.follow(roots)
