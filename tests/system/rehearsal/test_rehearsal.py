@@ -4,10 +4,16 @@ import json
 
 import pytest
 
+from tests.system.cluster_lifecycle.releases import ALL_RELEASES
 from tests.system.rehearsal import findings, resources
 from tests.system.rehearsal.commands import StepError
+from tests.system.rehearsal.installation import FIRST_LEVEL, FIRST_RELEASE
 from tests.system.rehearsal.ledger import Count, Keys, Prices, Work
 from tests.system.rehearsal.results import FAILURE, KILLED, NEW_PACKAGES, PLANNED, Limits, Result
+
+
+def test_the_rehearsal_upgrades_from_the_latest_release():
+    assert ALL_RELEASES[-1] == (FIRST_LEVEL, FIRST_RELEASE)
 
 
 @pytest.mark.parametrize(

@@ -13,10 +13,8 @@ from . import config
 
 
 def settings() -> Settings:
-    options = {"log_cache_bytes": 4 * 2**20}  # the default would take an hour to fill
-    if hasattr(Settings, "snapshot_in_fork"):  # the first release lacks it
-        options["snapshot_in_fork"] = True
-    return Settings(**options)
+    # The default log cache would take an hour to fill.
+    return Settings(log_cache_bytes=4 * 2**20, snapshot_in_fork=True)
 
 
 async def main() -> None:
