@@ -183,7 +183,7 @@ def test_abandoned_event_stream_is_unsubscribed(tmp_path: Path) -> None:
                 assert not a._publisher._streams
                 await a.submit(["x", 1])
                 assert a._opened is not None
-                assert not a._opened.parts.applier._collects
+                assert not a._opened.parts.applier._collects_changes
 
     run(main())
 

@@ -36,7 +36,7 @@ class Cycle:
 async def tick():
     for _ in range(3):
         await asyncio.sleep(0)
-    while running._steps:
+    while running._full_collection:
         await asyncio.sleep(0)
 
 async def main():
@@ -105,7 +105,7 @@ def test_loading_a_state_causes_no_collection_that_visits_all_of_it():
         visited = []
         gc.callbacks.append(lambda *_: visited.append(gc.is_tracked(state)))
         with long_lived_allocations():
-            state = [[] for _ in range(2 * running._survivors + collector.SPARE_OBJECTS)]
+            state = [[] for _ in range(2 * running._baseline_objects + collector.SPARE_OBJECTS)]
             await tick()
             assert is_building()
         await tick()
@@ -229,7 +229,8 @@ def test_cycles_add_at_most_half_of_the_memory_or_64_mib(live, freed, gauge):
     run_alone(f"""{LEAK}
         if {gauge != "/proc"}:
             footprint._status_file = lambda _: open("/no such file")
-            running._bytes = running._lowest = running._highest = footprint.current_bytes()
+            size = footprint.current_bytes()
+            running._bytes = running._lowest_bytes = running._highest_bytes = size
         kept = b"x" * ({live + freed} * MIB)
         await tick()
         kept = kept[: {live} * MIB]
@@ -280,7 +281,7 @@ def test_full_collection_does_not_visit_lists_of_keys_but_frees_cycles_through_l
         gc.collect(0)
         del cycles
         collector.FULL_SECONDS = 0
-        while not running._steps:
+        while not running._full_collection:
             await asyncio.sleep(0)
         collector.FULL_SECONDS = 1000
         await tick()

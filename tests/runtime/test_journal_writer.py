@@ -188,7 +188,7 @@ def test_idle_writer_releases_its_file_descriptors(
         for number in (1, 2):
             bench.write(number)
             await until(lambda number=number: bench.durable[-1:] == [number])
-            bench.writer.note(0)
+            bench.writer.persist_commit(0)
             await until(lambda: descriptors() <= before)
         await bench.aclose()
 

@@ -37,4 +37,4 @@ def test_failure_is_passed_on_although_logging_and_stopping_lack_memory():
     with pytest.raises(MemoryError):
         Driver.fail(driver, MemoryError())
     driver._stop.assert_called_once()
-    assert "ran out of memory" in str(driver._failed.call_args.args[0])
+    assert "ran out of memory" in str(driver._on_failed.call_args.args[0])

@@ -95,7 +95,7 @@ class Stand:
         for seq in range(self.applier.applied + 1, up_to + 1):
             entry = session(1) if seq == 1 else changes(seq, group(1, seq, request("x" * size)))
             self.member.feed(entry)
-            self.snapshots.take()
+            self.snapshots.take_if_due()
 
     def read(self, snapshot: SnapshotId) -> tuple[Any, list[bytes], Any]:
         """Checksum, sessions and content of a snapshot."""
@@ -270,7 +270,7 @@ def test_first_snapshot_of_a_machine_is_estimated_at_its_own_rate(tmp_path, is_i
         for seq, share in ((3, 0.9), (4, 1.1)):
             stand.applier.applied_seconds = share * due
             stand.member.feed(*map(noop, range(1, seq + 1)))
-            stand.snapshots.take()
+            stand.snapshots.take_if_due()
             assert stand.hand.steps() == (share > 1)
 
     run(main())
@@ -343,7 +343,7 @@ def test_snapshot_waits_for_entry_boundary(tmp_path: Path) -> None:
         assert not stand.hand.jobs
         stand.applier.clock = stand.member.clock
         assert not stand.applier.run(log.__getitem__, 4), "the slice ends with the entry"
-        stand.snapshots.take()
+        stand.snapshots.take_if_due()
         stand.hand.step()
         assert (await wanted).seq == 2
 
@@ -459,7 +459,7 @@ def test_changes_are_applied_between_the_slices_of_a_capture(tmp_path, monkeypat
         stand.apply(1)
         slices = []
         monkeypatch.setattr(type(stand.applier), "prepare_capture", lambda _: slices.append(1))
-        monkeypatch.setattr(Snapshotter, "_next_at", lambda _: 0.0)
+        monkeypatch.setattr(Snapshotter, "_next_due_at", lambda _: 0.0)
         stand.apply(3)
         assert len(slices) == 2
 
@@ -480,19 +480,19 @@ def test_snapshot_retries_back_off(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         tried = [(0.0, len(stand.troubles))]
         for second in range(0, 1_100, 50):
             clock = 1_000.0 + second
-            stand.snapshots.take()
+            stand.snapshots.take_if_due()
             if len(stand.troubles) != tried[-1][1]:
                 tried.append((second, len(stand.troubles)))
         assert tried == [(0, 1), (100, 2), (300, 3), (600, 4), (900, 5)]
         with pytest.raises(SnapshotError, match="raised ValueError"):
             await stand.snapshots.request()  # an explicit request is not delayed
         state.answer, clock = None, 5_000.0
-        stand.snapshots.take()
+        stand.snapshots.take_if_due()
         stand.hand.steps()
         state.answer, failed = ValueError("again"), stand.snapshots.failed
         stand.apply(7)
         clock += 100  # after a success, the delay starts again
-        stand.snapshots.take()
+        stand.snapshots.take_if_due()
         assert stand.snapshots.failed == failed + 2
         stand.snapshots.stop()
 
@@ -668,7 +668,7 @@ def test_pacer_pauses_as_long_as_work_took_up_to_a_limit() -> None:
     pacer(0.002)
     pacer(7.0)
     assert rested == [0.002, snapshotter.REST_AT_MOST_SECONDS]
-    pacer.hurries = True
+    pacer.skips_pauses = True
     pacer(0.002)
     assert len(rested) == 2
     pacer.abandoned = True

@@ -276,10 +276,10 @@ def test_cleanup_keeps_two_newest_snapshots_and_those_in_use(tmp_path: Path) -> 
         for seq in (2, 3, 4, 5):
             stand.apply(seq)
             taken.append(stand.take())
-        stand.transfers.forget((taken[0],))
+        stand.transfers.delete_old_snapshots((taken[0],))
         stand.worker.steps()
         assert list(stand.store.ids) == [taken[3], taken[2], taken[0]]
-        stand.transfers.forget(())
+        stand.transfers.delete_old_snapshots(())
         stand.worker.steps()
         assert list(stand.store.ids) == [taken[3], taken[2]]
         assert len(files_in(tmp_path)) == 2

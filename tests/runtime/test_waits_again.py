@@ -192,13 +192,13 @@ def test_progress_of_a_learner_is_published_once_per_period(monkeypatch):
 def test_idle_sessions_are_looked_for_once_per_period():
     async def main():
         def tick():
-            if now() >= loop.idle_sessions_at:
+            if now() >= loop.session_scan_at:
                 loop.close_idle_sessions(now())
 
         host = make_host()
         host.parts.replica.local.role, host.parts.applier.result_bytes = Role.MASTER, 0
         loop = apply_loop.ApplyLoop(host, *(MagicMock() for _ in range(9)))
-        loop.idle_sessions_at, period = 0, int(apply_loop.LOOK_FOR_IDLE_SESSIONS_SECONDS)
+        loop.session_scan_at, period = 0, int(apply_loop.LOOK_FOR_IDLE_SESSIONS_SECONDS)
         count = calls(host.parts.applier.sessions.idle)
         assert await seconds_with(tick, count, 2 * period + 1) == [0, period, 2 * period]
 

@@ -129,7 +129,7 @@ def test_only_the_waits_of_one_call_count(caplog, waits, is_same_call, expected)
 
     dog = Watchdog("a", None, lambda *_: "Printer.paginate")
     dog.call, dog._closed = ("change", None), Waits(waits, act)
-    thread = threading.Thread(target=dog._look)
+    thread = threading.Thread(target=dog._check_call)
     thread.start()
     thread.join()
     assert re.findall(r"has not returned after (.*?),", caplog.text) == expected

@@ -8,7 +8,7 @@ from clusterconsensus.consensus.sessions import encode_groups
 from clusterconsensus.consensus.types import Entry, EntryKind
 from clusterconsensus.errors import ApplyError
 from clusterconsensus.feature_levels import FEATURE_LEVEL
-from clusterconsensus.runtime.dropped_results import MARKER
+from clusterconsensus.runtime.dropped_results import DROPPED_MARKER
 from clusterconsensus.state import hooks_of, set_hooks
 from clusterconsensus.store import Put, Range, StoreState, Transaction
 from clusterconsensus.store.model.codec import StoreCodec
@@ -17,7 +17,7 @@ from tests.runtime.helpers import BALLOT, Member, group, session
 
 CODEC = StoreCodec()
 LARGE = CODEC.encode_change(Transaction((), (Range(b"k"), Put(b"x"))))
-SMALL = CODEC.encode_change(Put(b"y", b"(5 %s 00000001)" % MARKER, want_previous=True))
+SMALL = CODEC.encode_change(Put(b"y", b"(5 %s 00000001)" % DROPPED_MARKER, want_previous=True))
 
 
 class Unlimited(StoreState):

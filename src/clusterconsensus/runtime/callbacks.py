@@ -123,7 +123,7 @@ class Callbacks:
             finished, _ = await asyncio.wait([self._task], timeout=CLOSE_SECONDS)
             if finished:
                 return
-            if self._task is not None:
+            if self._task is not None:  # it may have ended just after the timeout
                 logger.warning("the member is closing, so a slow event callback is cancelled")
                 # Only ``on_commit`` has arguments.
                 self._pending = deque(

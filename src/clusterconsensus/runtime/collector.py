@@ -30,7 +30,7 @@ from clusterconsensus.runtime.short_collections import collect_in_steps, collect
 from clusterconsensus.util.memory import is_building
 
 INTERVAL_SECONDS = 0.1
-QUICK_BYTES = 1024 * 1024
+FAST_CHANGE_BYTES = 1024 * 1024
 """After a change by this much, the next interval is a tenth as long."""
 YOUNG_OBJECTS = 700
 """Fewer new objects than this are not worth a collection."""
@@ -63,16 +63,16 @@ class Collector:
         """When the last full collection ended."""
         self._trim_at = now
         """The earliest time at which free memory is returned to the system again."""
-        self._survivors = _count_tracked()
+        self._baseline_objects = _count_tracked()
         """The number of tracked objects after the last full collection, or after building a state.
         """
-        self._bytes = self._lowest = self._highest = footprint.current_bytes()
+        self._bytes = self._lowest_bytes = self._highest_bytes = footprint.current_bytes()
         """The memory now, and its extremes since the last full collection."""
         self._max_blocks = math.inf
         """The number of allocated blocks above which a full collection is due."""
         self._was_building = False
         """Whether a state has been loaded since the last check for a full collection."""
-        self._steps: Generator[None, None, None] | None = None
+        self._full_collection: Generator[None, None, None] | None = None
         """The full collection in progress."""
         self._timer: asyncio.TimerHandle | None = None
 
@@ -85,7 +85,7 @@ class Collector:
     def __exit__(self, *_: object) -> None:
         if self._timer is not None:
             self._timer.cancel()
-            self._steps = None
+            self._full_collection = None
             gc.enable()
 
     def _tick(self) -> None:
@@ -93,63 +93,68 @@ class Collector:
         bytes_before = self._bytes
         try:
             self._measure()
-            if is_building():  # a state's new containers are large, and none of them is garbage
+            if is_building():
+                # A state is being loaded. Its new containers are large, and none of them is
+                # garbage, so only young objects are collected.
                 self._was_building = True
-                self._steps = None  # abandon a full collection in progress
-                if _count_tracked(0) >= YOUNG_OBJECTS:
-                    collect_young()  # untracks its tuples, which a full collection would visit
-            elif self._steps is None:
+                self._full_collection = None  # abandon a full collection in progress
+                if _count_tracked(generation=0) >= YOUNG_OBJECTS:
+                    # This untracks the state's tuples, which spares later full collections.
+                    collect_young()
+            elif self._full_collection is None:
                 self._collect_if_due()
             else:
-                self._advance(self._steps)
+                self._advance(self._full_collection)
         finally:
-            is_changing_fast = abs(self._bytes - bytes_before) > QUICK_BYTES
+            is_changing_fast = abs(self._bytes - bytes_before) > FAST_CHANGE_BYTES
             seconds = INTERVAL_SECONDS / (10 if is_changing_fast else 1)
-            self._timer = self._loop.call_later(0 if self._steps else seconds, self._tick)
+            # A full collection in progress takes its next step without a pause.
+            self._timer = self._loop.call_later(0 if self._full_collection else seconds, self._tick)
 
     def _measure(self) -> None:
         with suppress(OSError):
             self._bytes = footprint.current_bytes()
-        self._lowest = min(self._lowest, self._bytes)
-        self._highest = max(self._highest, self._bytes)
+        self._lowest_bytes = min(self._lowest_bytes, self._bytes)
+        self._highest_bytes = max(self._highest_bytes, self._bytes)
 
     def _collect_if_due(self) -> None:
         """Collect the young objects, trim the heap now and then, and begin a due full collection.
 
-        That is due when the memory has changed much, there are too many blocks or tracked objects,
-        or ``FULL_SECONDS`` have passed.
+        A full collection is due when the memory in use has changed much since the last one, when
+        there are too many allocated blocks or tracked objects, or when ``FULL_SECONDS`` have
+        passed.
         """
         now = self._loop.time()
-        if _count_tracked(0) >= YOUNG_OBJECTS:
+        if _count_tracked(generation=0) >= YOUNG_OBJECTS:
             collect_young()
         # A newly loaded state is not garbage, so its objects become the baseline.
         if self._was_building:
             self._was_building = False
-            self._survivors = _count_tracked()
+            self._baseline_objects = _count_tracked()
             self._counted_at = now
-        is_due = self._highest - self._lowest > _spare_bytes(self._lowest)
+        is_due = self._highest_bytes - self._lowest_bytes > _tolerated_change(self._lowest_bytes)
         if self._max_blocks < math.inf:  # counting takes a millisecond in a large heap
             is_due |= sys.getallocatedblocks() > self._max_blocks
         if now - self._counted_at >= COUNT_SECONDS:
             self._counted_at = now
-            is_due |= _count_tracked() > 2 * self._survivors + SPARE_OBJECTS
+            is_due |= _count_tracked() > 2 * self._baseline_objects + SPARE_OBJECTS
             is_due |= now - self._collected_at >= FULL_SECONDS
             if now >= self._trim_at:
-                started = time.thread_time()  # a freeze must not count
+                started = time.thread_time()  # CPU time, so that a frozen process adds none
                 _trim_heap()
-                # Pause for so long that trimming takes at most that share of the time.
+                # Wait long enough that trimming takes at most MAX_TRIM_SHARE of the time.
                 self._trim_at = now + (time.thread_time() - started) / MAX_TRIM_SHARE
         if is_due:
-            self._steps = self._collect()
-            self._lowest = self._bytes  # the baseline for growth during the collection
+            self._full_collection = self._collect()
+            self._lowest_bytes = self._bytes  # the baseline for growth during the collection
 
     def _advance(self, steps: Generator[None, None, None]) -> None:
         """Take one step, or all of them if the memory grows too fast to wait."""
-        is_urgent = self._bytes - self._lowest > _spare_bytes(self._lowest) / 2
+        is_urgent = self._bytes - self._lowest_bytes > _tolerated_change(self._lowest_bytes) / 2
         for _ in steps:
             if not is_urgent:
                 return
-        self._steps = None
+        self._full_collection = None
 
     def _collect(self) -> Generator[None, None, None]:
         """Run a full collection in steps, and record the baselines for the next one."""
@@ -157,20 +162,20 @@ class Collector:
         yield from collect_in_steps()
         _trim_heap()
         self._measure()
-        self._lowest = self._highest = self._bytes
-        self._survivors = _count_tracked()
+        self._lowest_bytes = self._highest_bytes = self._bytes
+        self._baseline_objects = _count_tracked()
         self._collected_at = self._loop.time()
         # Freed small objects leave gaps that stay resident, and new garbage could fill those
         # without raising the measured memory. So if this collection has freed many blocks, growth
         # in the number of blocks triggers the next one too.
         blocks = sys.getallocatedblocks()
-        spare_blocks = _spare_bytes(self._bytes) / BLOCK_BYTES
-        self._max_blocks = (
-            blocks + spare_blocks if blocks_before - blocks > spare_blocks / 4 else math.inf
-        )
+        spare_blocks = _tolerated_change(self._bytes) / BLOCK_BYTES
+        has_freed_many = blocks_before - blocks > spare_blocks / 4
+        self._max_blocks = blocks + spare_blocks if has_freed_many else math.inf
 
 
-def _spare_bytes(size: int) -> float:
+def _tolerated_change(size: int) -> float:
+    """Return by how many bytes a memory of this size may change without a full collection."""
     return max(MIN_SPARE_BYTES, SPARE_SHARE * min(size, footprint.at_most_bytes()))
 
 

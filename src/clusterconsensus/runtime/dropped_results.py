@@ -21,9 +21,9 @@ from clusterconsensus.util.checksum import crc32
 SMALL_BYTES = 1024
 """Results up to this size are never dropped."""
 
-MARKER = b"bytes were dropped, CRC"
-_RECORD = re.compile(rb"\((\d+) %s ([0-9a-f]{8})\)\Z" % MARKER)
-_KIND = "ResultTooLargeError"
+DROPPED_MARKER = b"bytes were dropped, CRC"
+_SIZE_AND_CORRECTION = re.compile(rb"\((\d+) %s ([0-9a-f]{8})\)\Z" % DROPPED_MARKER)
+_TOO_LARGE_KIND = "ResultTooLargeError"
 
 
 class ResultLimiter:
@@ -44,27 +44,31 @@ class ResultLimiter:
         """
         size = len(outcome)
         limit = self._max_bytes()
-        # The estimate only grows, so recount: once per entry, and only if it is substantial.
-        if sequence != self._sequence and self._cached_bytes > limit / 8:
-            self._cached_bytes = sessions.outcome_bytes()  # some may have been acknowledged
+        # The running total misses that acknowledged results leave the cache, so it is recounted:
+        # at most once per entry, and only once it is a substantial share of the limit.
+        is_new_entry = sequence != self._sequence
+        if is_new_entry and self._cached_bytes > limit / 8:
+            self._cached_bytes = sessions.outcome_bytes()
         self._sequence = sequence
         if self._cached_bytes + size <= limit:
             self._cached_bytes += size
             return outcome
         # The XOR is what turns the CRC of ``size`` zeros into the CRC of the outcome.
         return outcomes.named_failure(
-            _KIND,
+            _TOO_LARGE_KIND,
             f"the change was applied, but unacknowledged results exceed the limit of {limit} bytes "
-            f"({size} {MARKER.decode()} {crc32(outcome) ^ crc32(bytes(size)):08x})",
+            f"({size} {DROPPED_MARKER.decode()} {crc32(outcome) ^ crc32(bytes(size)):08x})",
         )
 
 
 def checksum_parts(outcome: bytes, level: int) -> Iterator[tuple[bytes, int]]:
-    """Yield what an outcome adds to the rolling CRC: pairs of data and a value to XOR in after it.
+    """Yield what an outcome adds to the rolling CRC, as pairs of data and a correction.
 
-    That value is 0, except for a result that was dropped to save memory. Its error text holds its
-    size and a correction. A CRC is linear, so that many zeros and the correction have the same
-    effect as the original result.
+    The caller feeds the data into the CRC, and then XORs the CRC with the correction, usually 0.
+
+    A result that was dropped to save memory must still give the same CRC as on a member that kept
+    it. The error that replaced it records its size and a correction. Zeros of that size, followed
+    by that correction, have the same effect as the result, because a CRC is linear.
     """
     kind = outcome[:1]
     if kind == outcomes.BATCH:
@@ -73,8 +77,8 @@ def checksum_parts(outcome: bytes, level: int) -> Iterator[tuple[bytes, int]]:
             yield from checksum_parts(part, level)
         return
     compared = outcomes.comparable(outcome, level)
-    is_too_large = compared == outcomes.FAILURE + _KIND.encode()
-    if is_too_large and (dropped := _RECORD.search(outcome)):
+    is_too_large = compared == outcomes.FAILURE + _TOO_LARGE_KIND.encode()
+    if is_too_large and (dropped := _SIZE_AND_CORRECTION.search(outcome)):
         dropped_size = int(dropped[1])
         correction = int(dropped[2], 16)
         yield bytes(dropped_size), correction

@@ -41,7 +41,7 @@ class EventStream:
         self.commits = commits
         """Whether the stream includes ``Committed`` events."""
         self._check_reader = check
-        """Raises if the reader waits in the wrong event loop or process."""
+        """Called before each wait; raises if the reader is in the wrong event loop or process."""
         self._events: deque[ParticipantEvent] = deque(maxlen=limit)
         self.arrived = asyncio.Event()
         """Set to wake the reader when an event arrives or the stream ends."""
@@ -107,13 +107,17 @@ class EventPublisher:
         self._decode_result = decode_result
         self._max_events = max_events
         self._streams: WeakKeyDictionary[EventStream, asyncio.Event] = WeakKeyDictionary()
-        """The open streams, held weakly. Each value references the waiting task and thus its
-        stream, so a waiting reader stays alive even if nothing else references its task.
+        """The open streams, each with the event on which its reader waits.
+
+        The keys are weak, so that an abandoned stream disappears. The event refers to a waiting
+        reader's task, which keeps that task and its stream from being garbage collected.
         """
         self._handles_commits = type(handler).on_commit is not EventHandler.on_commit
         """Whether the handler overrides ``on_commit``."""
         self.collect: Callable[[bool], None] = lambda wanted: None
-        """Turns the collection of changes and results on or off; set by the participant."""
+        """Tells the applier whether to keep changes and results for ``publish_commit``. The
+        participant sets this callback.
+        """
 
     @property
     def wants_commits(self) -> bool:
@@ -163,7 +167,8 @@ class EventPublisher:
             stream.put(Committed(sequence, changes, results))
         self.callbacks.call(self._handler.on_commit, sequence, changes, results)
         if not readers:
-            # A stream may have been dropped without ``aclose``. Collect only for the handler now.
+            # The last stream may have been dropped without ``aclose``. From now on, the applier
+            # need keep changes and results only if the handler wants them.
             self.collect(self._handles_commits)
 
     def end(self) -> None:

@@ -39,12 +39,13 @@ class Founder:
         if self._is_aborted:
             await self._wait_for_task()  # a cancelled earlier call may still be working
         self._check_unused(driver)
-        # Unless this resumes an interrupted creation, an existing cluster may expect this member.
+        # If the directory already names this member as a founder, this call resumes an interrupted
+        # creation. Otherwise the member may belong to a cluster, and just have lost its directory.
         if not self._directory.identity.founder:
             await self._look_for_a_cluster()
             self._check_unused(driver)  # again, because of the wait
         self._is_aborted = False
-        driver.membership.is_joining = True  # no other cluster may add this member meanwhile
+        driver.membership.is_joining = True  # keeps other clusters from adding this member
         # A worker cannot be cancelled, so the work has its own task, which polls ``_is_aborted``.
         task = self._task = asyncio.create_task(self._create(driver, source))
         task.add_done_callback(lambda _: self._on_ended(driver, task))
@@ -101,14 +102,16 @@ class Founder:
         self._raise_if_aborted()
         # An interrupted earlier attempt may have saved an id already.
         cluster_id = self._directory.identity.cluster_id or parts.environment.new_id()
+        # Persist the id, and that this member is the founder.
         await call(parts.writer, lambda: self._directory.found(cluster_id))
         parts.envelopes.cluster_id = cluster_id
         parts.replica.local.cluster_id = cluster_id
-        without_state = events.Bootstrap(
-            parts.environment.wall_seconds(), parts.member.address, None
+        event_without_state = events.Bootstrap(
+            parts.environment.wall_seconds(), parts.member.address, initial=None
         )
         event = await call(
-            parts.writer, lambda: parts.initial.attach_to(without_state, parts.cluster, cluster_id)
+            parts.writer,
+            lambda: parts.initial.attach_to(event_without_state, parts.cluster, cluster_id),
         )
         self._has_founded = True
         driver.post(event)
@@ -127,6 +130,7 @@ class Founder:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     await parts.envelopes.sought.wait()
+        # The validator of incoming messages sets ``sought`` and ``sought_by`` if one has called.
         if parts.envelopes.sought_by is not None:
             member, cluster_id = parts.envelopes.sought_by
             raise DirectoryNotEmptyError(

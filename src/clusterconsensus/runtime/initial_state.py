@@ -47,7 +47,7 @@ logger = logging.getLogger("clusterconsensus.runtime")
 MAX_ENTRY_BYTES = 256 * 1024
 """The largest state in the first entry, which members keep in memory and install in the loop."""
 
-Checkpoint = Callable[[], None]
+AbortCheck = Callable[[], None]
 """Is called in the worker before each chunk, and raises to abort the work."""
 
 
@@ -75,7 +75,7 @@ class InitialState:
         self._max_bytes = settings.max_snapshot_bytes
         self._has_warned = False
         self._is_large = False
-        """Whether a cluster would begin with the file, instead of ``ReplicatedData.initial``."""
+        """Whether the state is too large for the log's first entry, and so is kept in a file."""
 
     # -- at startup
 
@@ -99,7 +99,7 @@ class InitialState:
                 await call(self._worker, partial(data.install_initial, initial))
             elif not (log.last_seq or log.recovering):  # a new directory
                 await self._save_new()
-            elif self._store.has_initial:
+            elif self._store.has_initial:  # an earlier start has saved the state
                 await call(self._worker, self._install_saved)
             elif self._is_just_restored(log) and not data.is_encoded_in_steps:
                 # A restored directory has nothing saved either, and nothing is applied yet.
@@ -109,9 +109,10 @@ class InitialState:
             raise
 
     def _is_just_restored(self, log: ScanResult) -> bool:
-        """Return whether ``restore`` or ``recover`` has written the log, and no master since.
+        """Return whether the log is still as the command ``restore`` or ``recover`` has left it.
 
-        Such a log ends with its only configuration of this member alone.
+        Those commands append a configuration in which this member is alone. So that configuration
+        must be the last entry, and no earlier one may be like it.
         """
         sole_member_seqs = [
             entry.seq
@@ -138,8 +139,11 @@ class InitialState:
 
     # -- before a cluster is created
 
-    async def capture(self, checkpoint: Checkpoint, *, is_durable: bool = False) -> None:
-        """Keep the current state as the initial one. If ``snapshot`` fails, only log a warning.
+    async def capture(self, raise_if_aborted: AbortCheck, *, is_durable: bool = False) -> None:
+        """Take a snapshot of the current state, and keep it as the cluster's initial state.
+
+        A small one is kept in memory, and a large one in a file. If ``State.snapshot`` fails, only
+        a warning is logged.
 
         Arguments:
             is_durable: Whether to write the file for a small state too.
@@ -152,7 +156,7 @@ class InitialState:
         data = self._data
         if data.is_built_in:
             return  # the library's own states are constructed empty
-        self._forget()
+        self._discard_kept_state()
         try:
             while not data.prepare_capture():  # noqa: ASYNC110  # each call does a slice of work
                 await asyncio.sleep(0)
@@ -161,7 +165,7 @@ class InitialState:
             def keep() -> None:
                 chunks = [state] if isinstance(state, bytes) else checked_chunks(state)
                 try:
-                    self._keep(chunks, checkpoint, is_durable=is_durable)
+                    self._keep(chunks, raise_if_aborted, is_durable=is_durable)
                 finally:
                     close_chunks(state)
 
@@ -172,7 +176,7 @@ class InitialState:
                 raise failure from failure.__cause__
             self._warn(error)
 
-    async def replace(self, source: BinaryIO, checkpoint: Checkpoint) -> None:
+    async def replace(self, source: BinaryIO, raise_if_aborted: AbortCheck) -> None:
         """Make the rest of a file the initial state, and install it to check that it is valid.
 
         Raises:
@@ -184,7 +188,7 @@ class InitialState:
 
         def install() -> None:
             """Keep the file's content, and load it into the state machine. Blocks."""
-            self._keep(_chunks_of(source), checkpoint, is_durable=False)
+            self._keep(_chunks_of(source), raise_if_aborted, is_durable=False)
             # ``_keep`` has put a small state in memory, and a large one in a file.
             in_memory = data.initial
             content = in_memory if isinstance(in_memory, bytes) else self._store.load_initial()
@@ -196,23 +200,25 @@ class InitialState:
                     f"the state failed to install {what}: {error.__cause__}"
                 ) from error.__cause__
 
-        self._forget()
+        self._discard_kept_state()
         try:
             await call(self._worker, install)
         except Exception:
-            self._forget()
+            self._discard_kept_state()
             raise
 
-    def _forget(self) -> None:
+    def _discard_kept_state(self) -> None:
         self._data.initial = None
         self._data.initial_bytes = 0
         self._is_large = False
 
-    def _keep(self, chunks: Iterable[bytes], checkpoint: Checkpoint, *, is_durable: bool) -> None:
+    def _keep(
+        self, chunks: Iterable[bytes], raise_if_aborted: AbortCheck, *, is_durable: bool
+    ) -> None:
         """Keep a small state in memory, and write a large one to the initial snapshot. Blocks.
 
-        With ``is_durable``, a small state is written too. ``checkpoint`` is called before each
-        chunk, and raises to abort.
+        With ``is_durable``, a small state is written too. ``raise_if_aborted`` is called before
+        each chunk.
         """
         size = 0
 
@@ -220,7 +226,7 @@ class InitialState:
             """Yield the chunks, adding up their size and enforcing its limit."""
             nonlocal size
             for chunk in chunks:
-                checkpoint()
+                raise_if_aborted()
                 size += len(chunk)
                 if size > self._max_bytes:
                     raise InvalidChangeError(
@@ -258,9 +264,11 @@ class InitialState:
     # -- creating a cluster
 
     def attach_to(self, event: Bootstrap, cluster: str, cluster_id: str) -> Bootstrap:
-        """Return the bootstrap event with the initial state added. Blocks.
+        """Return the event that creates the cluster, with the initial state added. Does disk I/O.
 
-        A large state becomes the snapshot of sequence 1. Once that is durable, the cluster exists.
+        A small state is added as bytes, for the log's first entry. A large one is written as the
+        snapshot of sequence 1, which stands in for that entry. So the cluster exists as soon as
+        that snapshot is durable.
 
         Raises:
             SnapshotError, DiskFullError: the snapshot cannot be written.

@@ -89,7 +89,7 @@ class JournalWriter:
             self._disk_thread.close()
             self._disk_thread = None
 
-    def note(self, commit: int) -> None:
+    def persist_commit(self, commit: int) -> None:
         """Persist the commit sequence if the writer is idle, so that restarts and backups see it.
 
         A busy writer includes it in the next write anyway. If there is nothing to write and the
@@ -141,8 +141,8 @@ class JournalWriter:
             ):
                 self._became_idle.set_result(None)
             return
-        # Maintenance uses the worker, on which it would wait for the preallocation and block
-        # writes.
+        # While the worker preallocates the next segment (``_preparing``), maintenance is put off:
+        # it would queue up on that worker, and no write could start in the meantime.
         if self._maintenance and not self._preparing:
             self._busy = True
             self._maintenance.popleft()()
@@ -194,7 +194,7 @@ class JournalWriter:
         """Finish a write: report it as durable, retry it on a full disk, or stop the member.
 
         Arguments:
-            seconds: How long the write and its sync took.
+            seconds: How long the write and its sync took; None if it failed with ``error``.
         """
         batch = self._batch
         staged = self._staged
@@ -202,24 +202,25 @@ class JournalWriter:
         self._busy = False
         if staged is not None:
             try:
-                # This completes the write in the journal, or raises the storage error for
-                # ``error``.
+                # A staged batch was encoded in the event loop, and the thread only wrote its bytes.
+                # The journal must learn the result, and raises a storage error for a failure.
                 self._journal.settle(staged, error)
-            except Exception as refusal:
-                error = refusal
+            except Exception as storage_error:
+                error = storage_error
         if self._stopped:
             self.flush()  # only wakes ``aclose``
         elif seconds is not None and error is None:
             self.sync_seconds.add(seconds)
             self._host.note_shortage(None)
             self._persisted_commit = max(self._persisted_commit, batch[-1].commit)
-            needs_segment = self._journal.prepare_due and not self._preparing
-            if needs_segment and self._loop.time() >= self._preallocate_at:
+            should_preallocate = self._journal.prepare_due and not self._preparing
+            if should_preallocate and self._loop.time() >= self._preallocate_at:
                 self._preallocate()
             self._on_durable(batch[-1].ticket)
             self.flush()
         elif isinstance(error, DiskFullError):
-            # Retry the same batch after a pause. The disk timeout makes a master step down (E9).
+            # Retry the same batch after a pause. If the disk stays full for longer than
+            # ``disk_timeout_seconds``, the core makes a master step down (E9).
             self._host.note_shortage(error)
             self._queued[:0] = batch
             self._busy = True  # no write may start during the pause

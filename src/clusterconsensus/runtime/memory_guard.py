@@ -43,30 +43,30 @@ def memory_guard(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     A thread tries an allocation regularly. Under a memory limit, Python can also spin for ever
     without releasing the GIL, so a kernel timer kills the process unless it is postponed in time.
     """
-    _limit_arenas()
+    _limit_malloc_arenas()
     ended = threading.Event()
-    has_timer = threading.Event()
+    kill_timer_armed = threading.Event()
     earlier_hook = threading.excepthook
 
     def postpone_timer() -> None:
-        """Postpone the kernel's timer from the loop too, which may starve the guard's thread."""
-        if has_timer.is_set():
+        """Postpone the kernel's timer from the loop too: a busy loop may starve the thread."""
+        if kill_timer_armed.is_set():
             signal.setitimer(signal.ITIMER_PROF, STUCK_CPU_SECONDS)
         loop.call_later(STUCK_CPU_SECONDS / 5, postpone_timer)
 
     def on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        _exit_for(context.get("exception"))
+        _exit_if_memory_error(context.get("exception"))
         loop.default_exception_handler(context)
 
     def on_thread_error(details: threading.ExceptHookArgs) -> None:
-        _exit_for(details.exc_value)
+        _exit_if_memory_error(details.exc_value)
         earlier_hook(details)
 
     loop.set_exception_handler(on_loop_error)
     threading.excepthook = on_thread_error
     loop.call_soon(postpone_timer)
     guard = threading.Thread(
-        target=_watch, args=[ended, has_timer], name="memory guard", daemon=True
+        target=_watch, args=[ended, kill_timer_armed], name="memory guard", daemon=True
     )
     guard.start()
     try:
@@ -75,12 +75,12 @@ def memory_guard(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
         threading.excepthook = earlier_hook
         ended.set()
         guard.join()
-        if has_timer.is_set():
-            has_timer.clear()
+        if kill_timer_armed.is_set():
+            kill_timer_armed.clear()
             signal.setitimer(signal.ITIMER_PROF, 0)
 
 
-def _limit_arenas() -> None:
+def _limit_malloc_arenas() -> None:
     """Under ``ulimit -v``, keep glibc from reserving 64 MiB of addresses for each new thread."""
     is_configured = "MALLOC_ARENA_MAX" in os.environ
     if not is_configured and resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
@@ -90,7 +90,7 @@ def _limit_arenas() -> None:
             ctypes.pythonapi.mallopt(_M_ARENA_MAX, 1)
 
 
-def _watch(ended: threading.Event, has_timer: threading.Event) -> None:
+def _watch(ended: threading.Event, kill_timer_armed: threading.Event) -> None:
     """Exit the process once a trial allocation fails. Runs in a thread until ``ended`` is set.
 
     Under a memory limit, also keep postponing a kernel timer. It kills the process if Python, out
@@ -99,19 +99,19 @@ def _watch(ended: threading.Event, has_timer: threading.Event) -> None:
     try:
         while not ended.wait(CHECK_SECONDS):
             mmap.mmap(-1, SPARE_BYTES, mmap.MAP_PRIVATE).close()  # no page is touched
-            if has_timer.is_set() or _has_limit():
-                has_timer.set()
+            if kill_timer_armed.is_set() or _has_memory_limit():
+                kill_timer_armed.set()
                 signal.setitimer(signal.ITIMER_PROF, STUCK_CPU_SECONDS)
     except (MemoryError, OSError, RuntimeError):  # the last for a lock that cannot be allocated
         _exit()
 
 
-def _has_limit() -> bool:
+def _has_memory_limit() -> bool:
     kinds = resource.RLIMIT_DATA, resource.RLIMIT_AS
     return any(resource.getrlimit(kind)[0] != resource.RLIM_INFINITY for kind in kinds)
 
 
-def _exit_for(error: object) -> None:
+def _exit_if_memory_error(error: object) -> None:
     if isinstance(error, MemoryError):
         _exit()
 

@@ -32,16 +32,18 @@ def collect_young() -> None:
     The shortest lists are visited, up to ``STEP_ITEMS`` items in all; the others stay new. This
     must not run between the steps of a full collection.
     """
-    skipped_lists = sorted(_tracked_lists(0), key=len)
-    # Sorted by length, the leading lists that fit the budget are not skipped.
-    del skipped_lists[: sum(items <= STEP_ITEMS for items in accumulate(map(len, skipped_lists)))]
-    for each in skipped_lists:
-        untrack(each)
+    # Begin with all new lists, shortest first, and take out those that fit the budget together.
+    skipped_lists = sorted(_tracked_lists(generation=0), key=len)
+    fitting_count = sum(total <= STEP_ITEMS for total in accumulate(map(len, skipped_lists)))
+    del skipped_lists[:fitting_count]
+    # The collector does not visit an untracked list.
+    for skipped in skipped_lists:
+        untrack(skipped)
     try:
         gc.collect(0)
     finally:
-        for each in skipped_lists:
-            track(each)
+        for skipped in skipped_lists:
+            track(skipped)
 
 
 def collect_in_steps() -> Generator[None, None, None]:
@@ -52,18 +54,18 @@ def collect_in_steps() -> Generator[None, None, None]:
     """
     lists = _tracked_lists()
     untracked: list[Any] = []
-    items = 0
+    items_in_step = 0
     try:
         while lists:  # a loop variable would keep garbage alive
             if len(lists[-1]) >= MIN_ITEMS:
-                items += len(lists[-1])
+                items_in_step += len(lists[-1])
                 # Unlike iteration, ``get_referents`` is safe for a list that C code is filling.
                 if not any(map(gc.is_tracked, gc.get_referents(lists[-1]))):
                     untracked.append(lists[-1])
                     untrack(lists[-1])
             del lists[-1]
-            if items >= STEP_ITEMS:
-                items = 0
+            if items_in_step >= STEP_ITEMS:
+                items_in_step = 0
                 yield
         gc.collect()
         yield
@@ -71,8 +73,8 @@ def collect_in_steps() -> Generator[None, None, None]:
         # By index, because a loop variable would keep the last list alive.
         for index in range(len(untracked)):
             track(untracked[index])
-    # Free in steps the lists that only this function still holds: those of the garbage, or of a
-    # state that has been replaced.
+    # Some lists may now be held by ``untracked`` alone, because their owner was garbage or was a
+    # state that has been replaced. Freeing them takes time too, so empty it a slice at a time.
     while untracked:
         yield
         release(untracked, SLICE_OBJECTS)

@@ -35,12 +35,14 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
     log = replica.local.log
     master = replica.master
     now = parts.environment.clock()
+    # The time since the last contact with a master; None if this member has never known one.
     master_seconds: float | None = None
     if local.leads:
         master_seconds = 0.0
     elif local.last_contact_at > 0:
         master_seconds = now - local.last_contact_at
-    elif driver.leadership.master_contact:  # the core reset last_contact_at to allow an election
+    elif driver.leadership.master_contact:
+        # The core has reset ``last_contact_at`` to allow an election. Count from the master's loss.
         master_seconds = now - driver.leadership.changed_at
     staleness = driver.reads.staleness_seconds()
     followers = _followers(driver)
@@ -123,22 +125,25 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
 
 
 def _missing_members(driver: Driver, identity: Identity) -> tuple[Member, ...]:
-    """Return the listed members that are not in the cluster and are still needed.
+    """Return the members of the application's member list that the cluster lacks, and needs.
 
-    Member lists change only at a restart, so they name a removed member for some time. Such a
-    member is left out if the cluster has enough voters to survive a failure. A member that a
-    restore has retired was not removed on purpose, and is still needed.
+    That list changes only at a restart, so it still names a member for some time after its removal.
+    Such a member is not reported if the cluster has enough voters to survive a failure. A member
+    that was dropped by a restore from a backup was not removed on purpose, and is always reported.
     """
     configuration = driver.replica.local.log.configuration
-    missing = [each for each in driver.parts.expected if not configuration.seat_of_id(each.id)]
+    missing = [
+        member for member in driver.parts.expected if not configuration.seat_of_id(member.id)
+    ]
     if missing and len(configuration.voters) >= TOLERANT_VOTERS:
-        # In the list of removed members, a marker follows those that the restore has retired.
+        # A restore adds the members that it drops to ``removed``, and then a marker. So the names
+        # after the marker were removed on purpose.
         restore_marker = restore_mark(identity.cluster_id)
         since_restore = takewhile(
             lambda name: name != restore_marker, reversed(configuration.removed)
         )
-        removed = set(map(member_id_of, since_restore))
-        return tuple(each for each in missing if each.id not in removed)
+        removed_on_purpose = set(map(member_id_of, since_restore))
+        return tuple(member for member in missing if member.id not in removed_on_purpose)
     return tuple(missing)
 
 

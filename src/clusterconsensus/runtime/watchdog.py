@@ -22,7 +22,7 @@ from clusterconsensus.util.frames import frame_of
 REPORT_SECONDS = 10.0
 LOOK_SECONDS = 0.5
 
-_CALLERS = ("clusterconsensus.runtime.applier", "clusterconsensus.participant.participant")
+_CALLING_MODULES = ("clusterconsensus.runtime.applier", "clusterconsensus.participant.participant")
 
 logger = logging.getLogger("clusterconsensus.runtime")
 
@@ -45,33 +45,38 @@ class Watchdog:
         self._loop_thread_id = threading.get_ident()
         self._closed = threading.Event()
         self.call: tuple[object, Context | None] | None = None
-        """The running change or query. After setting it, ``wake`` unless ``will_look``."""
-        self.will_look = False
+        """The running change with its context, or the running query with None.
+
+        The event loop sets it before each call, and must then ``wake`` the worker thread unless
+        ``will_check`` is true.
+        """
+        self.will_check = False
         """Whether the worker is about to check ``call``, so that it need not be woken."""
 
     def wake(self) -> None:
-        """Make the worker look at ``call`` soon."""
-        self.will_look = True
-        self._worker.call(self._look, self._on_worker_done)
+        """Make the worker check ``call`` soon."""
+        self.will_check = True
+        self._worker.call(self._check_call, self._on_worker_done)
 
     def _on_worker_done(self, _: None, error: Exception | None) -> None:
         if error is not None:  # out of threads; the next call tries again
-            self.will_look = False
+            self.will_check = False
 
     async def aclose(self) -> None:
         """End the thread."""
         self._closed.set()
         await self._worker.aclose()
 
-    def _look(self) -> None:
-        """Wait briefly, then report the running call at growing intervals until it returns.
+    def _check_call(self) -> None:
+        """Watch the call that the event loop is running, and report it while it does not return.
 
-        Runs on the worker.
+        Runs on the worker thread. The reports come at growing intervals.
         """
-        if threading.get_ident() == self._loop_thread_id:  # at exit, a worker may have no thread
+        # At interpreter exit, a worker may run its jobs in the loop's thread, which must not wait.
+        if threading.get_ident() == self._loop_thread_id:
             return
         self._closed.wait(LOOK_SECONDS)
-        self.will_look = False  # before reading ``call``, so that a later call wakes the worker
+        self.will_check = False  # before reading ``call``, so that a later call wakes the worker
         call = self.call
         seconds = 0.0
         backoff = LogBackoff(REPORT_SECONDS)
@@ -84,9 +89,11 @@ class Watchdog:
         """Log that a change or a query has run for ``seconds``, with the event loop's stack."""
         subject, context = call  # a query has no context
         query = f"the query {getattr(subject, '__qualname__', type(subject).__name__)}"
-        # Keep only the frames inside the library's call of the application's code.
+        # Walk outwards from the innermost frame, up to the library's call of the application.
         frames = takewhile(
-            lambda each: each[0].f_globals.get("__name__") not in _CALLERS,
+            lambda frame_and_line: (
+                frame_and_line[0].f_globals.get("__name__") not in _CALLING_MODULES
+            ),
             traceback.walk_stack(frame_of(self._loop_thread_id)),
         )
         stack = traceback.StackSummary.extract(frames, limit=MAX_FRAMES).format()

@@ -42,7 +42,7 @@ class Forker:
         self._clock = clock
         self._logger = logger
         self._child: Child | None = None
-        self._may_displace = True
+        self._may_preempt = True
         """Whether urgent work may cancel a child. After it has, other work must succeed first."""
         self._retry_at = -math.inf
         """No child is forked before this time."""
@@ -77,9 +77,10 @@ class Forker:
                 that an attempt after a later slice succeeds.
         """
         if self._child is not None:
-            # Displace only once until other work has succeeded, or that work could starve.
-            if is_urgent and self._may_displace and not self._child.is_cancelled:
-                self._may_displace = False
+            # Urgent work preempts the running child. It may do that again only after work that is
+            # not urgent has succeeded, which could otherwise starve.
+            if is_urgent and self._may_preempt and not self._child.is_cancelled:
+                self._may_preempt = False
                 self._child.cancel()
             return None
         try:
@@ -133,7 +134,7 @@ class Forker:
         elif error is not None:
             self._on_failed(error)
         elif not is_urgent:
-            self._may_displace = True  # other work has had its turn
+            self._may_preempt = True  # ordinary work has succeeded, so it is not starving
         done(output)
 
     def _log_once(self, records: list[Logged]) -> None:

@@ -28,16 +28,17 @@ def fork_hazard() -> str:
         return "it needs Linux"
     thread_ids = set(map(int, os.listdir("/proc/self/task")))
     expected_count = count_python_threads() + count_disk_threads()
-    # Count all threads but the harmless ones. Telling those apart means reading their names, and
-    # each read can lose the interpreter lock to a busy thread, so stop as early as possible.
+    # There is a foreign thread if more threads run than expected, not counting those that are known
+    # to be harmless. Recognising those means reading their names, and each read can lose the
+    # interpreter lock to a busy thread, so the loop stops as early as possible.
     unidentified = thread_ids - {thread.native_id for thread in threading.enumerate()}
-    counted = len(thread_ids) - len(unidentified)
+    relevant_count = len(thread_ids) - len(unidentified)  # begins with Python's threads
     for thread_id in unidentified:
-        if counted > expected_count:
+        if relevant_count > expected_count:
             break
         if not _is_harmless(thread_id):
-            counted += 1
-    if counted > expected_count:
+            relevant_count += 1
+    if relevant_count > expected_count:
         return "a library such as numpy or gRPC runs native threads, beside which a fork can hang"
     return ""
 

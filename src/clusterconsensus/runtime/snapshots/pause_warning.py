@@ -30,7 +30,7 @@ class PauseWarning:
 
     def _remedy(self) -> str:
         """Return the advice for shortening the pause, which depends on the kind of state."""
-        if not self._parts.applier.is_encoded_in_steps:
+        if not self._parts.applier.is_encoded_in_steps:  # the state has its own snapshot method
             return (
                 "let the state's snapshot method return a generator over a cheap copy, because "
                 "snapshot_in_fork does not apply to that method"

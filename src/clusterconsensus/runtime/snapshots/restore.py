@@ -105,7 +105,7 @@ def restore(
     if newest is not None and scan.promised < (ballot := newest.position.ballot):
         # The snapshot became durable before the matching promise. Storing a master's data implies a
         # promise to its ballot (R1b).
-        journal.append([Persist(0, promised=ballot)])
+        journal.append([Persist(ticket=0, promised=ballot)])
         scan = msgspec.structs.replace(scan, promised=ballot)
     # The log lacks the snapshot's last entry, as after a crash during an installation. Restart the
     # log at the snapshot, unless that would drop a conflicting committed entry.
@@ -115,7 +115,7 @@ def restore(
                 f"{path}: the log and the snapshot of sequence {newest.seq} are of different "
                 "histories, although both mark it as committed"
             )
-        journal.append([Persist(0, base=newest.position, commit=newest.seq)])
+        journal.append([Persist(ticket=0, base=newest.position, commit=newest.seq)])
         scan = msgspec.structs.replace(
             scan,
             base=newest.position,
@@ -124,7 +124,7 @@ def restore(
             runs=[],
             configurations=[],
         )
-    # A member that has lost its log uses the readable parts to find its peers.
+    # A member that recovers from a corrupt journal reads what remains of it, to find its peers.
     remains = _remains(files, path, identity) if scan.recovering else SalvageResult()
     configuration_entry = remains.configuration
     remembered_seats = (
@@ -132,7 +132,15 @@ def restore(
         if configuration_entry is None
         else decode_configuration(configuration_entry.payload).seats
     )
-    return Restored(journal, scan, newest, older_seq, tuple(damage), remembered_seats, remains.log)
+    return Restored(
+        journal,
+        scan,
+        newest,
+        older_seq,
+        damage=tuple(damage),
+        remembered=remembered_seats,
+        lost=remains.log,
+    )
 
 
 def _remains(files: Files, path: str, identity: Identity) -> SalvageResult:
@@ -168,15 +176,15 @@ def open_journal(
     return journal
 
 
-def ballot_at(found: ScanResult, seq: int) -> Ballot | None:
+def ballot_at(scan: ScanResult, seq: int) -> Ballot | None:
     """Return the ballot of the log entry or log base at ``seq``, or None if there is none."""
-    if seq == found.base.seq:
-        return found.base.ballot
-    if not found.base.seq < seq <= found.last_seq:
+    if seq == scan.base.seq:
+        return scan.base.ballot
+    if not scan.base.seq < seq <= scan.last_seq:
         return None
-    ballot_so_far = found.base.ballot
+    ballot_so_far = scan.base.ballot
     # A run is a series of entries with one ballot, and the runs are in the log's order.
-    for first_seq, ballot in found.runs:
+    for first_seq, ballot in scan.runs:
         if first_seq > seq:
             break
         ballot_so_far = ballot
@@ -225,8 +233,8 @@ def _is_alone(
         entry = read_in_place(files, path, identity.disk_id).configuration
     if entry is not None and entry.seq > configuration_seq:
         configuration = decode_configuration(entry.payload)
-    # A configuration without this member belongs to the cluster from which this one was restored,
-    # so a founder then counts as alone.
+    # If the configuration lacks this member, it stems from the backup of an earlier cluster. The
+    # member that has founded the new cluster from that backup then counts as alone.
     return configuration.voters == (name,) or (
         configuration.seat(name) is None and identity.founder
     )

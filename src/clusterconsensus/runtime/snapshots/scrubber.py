@@ -72,7 +72,7 @@ class Scrubber:
         self._pass_pause_seconds = pass_pause_seconds
         self._slice_bytes = min(SLICE_BYTES, bytes_per_second)
         self._timer: asyncio.TimerHandle | None = None
-        self._remaining: list[SnapshotId] = []
+        self._remaining_snapshots: list[SnapshotId] = []
         """The snapshots that remain to be verified in this pass."""
         self._reading: SnapshotId | None = None
         """Which snapshot is being read; None for the journal."""
@@ -80,9 +80,9 @@ class Scrubber:
         """Reads the current file: each step verifies one slice, and yields its size."""
         self._stopped = False
         self._on_verified: Callable[[], None] | None = None
-        """The callback of ``start_with_snapshots``, until it has been called."""
+        """Set while snapshots that startup has not read are being verified; called at the end."""
         self._min_read_rate = 0.0
-        """The bytes per second that override a lower configured rate during that first pass."""
+        """The bytes per second that override a lower configured rate during that verification."""
         self._is_interrupted = False
         """Whether a lack of memory or threads has cut the current pass short."""
         self.passes = 0
@@ -126,7 +126,7 @@ class Scrubber:
             self._timer = self._loop.call_later(seconds, function)
 
     def _begin_pass(self) -> None:
-        self._remaining = list(self._store.ids)
+        self._remaining_snapshots = list(self._store.ids)
         self._reading = None
         self._is_interrupted = False
         self._slices = iter(()) if self.is_verifying else self._scrub()
@@ -147,7 +147,7 @@ class Scrubber:
             return
         if isinstance(error, MemoryError | RuntimeError):
             # A lack of memory or threads is not corruption; the next pass retries.
-            self._remaining = []
+            self._remaining_snapshots = []
             self._is_interrupted = True
         elif error is not None:
             self._report_damage(error)
@@ -159,17 +159,19 @@ class Scrubber:
             )
             return
         # This file is finished; continue with the next one that still exists.
-        while self._remaining:
-            snapshot = self._remaining.pop(0)
+        while self._remaining_snapshots:
+            snapshot = self._remaining_snapshots.pop(0)
             if snapshot in self._store.ids:
                 self._reading = snapshot
                 self._slices = self._verify(snapshot)
                 self._read()
                 return
-        # The pass is over. The first complete one ends the verification after startup.
+        # The pass is over.
         self._slices = None
         self.passes += 1
         self._call_later(self._pass_pause_seconds, self._begin_pass)
+        # If startup has left the snapshots unread, the first complete pass has now verified them.
+        # Report that once, and return to the configured rate.
         if self._on_verified is not None and not self._is_interrupted:
             on_verified = self._on_verified
             self._on_verified = None
@@ -183,10 +185,11 @@ class Scrubber:
 
     def _verify(self, snapshot: SnapshotId) -> Iterator[int]:
         """Verify a snapshot in slices, yielding their sizes. A corrupt one is set aside."""
+        # The first verification after startup is faster than the configured rate, so it uses
+        # slices of the full size.
+        slice_bytes = SLICE_BYTES if self.is_verifying else self._slice_bytes
         try:
-            yield from self._store.verify(
-                snapshot, SLICE_BYTES if self.is_verifying else self._slice_bytes
-            )
+            yield from self._store.verify(snapshot, slice_bytes)
         except DamagedError:
             with contextlib.suppress(SnapshotError):  # the snapshot is no longer used either way
                 self._store.set_aside(snapshot)

@@ -41,7 +41,7 @@ class SnapshotTransfers:
         self._snapshotter = snapshotter
         self._listener = listener
         self._stopped = False
-        self._installs = 0
+        self._pending_installs = 0
         """The number of installations that are requested but not complete."""
         self._receiving: SnapshotId | None = None
         """The snapshot that may be partially received on disk."""
@@ -62,7 +62,8 @@ class SnapshotTransfers:
     def load(self, effect: effects.LoadChunk) -> None:
         """Read a snapshot chunk on a worker, and post it to the core.
 
-        If the snapshot is missing or corrupt, a new one is taken.
+        The core sends it to a lagging member. If the snapshot is missing or corrupt, a new one is
+        requested, so that the transfer can start again.
         """
         snapshot = effect.snapshot
         offset = effect.offset
@@ -76,7 +77,8 @@ class SnapshotTransfers:
             else:
                 self._host.post(events.ChunkLoaded(effect.to, snapshot, offset, chunk or b""))
                 if not chunk:
-                    self._listener.renew()  # harmless if only an old snapshot was missing
+                    # The snapshot may just be an old one that was deleted. Renewing does no harm.
+                    self._listener.renew()
 
         self._reader.call(lambda: self._store.read_chunk(snapshot, offset, effect.max_bytes), done)
 
@@ -135,17 +137,18 @@ class SnapshotTransfers:
         store = self._store
         applier = self._applier
         applier.begin_install()
-        self._installs += 1
-        self._snapshotter.abandon()
+        self._pending_installs += 1
+        self._snapshotter.abandon()  # a local snapshot in progress would be older than this one
 
         def done(installed: Installed | None, error: Exception | None) -> None:
-            self._installs -= 1
+            self._pending_installs -= 1
             if self._stopped:
                 return
             if error is not None and not isinstance(error, ReplayError):
                 self._host.fail(error)
-            elif not self._installs:
-                # Resume only after the last installation: the log after earlier ones is gone.
+            elif not self._pending_installs:
+                # Several installations may be queued. Applying resumes only after the last, because
+                # the log entries that followed the earlier snapshots are gone.
                 self._end_install(effect.snapshot, installed, error)
 
         self._worker.call(lambda: applier.install_from(store, effect.snapshot), done)
@@ -156,7 +159,8 @@ class SnapshotTransfers:
         """Resume applying after an installation, and report its success or failure to the core."""
         applier = self._applier
         host = self._host
-        # The snapshot is a repair if the copy was quarantined or undefined before.
+        # The snapshot is a repair if the state was quarantined, which suspends the snapshotter, or
+        # if an earlier failure had left it undefined.
         is_repair = self._snapshotter.is_suspended or bool(applier.failure)
         self.has_failed = error is not None
         if error is not None:
@@ -165,6 +169,7 @@ class SnapshotTransfers:
             applier.end_install(installed)
         self._snapshotter.on_installed()
         self._listener.on_installed()
+        # The sequence of the newest change (``changed``) is unknown after a snapshot.
         host.post(
             events.Applied(
                 applier.applied, applier.checksum, applier.level, changed=0, version=applier.version
@@ -180,11 +185,11 @@ class SnapshotTransfers:
             older = [other.seq for other in self._store.ids if other.seq < snapshot.seq]
             host.post(events.SnapshotTaken(snapshot, max(older, default=0)))
 
-    def forget(self, keep: tuple[SnapshotId, ...]) -> None:
+    def delete_old_snapshots(self, keep: tuple[SnapshotId, ...]) -> None:
         """Delete all snapshots except the newest two and those in ``keep``."""
         store = self._store
 
-        def forget() -> None:
+        def delete() -> None:
             store.keep((*store.ids[:KEPT], *keep))
 
         def done(_: None, error: Exception | None) -> None:
@@ -195,4 +200,4 @@ class SnapshotTransfers:
             else:
                 self._host.fail(error)
 
-        self._worker.call(forget, done)
+        self._worker.call(delete, done)

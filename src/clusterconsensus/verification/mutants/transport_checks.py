@@ -165,7 +165,7 @@ async def answers() -> None:
     }
     for peer in peers.values():
         here.admit(peer.header("b", here.disk_id) + HEARTBEAT)
-    driver._perform[Send](Send((A, C), Accept(Ballot(1, B), START, (), 0, 1)))
+    driver._effect_handlers[Send](Send((A, C), Accept(Ballot(1, B), START, (), 0, 1)))
     to = [name for name, _ in posted.sent]
     expect(to == ["a", "c"], "E3", f"a message for a and c was sent to {to}")
     other = EnvelopeValidator(Member("a", "a:1"), "another disk", "k1")
