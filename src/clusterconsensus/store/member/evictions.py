@@ -28,8 +28,10 @@ class Evictions:
         for name in map(cache_of, keys):
             if name not in self._warned and len(self._warned) < MAX_WARNINGS:
                 self._warned.add(name)
+                # A Django cache may be named by a server's URL, which can contain a password. Only
+                # the part before "://" is logged.
                 logger.warning(
                     "the cache '%s' began to evict entries before they expire; to keep them, raise "
                     "its max_entries or max_bytes, or the store's quota",
-                    display(unquote_to_bytes(name).partition(b"://")[0]),  # without a password
+                    display(unquote_to_bytes(name).partition(b"://")[0]),
                 )

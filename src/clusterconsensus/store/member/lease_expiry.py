@@ -76,35 +76,41 @@ class LeaseExpiry:
     """
 
     def __init__(self, state: StoreState, clock: Callable[[], float]) -> None:
+        """Start without timers. A lease has a local timer until a checkpoint gives it a deadline.
+
+        A checkpoint is a log entry of the master. Deadlines are on the *lease clock*, a replicated
+        count of milliseconds that only checkpoints advance.
+        """
         self._state = state
         self._clock = clock
         self._leases = Leases()
         """The table that the timers belong to; installing a snapshot replaces it."""
         self._timers: Table[_Timer] = {}
         """The timer of each lease that has no deadline on the lease clock, by id."""
-        self._inherited: Table[LeaseRecord] = {}
+        self._snapshot_leases: Table[LeaseRecord] = {}
         """The installed snapshot's leases without a deadline. Each gets its timer on first use."""
         self._installed_at = 0.0
         """When this object noticed that snapshot."""
-        self._clock_origin = 0.0
+        self._lease_clock_origin = 0.0
         """The local time at which the lease clock was 0. A later one only delays expiry."""
         self._due: list[tuple[float, int]] = []
         """On the master, a heap of the earliest time at which each timer can run out."""
-        self._unscheduled: list[int] = []
+        self._unscheduled_ids: list[int] = []
         """The leases that are yet to be added to that heap. Until then, nothing is proposed."""
         self._master_since: float | None = None
         """When this member became the master; None if it is not the master."""
         self._grace_until = -math.inf
         """The end of the time in which a new master lets holders renew."""
         self._spare_after_ms = 0
-        """Only leases with a later deadline get that grace period. The others have had theirs."""
-        self._round_ids: list[int] = []
+        """A time on the lease clock. Only leases with a later deadline get that grace period,
+        because the others were overdue for a whole one before."""
+        self._ids_left_in_round: list[int] = []
         """The leases that the current round of checkpoints has yet to consider."""
         self._next_round_at = math.inf
         """When the next round of checkpoints starts."""
-        self._sweep_at = math.inf
+        self._earliest_deadline_at = math.inf
         """When the earliest deadline on the lease clock is reached."""
-        self._pause_until = -math.inf
+        self._no_checkpoint_before = -math.inf
         """The earliest time for the next checkpoint."""
 
     @property
@@ -112,19 +118,24 @@ class LeaseExpiry:
         """The time at which an expiry or a checkpoint may next be due; infinite on a follower."""
         if self._master_since is None:
             return math.inf
-        if self._unscheduled:  # the heap is still being built, so continue at once
+        if self._unscheduled_ids:
+            # The master's heap of timers is built in batches, and the next one is due at once.
             return -math.inf
-        # An unfinished round of checkpoints, or too many timers, need a checkpoint as soon as
-        # possible. Otherwise one is needed at the earliest deadline on the lease clock.
-        checkpoint_at = -math.inf if self._round_ids or self._has_many_timers else self._sweep_at
-        return min(self._next_timer, max(checkpoint_at, self._pause_until))
+        if self._ids_left_in_round or self._has_too_many_timers:
+            # Leases are waiting to have their ages logged, so a checkpoint is wanted at once.
+            checkpoint_wanted_at = -math.inf
+        else:
+            # Only a checkpoint can end a lease that has a deadline.
+            checkpoint_wanted_at = self._earliest_deadline_at
+        checkpoint_at = max(checkpoint_wanted_at, self._no_checkpoint_before)
+        return min(self._next_timer_at, checkpoint_at)
 
     @property
-    def _next_timer(self) -> float:
+    def _next_timer_at(self) -> float:
         return self._due[0][0] if self._due else math.inf
 
     @property
-    def _has_many_timers(self) -> bool:
+    def _has_too_many_timers(self) -> bool:
         return len(self._timers) >= MAX_TIMERS and self._leases.uses_deadlines
 
     def seconds_left(self, id: int) -> float:
@@ -140,33 +151,39 @@ class LeaseExpiry:
 
     def _timer(self, id: int) -> _Timer | None:
         """Return a lease's timer, if it has one. One from a snapshot is created on first use."""
-        if id in self._inherited:
-            lease = self._inherited.pop(id)
+        if id in self._snapshot_leases:
+            lease = self._snapshot_leases.pop(id)
             timer = _Timer(lease, self._installed_at - lease.age_ms / 1000)
             self._timers = with_entry(self._timers, id, timer)
         return self._timers.get(id)
 
     def _ends_at(self, dated: LeaseRecord) -> float:
         """Return the local time at which a lease with a deadline ends, after any grace period."""
-        ends_at = self._clock_origin + dated.deadline_ms / 1000
+        ends_at = self._lease_clock_origin + dated.deadline_ms / 1000
         is_spared = dated.kind is not Kind.KEY and dated.deadline_ms > self._spare_after_ms
         return max(ends_at, self._grace_until) if is_spared else ends_at
 
     # -- following the state
 
     def on_lease(self, id: int) -> None:
-        """Update the timer of a lease that was granted, renewed, checkpointed or revoked."""
+        """Update the timer of a lease that was granted, renewed, checkpointed or revoked.
+
+        A lease has a local timer until it ends, or until a checkpoint gives it a deadline on the
+        replicated lease clock. This member estimates that clock as the time since
+        ``_lease_clock_origin``.
+        """
         self._adopt_installed_leases()
         lease = self._leases.by_id.get(id)
         timer = self._timer(id)
-        if lease is None or lease.deadline_ms:  # it needs no timer
+        if lease is None or lease.deadline_ms:  # it needs no timer any longer
             self._timers.pop(id, None)
             if lease is not None and timer is not None:  # a checkpoint has given it a deadline
                 # The master's deadline may be too early by this member's timing. Delay the local
                 # estimate of the lease clock, so that it reaches the deadline no sooner than the
                 # timer would have run out.
-                origin = timer.renewed_at + lease.ttl - lease.deadline_ms / 1000
-                self._clock_origin = max(self._clock_origin, origin)
+                timer_ends_at = timer.renewed_at + lease.ttl
+                earliest_origin = timer_ends_at - lease.deadline_ms / 1000
+                self._lease_clock_origin = max(self._lease_clock_origin, earliest_origin)
             return
         renewed_at = self._clock() - lease.age_ms / 1000
         previous_end = math.inf if timer is None else timer.ends_at
@@ -177,10 +194,11 @@ class LeaseExpiry:
         else:
             timer = _Timer(lease, renewed_at)
             self._timers = with_entry(self._timers, id, timer)
-        # The master's heap needs a new entry only if the timer now ends earlier.
+        # The master's heap needs a new entry only if the timer now ends earlier. A later end is
+        # noticed when the old entry comes due.
         if self._master_since is not None and timer.ends_at < previous_end:
             heappush(self._due, (timer.ends_at, id))
-            self._drop_stale_entries()
+            self._rebuild_heap_if_mostly_stale()
 
     def on_checkpoint(self) -> None:
         """Update the estimate of the lease clock after a checkpoint, and plan the next one.
@@ -188,17 +206,23 @@ class LeaseExpiry:
         The caller must first call ``on_lease`` for the leases that the checkpoint has changed.
         """
         self._adopt_installed_leases()
-        # The estimate must not be behind the logged clock. An earlier origin advances it.
-        self._clock_origin = min(self._clock_origin, self._clock() - self._leases.clock_ms / 1000)
+        # The estimate is the time since the origin. It must not be behind the logged clock, and an
+        # earlier origin advances it.
+        latest_origin = self._clock() - self._leases.clock_ms / 1000
+        self._lease_clock_origin = min(self._lease_clock_origin, latest_origin)
         if self._master_since is not None:
-            self._drop_stale_entries()
-            self._schedule_sweep()
-            # The pause began when this checkpoint was proposed. Skip the rest of it if leases are
-            # waiting for a deadline, or were already due then.
-            proposed_at = self._pause_until - PAUSE_SECONDS
-            has_backlog = self._round_ids or self._has_many_timers or self._sweep_at < proposed_at
+            self._rebuild_heap_if_mostly_stale()
+            self._update_earliest_deadline()
+            # The master pauses after it proposes a checkpoint. Skip the rest of that pause if
+            # leases are still waiting to get a deadline, or were already overdue at the proposal.
+            proposed_at = self._no_checkpoint_before - PAUSE_SECONDS
+            has_backlog = (
+                self._ids_left_in_round
+                or self._has_too_many_timers
+                or self._earliest_deadline_at < proposed_at
+            )
             if has_backlog:
-                self._pause_until = -math.inf
+                self._no_checkpoint_before = -math.inf
 
     def set_master(self, is_master: bool) -> None:
         """Note whether this member is the master.
@@ -208,151 +232,169 @@ class LeaseExpiry:
         """
         self._adopt_installed_leases()
         if not is_master:
-            self._resign()
+            self._drop_master_state()
         elif self._master_since is None:
             now = self._clock()
             self._master_since = now
             self._next_round_at = now
             self._grace_until = now + GRACE_SECONDS
-            # Leases that were overdue by more than a grace period at the last checkpoint get no
-            # further one.
+            # The grace period spares only leases whose deadline is after this time on the lease
+            # clock. The others were overdue for a whole grace period at the last checkpoint
+            # already.
             self._spare_after_ms = self._leases.clock_ms - int(1000 * GRACE_SECONDS)
-            self._schedule_all()
-            self._schedule_sweep()
+            self._rebuild_heap()
+            self._update_earliest_deadline()
 
-    def _resign(self) -> None:
+    def _drop_master_state(self) -> None:
         """Drop the state that only a master needs."""
         self._empty_heap()
         self._master_since = None
-        self._round_ids = []
-        self._unscheduled = []
+        self._ids_left_in_round = []
+        self._unscheduled_ids = []
         self._grace_until = -math.inf
-        self._pause_until = -math.inf
+        self._no_checkpoint_before = -math.inf
 
     def _empty_heap(self) -> None:
         if len(self._due) > MAX_EXAMINED_TIMERS:  # slices cost far more in total
             release_soon(self._due)
         self._due = []
 
-    def _schedule_all(self) -> None:
+    def _rebuild_heap(self) -> None:
         """Begin to rebuild the heap from all timers."""
         self._empty_heap()
-        self._unscheduled = [*self._inherited, *self._timers][::-1]
-        self._schedule_some()
+        self._unscheduled_ids = [*self._snapshot_leases, *self._timers][::-1]
+        self._schedule_next_batch()
 
-    def _schedule_some(self) -> None:
+    def _schedule_next_batch(self) -> None:
         """Move the next batch of unscheduled timers into the master's heap of expiries.
 
         A timer that would run out during this master's grace period is extended to the end of that
         period, so that its holder can renew the lease.
         """
         assert self._master_since is not None
-        ids = self._unscheduled[-MAX_SCHEDULED_TIMERS:]
-        del self._unscheduled[-MAX_SCHEDULED_TIMERS:]
+        ids = self._unscheduled_ids[-MAX_SCHEDULED_TIMERS:]
+        del self._unscheduled_ids[-MAX_SCHEDULED_TIMERS:]
         for timer in filter(None, map(self._timer, reversed(ids))):
             grace_until = self._master_since + min(timer.lease.ttl, GRACE_SECONDS)
-            has_had_grace = timer.grace_until != -math.inf
-            if not has_had_grace and timer.ends_at < grace_until:
-                timer.grace_until = grace_until  # each member grants this once per renewal
+            # A member extends each timer only once, however often it becomes the master.
+            was_extended = timer.grace_until != -math.inf
+            if not was_extended and timer.ends_at < grace_until:
+                timer.grace_until = grace_until
             heappush(self._due, (timer.ends_at, timer.lease.id))
 
-    def _drop_stale_entries(self) -> None:
+    def _rebuild_heap_if_mostly_stale(self) -> None:
         """Rebuild the heap if most of its entries are for revoked or dated leases."""
         if len(self._due) > 2 * len(self._timers) + MAX_TIMERS:
-            self._schedule_all()
+            self._rebuild_heap()
 
-    def _schedule_sweep(self) -> None:
-        self._sweep_at = min(map(self._ends_at, self._leases.heads()), default=math.inf)
+    def _update_earliest_deadline(self) -> None:
+        self._earliest_deadline_at = min(
+            map(self._ends_at, self._leases.earliest_per_priority()), default=math.inf
+        )
 
     def _adopt_installed_leases(self) -> None:
         """If a snapshot has replaced the state's leases, restart all timing from them."""
         leases = self._state.leases
         if leases is not self._leases:
-            replaced: list[object] = [self._leases, self._timers, self._inherited]
+            old_tables: list[object] = [self._leases, self._timers, self._snapshot_leases]
             now = self._clock()
             self._leases = leases
             self._timers = {}
-            self._inherited = leases.undated.copy()
+            # The leases without a deadline need timers. Each gets one on first use, counted from
+            # ``_installed_at``.
+            self._snapshot_leases = leases.undated.copy()
             self._installed_at = now
-            self._clock_origin = now - leases.clock_ms / 1000
+            self._lease_clock_origin = now - leases.clock_ms / 1000
             # A master's heap is for the old timers. The next ``set_master`` rebuilds it.
-            self._resign()
-            release_soon(replaced)
+            self._drop_master_state()
+            release_soon(old_tables)  # frees them in slices, because they may be large
 
     # -- the master's proposals
 
     def expired(self) -> list[RevokeLease]:
         """Return revocations for a bounded number of leases whose local timers have run out.
 
-        Each revocation names the lease's renewals and grant, so that it has no effect if the lease
-        is renewed first.
+        The master proposes them. Each names the lease's renewals and grant, so that it has no
+        effect if the lease is renewed first. ``_due`` is a heap of ``(earliest end, lease id)``.
         """
-        if self._unscheduled:  # the heap is still being built
-            self._schedule_some()
+        if self._unscheduled_ids:  # the heap is still being built
+            self._schedule_next_batch()
             return []
         now = self._clock()
-        changes: dict[int, RevokeLease] = {}
+        revocations: dict[int, RevokeLease] = {}
         for _ in range(MAX_EXAMINED_TIMERS):
-            if self._next_timer > now or len(changes) >= MAX_TIMERS:
+            if self._next_timer_at > now or len(revocations) >= MAX_TIMERS:
                 break
             _, id = heappop(self._due)
             timer = self._timers.get(id)
             # The heap keeps entries for leases that no longer have a timer, and may have
             # duplicates.
-            if timer is None or id in changes:
+            if timer is None or id in revocations:
                 continue
-            if timer.ends_at > now:  # it was renewed
+            if timer.ends_at > now:  # the lease was renewed since this entry was pushed
                 heappush(self._due, (timer.ends_at, id))
             else:
-                changes[id] = RevokeLease(id, timer.lease.renewals, timer.lease.granted)
+                revocations[id] = RevokeLease(id, timer.lease.renewals, timer.lease.granted)
                 # The proposal may fail, so check the lease again later.
                 heappush(self._due, (now + RETRY_SECONDS, id))
-        return list(changes.values())
+        return list(revocations.values())
 
     def checkpoints(self) -> list[CheckpointLeases]:
         """Return a list with the checkpoint that the master should propose now, or an empty list.
 
         A checkpoint logs the ages of leases, so that a restart does not lose them. It also advances
-        the lease clock, and ends the leases whose deadline has passed. A *round* of checkpoints
-        goes through all leases that have a local timer, one batch at a time.
+        the replicated lease clock, and ends the leases whose deadline on that clock has passed. A
+        *round* of checkpoints goes through all leases that have a local timer, one batch at a time.
         """
         now = self._clock()
         master_since = self._master_since
         leases = self._leases
-        if master_since is None or self._unscheduled or now < self._pause_until:
+        # Only a master proposes, and only once its heap of timers is complete and its pause is
+        # over.
+        if master_since is None or self._unscheduled_ids or now < self._no_checkpoint_before:
             return []
+
+        # Start a new round, if the previous one is finished and the next is due.
         interval = CHECKPOINT_SECONDS if leases.uses_deadlines else LEVEL_4_CHECKPOINT_SECONDS
         # The next round may have been planned with the longer of the two intervals.
         self._next_round_at = min(self._next_round_at, now + interval)
-        starts_round = not self._round_ids and (now >= self._next_round_at or self._has_many_timers)
+        starts_round = not self._ids_left_in_round and (
+            now >= self._next_round_at or self._has_too_many_timers
+        )
         if starts_round:
             # A new master starts with rounds a second apart, and doubles that up to the interval.
             self._next_round_at = now + min(max(1.0, now - master_since), interval)
-            self._round_ids = list(self._timers)[::-1]
-        # A lease that was recently renewed under this master probably has a live holder, so its age
-        # is not worth logging, unless there are too many timers.
-        renewed_by = now if self._has_many_timers else max(master_since, now - interval)
-        ages = self._next_ages(now, renewed_by)
-        if self._sweep_at <= now:
+            self._ids_left_in_round = list(self._timers)[::-1]
+
+        # Collect the ages of the round's next batch. A lease that was recently renewed under this
+        # master probably has a live holder, so it is left out, unless there are too many timers.
+        renewal_cutoff = now if self._has_too_many_timers else max(master_since, now - interval)
+        ages = self._next_ages(now, renewal_cutoff)
+
+        # Decide whether a checkpoint is needed.
+        if self._earliest_deadline_at <= now:
             # The lease with that deadline may have been renewed or revoked, so look again.
-            self._schedule_sweep()
-        has_overdue_lease = self._sweep_at <= now
-        # Even without ages, each round logs the lease clock as long as any lease has a deadline on
-        # it.
+            self._update_earliest_deadline()
+        has_overdue_lease = self._earliest_deadline_at <= now
+        # Even without ages, each round logs the lease clock while any lease has a deadline on it.
         if not (ages or has_overdue_lease or (starts_round and leases.dated)):
             return []
-        self._pause_until = now + PAUSE_SECONDS
+
+        self._no_checkpoint_before = now + PAUSE_SECONDS
+        # During a new master's grace period, leases with a deadline after this time are not ended.
         spare_after_ms = self._spare_after_ms if now < self._grace_until else None
-        clock_ms = int(1000 * (now - self._clock_origin))
+        clock_ms = int(1000 * (now - self._lease_clock_origin))
         return [CheckpointLeases(ages, clock_ms, leases.checkpoint, spare_after_ms)]
 
     def _next_ages(self, now: float, cutoff: float) -> tuple[tuple[int, int, int, int], ...]:
-        """Take the round's next leases, and return the ages of those last renewed by ``cutoff``.
+        """Take the next batch of leases to checkpoint, and return their ages for the log.
 
-        Each age is the lease's id, grant and number of renewals, and its age in milliseconds.
+        A lease is left out if it has no timer any longer, or was renewed after the time ``cutoff``.
+        Each item is the lease's id, the sequence of its grant, its number of renewals, and the
+        milliseconds since its last renewal.
         """
-        timers = map(self._timers.get, self._round_ids[-MAX_CHECKPOINTED_LEASES:])
-        del self._round_ids[-MAX_CHECKPOINTED_LEASES:]
+        timers = map(self._timers.get, self._ids_left_in_round[-MAX_CHECKPOINTED_LEASES:])
+        del self._ids_left_in_round[-MAX_CHECKPOINTED_LEASES:]
         return tuple(
             (
                 timer.lease.id,

@@ -47,7 +47,8 @@ class ReadPacer:
         participant = self._participant
         state = self._state
         started = asyncio.get_running_loop().time()
-        # The list is empty if the query must wait for the pause.
+        # Usually the query runs at once. Its result is wrapped in a list, so that an empty list can
+        # mean that the query has not run, because a pause is due.
         results = await participant.read(
             lambda _: [query()] if state.read_steps < SLICE_STEPS else [],
             timeout=timeout,
@@ -58,7 +59,7 @@ class ReadPacer:
         seconds = participant.settings.read_timeout_seconds if timeout is None else timeout
         try:
             async with asyncio.timeout_at(started + seconds), self._queue:
-                # A read ahead in the queue may have made the pause already.
+                # The waiting reads run one at a time. An earlier one may have paused already.
                 if state.read_steps >= SLICE_STEPS:
                     await asyncio.sleep(PAUSE_SECONDS)
                     state.read_steps = 0

@@ -25,15 +25,19 @@ def result_bytes(keys: SortedMap[KeyValue]) -> int:
     return sum(_result_bytes_of(keys, owner) for owner in islice(owners, MAX_OWNERS))
 
 
-def _result_bytes_of(keys: SortedMap[KeyValue], owner: bytes) -> int:
-    """Estimate the quota that finished tasks use below the prefix ``owner``, from a sample."""
-    start = owner + b"results/"
+def _result_bytes_of(keys: SortedMap[KeyValue], backend_prefix: bytes) -> int:
+    """Estimate the quota that the finished tasks of one task backend use.
+
+    Each task has a record at ``<backend_prefix>results/<id>``. Ids are random, so the first records
+    are a fair sample, whose size is scaled up to the number of all records.
+    """
+    start = backend_prefix + b"results/"
     end = end_of_directory(start)
     sample = {kv.key.removeprefix(start): kv for kv in islice(keys.values(start, end), SAMPLE)}
     if not sample:
         return 0
     # Unfinished tasks have a record below ``results/`` too.
-    unfinished = set(islice(_unfinished_ids(keys, owner, last_id=max(sample)), SAMPLE))
+    unfinished = set(islice(_unfinished_ids(keys, backend_prefix, last_id=max(sample)), SAMPLE))
     sample_bytes = sum(quota_bytes(kv) for id, kv in sample.items() if id not in unfinished)
     return sample_bytes * keys.count(start, end) // len(sample)
 

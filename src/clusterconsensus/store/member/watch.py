@@ -126,10 +126,12 @@ class Watch(AsyncClosing):
         self._backlog.extend(islice(by_revision(events), self._hub.max_waiting))
         self._resume_at = None
         if self._backlog:
-            # Skip unrelated revisions now, so that compacting them does not end the watch.
+            # Resume at the next revision that concerns this watch. Skipping the unrelated ones now
+            # means that compacting them does not end the watch.
             last_revision, _ = self._backlog[-1]
-            later = space.history.select(self.first, self.end, last_revision + 1)
-            self._resume_at = next((chunk[0].kv.mod_revision for chunk in later), None)
+            later_chunks = space.history.select(self.first, self.end, last_revision + 1)
+            first_revisions = (chunk[0].kv.mod_revision for chunk in later_chunks)
+            self._resume_at = next(first_revisions, None)
 
     def __aiter__(self) -> Watch:
         return self
@@ -158,11 +160,15 @@ class Watch(AsyncClosing):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     revisions.append(await anext(self))
+            # Add the revisions that are available without waiting.
             size = sum(events_bytes(events) for _, events in revisions)
             while self._backlog and size < GATHERED_BYTES:
                 revisions.append(self._backlog.popleft())
                 size += events_bytes(revisions[-1][1])
-            return FollowResult(max(self.next_revision, self.progress + 1), tuple(revisions))
+            # All events up to ``progress`` have been returned. A watch that starts in the future
+            # must not resume before its start, which is ``next_revision``.
+            resume_at = max(self.next_revision, self.progress + 1)
+            return FollowResult(resume_at, tuple(revisions))
 
     def close(self) -> None:
         """End the watch and drop its backlog. Idempotent."""
@@ -177,7 +183,11 @@ class Watch(AsyncClosing):
     # -- called by the hub
 
     def deliver(self, revision: Revision) -> None:
-        """Add a new revision to the backlog. If that is full, catch up from the history later."""
+        """Add a newly committed revision to the backlog of unread ones, and wake the reader.
+
+        If the backlog is full, the watch stops being live: it later reads the history from
+        ``_resume_at`` on, until it has caught up.
+        """
         number = revision[0]
         # A watch that is catching up will find this revision in the history. One that starts in the
         # future ignores it.
@@ -234,6 +244,7 @@ class WatchHub:
         self._latest_space = space
         """Returns the state's keyspace, which a snapshot can replace."""
         self._space = space()
+        """The keyspace that the watches follow, until a replacement is noticed."""
         self._watches: dict[Interval, dict[weakref.ref[Watch], None]] = {}
         """The watches of each key range, as an ordered set."""
         self._ranges = IntervalTree()
@@ -241,15 +252,16 @@ class WatchHub:
         self._dropped: list[tuple[Interval, weakref.ref[Watch]]] = []
         """Garbage-collected watches. The collector runs at any time, so removal is deferred."""
         self._loop: asyncio.AbstractEventLoop | None = None
+        """The readers' event loop, through which another thread wakes them after a snapshot."""
         self._closed: ConsensusError | None = None
         """The error for new watches, once the hub is closed."""
         self._trimmed_below = -1
         """The revision below which ``trim`` has freed the backlogs."""
-        self._next_trim_below = -1
-        """The same for its next call: the compacted revision at its latest call."""
+        self._compacted_at_last_trim = -1
+        """The compacted revision when ``trim`` last ran. Its next run frees backlogs below that."""
 
     def __len__(self) -> int:
-        return len(self._watching(tuple(self._watches)))
+        return len(self._watches_of(tuple(self._watches)))
 
     @property
     def space(self) -> Keyspace:
@@ -296,7 +308,7 @@ class WatchHub:
         while self._dropped:
             self._remove(*self._dropped.pop())
 
-    def _watching(self, intervals: Iterable[Interval]) -> list[Watch]:
+    def _watches_of(self, intervals: Iterable[Interval]) -> list[Watch]:
         """Return the watches of these intervals that have not been garbage collected."""
         return [
             watch
@@ -312,42 +324,48 @@ class WatchHub:
         self._remove_dropped()
         history = self.space.history
         number, events = revision
-        intervals = self._affected(events)
+        intervals = self._affected_intervals(events)
         # The only event is in every affected range, so nothing needs to be filtered.
         if len(events) == 1:
-            for watch in self._watching(intervals):
+            for watch in self._watches_of(intervals):
                 watch.deliver(revision)
             return
-        dispatched = 0
+        delivered_events = 0
         for interval in intervals:
-            if dispatched > MAX_DISPATCHED_EVENTS:  # the other watches read the history later
-                for watch in self._watching([interval]):
+            if delivered_events > MAX_DISPATCHED_EVENTS:
+                # This revision has taken enough work. The other watches read it from the history.
+                for watch in self._watches_of([interval]):
                     watch.fall_behind(number)
                 continue
             if len(events) <= SCANNED_EVENTS:
-                selected = events_in(events, *interval)
+                events_in_interval = events_in(events, *interval)
             else:
-                # For a large revision, the history's index by key is faster than a scan.
-                selected = tuple(next(history.select(*interval, number), ()))
-            if selected:
-                dispatched += len(selected)
-                for watch in self._watching([interval]):
-                    watch.deliver((number, selected))
+                # For a large revision, the history's index by key is faster than a scan. This is
+                # the newest revision, so the first chunk has all of its events, and no others.
+                events_in_interval = tuple(next(history.select(*interval, number), ()))
+            if events_in_interval:
+                delivered_events += len(events_in_interval)
+                for watch in self._watches_of([interval]):
+                    watch.deliver((number, events_in_interval))
 
-    def _affected(self, events: tuple[Event, ...]) -> list[Interval]:
-        """Return the watched intervals that contain events, or all of them if that is cheaper."""
-        found: list[Interval] = []
-        for searched, event in enumerate(events):
-            # The search has now cost more than visiting every interval would.
-            if searched + len(found) > len(self._watches):
+    def _affected_intervals(self, events: tuple[Event, ...]) -> list[Interval]:
+        """Return the watched key intervals that contain the key of any of these events.
+
+        If the search becomes too expensive, this returns all watched intervals instead. The caller
+        filters the events for each interval anyway.
+        """
+        intervals: list[Interval] = []
+        for searched_events, event in enumerate(events):
+            work_so_far = searched_events + len(intervals)
+            if work_so_far > len(self._watches):  # visiting every interval is cheaper
                 return list(self._watches)
             key = event.kv.key
             # The tree has only the ranges. Watches of a single key are looked up directly.
-            found += self._ranges.containing(key)
-            if (single := (key, key + b"\0")) in self._watches:
-                found.append(single)
+            intervals += self._ranges.containing(key)
+            if (single_key_interval := (key, key + b"\0")) in self._watches:
+                intervals.append(single_key_interval)
         # Several events can be in the same interval.
-        return found if len(events) == 1 else list(dict.fromkeys(found))
+        return intervals if len(events) == 1 else list(dict.fromkeys(intervals))
 
     def on_installed(self) -> None:
         """Note that the keyspace was replaced. May be called in any thread."""
@@ -360,12 +378,13 @@ class WatchHub:
         """If a snapshot has replaced the keyspace, let all watches catch up from its history."""
         latest = self._latest_space()
         if latest is not self._space:
-            replaced: list[object] = [self._space]
+            old_space: list[object] = [self._space]
             # Watches that were up to date have received every revision of the old keyspace.
             first_missed_revision = self._space.revision + 1
             self._space = latest
-            release_soon(replaced)
-            for watch in self._watching(self._watches):
+            release_soon(old_space)  # empties the list, and frees the keyspace in slices
+            # ``_watches`` has every watched interval as a key.
+            for watch in self._watches_of(self._watches):
                 watch.fall_behind(first_missed_revision)
 
     def trim(self) -> None:
@@ -375,15 +394,15 @@ class WatchHub:
         between two calls to take its events.
         """
         self._remove_dropped()
-        if self._next_trim_below > self._trimmed_below:
-            for watch in self._watching(self._watches):
-                watch.trim(self._next_trim_below)
-        self._trimmed_below = self._next_trim_below
-        self._next_trim_below = self.space.compacted
+        if self._compacted_at_last_trim > self._trimmed_below:
+            for watch in self._watches_of(self._watches):
+                watch.trim(self._compacted_at_last_trim)
+        self._trimmed_below = self._compacted_at_last_trim
+        self._compacted_at_last_trim = self.space.compacted
 
     def fail_all(self, error: ConsensusError) -> None:
         """End every open watch."""
-        for watch in self._watching(self._watches):
+        for watch in self._watches_of(self._watches):
             with contextlib.suppress(Exception):  # a failing callback must not keep others open
                 watch.fail(error)
 

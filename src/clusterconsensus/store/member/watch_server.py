@@ -163,21 +163,23 @@ class _Stream:
     """The watches of one client. It buffers nothing: events stay in the hub until they are sent."""
 
     def __init__(self, hub: WatchHub, budget: _Budget, revision: int) -> None:
+        """Begin a stream at a member that was just confirmed to be current at ``revision``."""
         self._hub = hub
         self._budget = budget
+        """Counts the watches of all streams against the member's limit."""
         self._watches: dict[int, Watch] = {}
         """By the id that the client has given them."""
         self._last_id = 0
         """The highest of those ids so far."""
-        self._ready: OrderedDict[int, None] = OrderedDict()
+        self._ready_ids: OrderedDict[int, None] = OrderedDict()
         """The watches that may have events, and the refused ones; served round robin."""
-        self._frames: Iterator[bytes] = iter(())
+        self._unsent_frames: Iterator[bytes] = iter(())
         """The unsent part of the current revision."""
-        self._proof: int | ConsensusError | None = revision
-        """The revision at which the member was last confirmed to be current, or the error of that
-        attempt; None once the heartbeat for it is sent."""
+        self._unsent_proof: int | ConsensusError | None = revision
+        """The result of the latest check that this member is current. A revision is yet to be sent
+        as a heartbeat, and an error ends the stream. None once the heartbeat is sent."""
         self._proven_at: float | None = None
-        """When that confirmation began, by the client's clock."""
+        """When that check began, by the client's clock."""
         self._clock = duration_clock(asyncio.get_running_loop())
         self._clock_readings: tuple[float, float] | None = None
         """The client's clock when it sent its latest request, and the local one at the arrival."""
@@ -210,12 +212,12 @@ class _Stream:
             if self._budget.used >= MAX_MEMBER_WATCHES:
                 self._refuse(id)
                 continue
-            keys = Range(key, range_end)
-            check_question(keys)
-            watch = self._hub.open(*end_of(keys), revision)
+            key_range = Range(key, range_end)
+            check_question(key_range)  # raises if a key is empty or too long
+            watch = self._hub.open(*end_of(key_range), revision)
             self._watches[id] = watch
             watch.on_ready = partial(self._on_ready, id)
-            self._budget.used += _weight(watch)
+            self._budget.used += _weight(watch)  # a watch with long keys counts as several
             # A watch that starts in the past may have events already.
             self._on_ready(id)
 
@@ -237,32 +239,33 @@ class _Stream:
         return client_sent_at + (self._clock() - arrived_at) * (1 - CLOCK_DRIFT)
 
     def on_proof(self, result: int | ConsensusError, began_at: float | None) -> None:
-        self._proof = result
+        self._unsent_proof = result
         self._proven_at = began_at
         self._wake.set()
 
     def _on_ready(self, id: int) -> None:
         if id in self._watches:
-            self._ready[id] = None
+            self._ready_ids[id] = None
             self._wake.set()
 
     def _refuse(self, id: int) -> None:
         """End one watch because the member is full. The client's other watches continue."""
-        if len(self._ready) > 2 * wire.MAX_WATCHES:  # the client does not read its refusals
+        if len(self._ready_ids) > 2 * wire.MAX_WATCHES:  # the client does not read its refusals
             raise _member_is_full()
-        self._ready[id] = None
+        self._ready_ids[id] = None
         self._wake.set()
 
     def _remove(self, id: int) -> None:
         if (watch := self._watches.pop(id, None)) is not None:
-            self._ready.pop(id, None)
+            self._ready_ids.pop(id, None)
             self._budget.used -= _weight(watch)
             watch.close()
 
     async def next_chunk(self) -> bytes:
         """Wait for frames to send, and return them; raises if this member can no longer serve."""
         while True:
-            if self._ready or self._proof is not None:
+            has_unsent_heartbeat_or_error = self._unsent_proof is not None
+            if self._ready_ids or has_unsent_heartbeat_or_error:
                 # There is work already, but a busy stream must let other tasks run.
                 await asyncio.sleep(0)
             else:
@@ -275,32 +278,38 @@ class _Stream:
     def _encode_chunk(self) -> bytearray:
         """Encode about ``SLICE_BYTES`` of pending frames: events, errors and a heartbeat.
 
-        Each ready watch sends one revision per round. ``_proof`` is the unsent result of the
-        latest check that this member is current: a revision becomes the heartbeat, and an error is
-        raised.
+        The watches in ``_ready_ids`` take turns, one revision each. ``_unsent_proof`` is the result
+        of the latest check that this member is current: a revision becomes the heartbeat, and an
+        error is raised.
         """
-        if isinstance(self._proof, ConsensusError):
-            raise self._proof
+        if isinstance(self._unsent_proof, ConsensusError):
+            raise self._unsent_proof
         chunk = bytearray()
         for _ in range(WATCHES_PER_SLICE):
             # Finish the current revision first. It may span several chunks.
-            for frame in self._frames:
+            for frame in self._unsent_frames:
                 chunk += frame
                 if len(chunk) >= wire.SLICE_BYTES:
                     return chunk
-            if self._proof is not None:  # only between revisions: it must not overtake an event
-                # The heartbeat reports the revision that even the slowest watch has reached, which
-                # is 0 while a refusal is unsent. It has a time only if no watch lags.
-                behind = map(self._watches.get, self._ready)
-                revision = min([self._proof, *(each.progress if each else 0 for each in behind)])
-                current_at = self._proven_at if revision == self._proof else None
+
+            # Send the heartbeat only between revisions, because it must not overtake an event.
+            if self._unsent_proof is not None:
+                # It reports the revision that even the slowest watch has reached. A refused watch
+                # is None here, and counts as 0 until its refusal is sent.
+                ready_watches = map(self._watches.get, self._ready_ids)
+                progress = (watch.progress if watch else 0 for watch in ready_watches)
+                revision = min([self._unsent_proof, *progress])
+                # The client is current as of the check only if no watch lags.
+                current_at = self._proven_at if revision == self._unsent_proof else None
                 chunk += wire.encode(wire.Progress(revision, self._last_id, current_at))
-                self._proof = None
-            if not self._ready:
+                self._unsent_proof = None
+
+            # Take the next revision of the watch whose turn it is.
+            if not self._ready_ids:
                 break
-            id = self._ready.popitem(last=False)[0]
-            # This watch was refused, because the member has too many.
+            id, _ = self._ready_ids.popitem(last=False)
             if id not in self._watches:
+                # This watch was refused, because the member has too many.
                 chunk += wire.encode(wire.Failed(calls.failure(_member_is_full()), id))
                 continue
             try:
@@ -312,9 +321,9 @@ class _Stream:
             if polled is not None:
                 number, events = polled
                 next_waiter = first_waiter(self._hub, self._watches[id], events[0])
-                self._frames = wire.encode_events(id, number, events, next_waiter)
+                self._unsent_frames = wire.encode_events(id, number, events, next_waiter)
                 # The watch may have further revisions, so it goes to the back of the queue.
-                self._ready[id] = None
+                self._ready_ids[id] = None
         return chunk
 
 

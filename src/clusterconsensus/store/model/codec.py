@@ -52,7 +52,8 @@ def to_change(change: Any) -> Change:
     try:
         return msgspec.convert((change,), _Wrapped).change
     except msgspec.ValidationError:
-        return cast(Change, msgspec.convert(change, Change))  # raises without the wrapper's path
+        # Convert again without the wrapper, only to raise an error that does not mention it.
+        return cast(Change, msgspec.convert(change, Change))
 
 
 SHALLOW_CHANGES = frozenset(get_args(Change)) - {Transaction}
@@ -106,14 +107,17 @@ def result_of(change: Change | Operation, fields: Mapping[str, Any]) -> Any:
     The object does not name its type, so that follows from the type of ``change``.
     """
     revision = fields["revision"]
-    if kind := RESULT_TYPES.get(type(change)):
-        # An atomic operation. Its result is converted from an array of its tag and its field
-        # values. The only object that can be nested in one is a ``Position``.
+    if atomic_result_type := RESULT_TYPES.get(type(change)):
+        # The results of atomic operations are structs that msgspec builds from a list: the type's
+        # tag, and then the values of the fields. The only object that can be nested in one is a
+        # ``Position``, which needs the same form, with the tag "position".
         values = [
-            ["position", *each.values()] if isinstance(each, Mapping) else each
-            for each in fields.values()
+            ["position", *value.values()] if isinstance(value, Mapping) else value
+            for value in fields.values()
         ]
-        return msgspec.convert([kind.__struct_config__.tag, *values], kind)
+        return msgspec.convert(
+            [atomic_result_type.__struct_config__.tag, *values], atomic_result_type
+        )
     if isinstance(change, Range):
         return RangeResult(revision, _key_values(fields["kvs"]), fields["count"], fields["more"])
     if isinstance(change, Put):

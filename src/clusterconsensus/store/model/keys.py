@@ -40,18 +40,20 @@ def in_bytes(part: PartT) -> PartT:
 
     A transaction's parts are converted too, and malformed conditions raise ``InvalidChangeError``.
     """
-    fields = {name: getattr(part, name, b"") for name in _TEXT_FIELDS}
-    changed: dict[str, Any] = {
-        name: encoded(value) for name, value in fields.items() if not isinstance(value, bytes)
+    # A part has only some of these fields. A missing one counts as bytes, and so is not replaced.
+    text_fields = {name: getattr(part, name, b"") for name in _TEXT_FIELDS}
+    replacements: dict[str, Any] = {
+        name: encoded(value) for name, value in text_fields.items() if not isinstance(value, bytes)
     }
     if isinstance(part, Transaction):
         for comparison in part.compare:
             _check_comparison(comparison)
-        changed = {
+        # A transaction has no keys or values of its own; they are all in its parts.
+        replacements = {
             name: tuple(map(in_bytes, getattr(part, name)))
             for name in ("compare", "success", "failure")
         }
-    return msgspec.structs.replace(part, **changed) if changed else part
+    return msgspec.structs.replace(part, **replacements) if replacements else part
 
 
 def _check_comparison(comparison: object) -> None:

@@ -124,13 +124,16 @@ class Cost:
         max_steps: float = MAX_STEPS,
         batch_steps: int = 0,
     ) -> None:
+        """Begin to count the cost of a request. A step is about the work of examining one key."""
         self.max_result_bytes = max_result_bytes
         self.max_steps = max_steps - batch_steps
         """The steps that the batch has left for this request."""
         self.batch_steps = batch_steps
         """The steps that earlier changes of the batch have taken."""
         self.steps = 0
+        """The work of this request so far."""
         self.result_bytes = 0
+        """The size of this request's result so far."""
 
     def charge(self, steps: int) -> None:
         """Count work, or raise an error if it would exceed the limit."""
@@ -184,8 +187,9 @@ class SharedBudget:
         self._batch_bytes = 0
         """The size of the current batch's results."""
         self._entry_bytes = 0
-        """The size of the results of the log entry ``_sequence``."""
+        """The size of the current log entry's results. An entry can have several batches."""
         self._sequence = -1
+        """The sequence of that log entry; -1 before the first."""
 
     def begin(self, context: Context) -> None:
         """Admit the next change, or raise ``BatchLimitError`` if its batch has no steps left."""

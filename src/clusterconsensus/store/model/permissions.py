@@ -60,9 +60,10 @@ def required_permissions(request: op.Change | op.Question) -> frozenset[Permissi
         return needed | _READ
     if not isinstance(request, op.Transaction):
         return needed
-    if not changes_something(request):
+    if not changes_something(request):  # a read-only transaction
         return _READ
-    return needed | _READ if any(map(_reveals_data, walk(request))) else needed
+    reveals_data = any(map(_reveals_data, walk(request)))
+    return (needed | _READ) if reveals_data else needed
 
 
 def returns_entries(change: op.Change) -> bool:

@@ -51,7 +51,7 @@ MAX_ADDRESSES = 8
 MAX_ADDRESS_CHARACTERS = 300
 MAX_CHECKPOINTED_LEASES = 1_000
 
-_AFTER_ALL_KEYS = b"\0"
+_NO_RANGE_END = b"\0"
 
 
 def check(change: Change, cost: Cost | None = None) -> None:
@@ -68,8 +68,10 @@ def check(change: Change, cost: Cost | None = None) -> None:
         if not 0 < len(change.key) <= MAX_KEY_BYTES or len(change.value) > MAX_VALUE_BYTES:
             check_fields(change)
     elif (check_atomic := ATOMIC_CHECKS.get(type(change))) is not None:
+        # Each atomic operation, such as those of queues, locks and caches, has its own check.
         check_atomic(change)
     elif isinstance(change, Transaction):
+        # Check the transaction itself, and each comparison and operation at any depth.
         for part in walk(change):
             if cost is not None:
                 cost.steps += VALIDATION_STEPS
@@ -181,22 +183,29 @@ class _WriteSet:
     """
 
     def __init__(self, branch: Sequence[Operation]) -> None:
-        """Collect the writes of a branch; raise ``DuplicateKeyError`` if a put conflicts."""
+        """Collect the writes of a transaction's branch; raise ``DuplicateKeyError`` for a conflict.
+
+        A put conflicts with another put of its key, and with a deletion that covers its key. As in
+        etcd, a deletion without an end is exempt, so that a branch can clear the store and refill
+        it.
+        """
         self.puts: set[bytes] = set()
         self.bounds: list[bytes] = []
         """The start and the end of each deleted range, merged and sorted."""
         # Deletions come first, because only a put is checked against what was added before.
-        for each in branch:
-            if isinstance(each, Delete) and each.range_end != _AFTER_ALL_KEYS:
-                self._add_delete(each.key, each.range_end or each.key + b"\0")
-        for each in branch:
-            if isinstance(each, Transaction):
-                self._add_either(_WriteSet(each.success), _WriteSet(each.failure))
-        for each in branch:
-            if isinstance(each, Put):
-                self._add_put(each.key)
+        for operation in branch:
+            if isinstance(operation, Delete) and operation.range_end != _NO_RANGE_END:
+                self._add_delete(operation.key, operation.range_end or operation.key + b"\0")
+        for operation in branch:
+            if isinstance(operation, Transaction):
+                self._add_alternative_branches(
+                    _WriteSet(operation.success), _WriteSet(operation.failure)
+                )
+        for operation in branch:
+            if isinstance(operation, Put):
+                self._add_put(operation.key)
 
-    def _add_either(self, success: _WriteSet, failure: _WriteSet) -> None:
+    def _add_alternative_branches(self, success: _WriteSet, failure: _WriteSet) -> None:
         """Add two branches of which only one runs."""
         for key in sorted(success.puts | failure.puts):
             self._add_put(key)

@@ -42,9 +42,13 @@ def adjust_times(new_draft: Callable[[], Draft], setback: float) -> Iterator[Dra
     ):
         first = prefix
         end = layout.end_of_directory(prefix)
-        while found := list(islice((draft := new_draft()).scan(first, end), STEP_KEYS)):
-            first = found[-1].key + b"\0"
-            for kv in found:
+        while True:
+            draft = new_draft()
+            step_entries = list(islice(draft.scan(first, end), STEP_KEYS))
+            if not step_entries:
+                break
+            first = step_entries[-1].key + b"\0"  # the next step starts after these keys
+            for kv in step_entries:
                 adjust(draft, kv, setback)
             yield draft
 
@@ -57,14 +61,16 @@ def _record_in(kv: KeyValue | None) -> ScheduleRecord | None:
 
 
 def _dismiss_runner(draft: Draft, kv: KeyValue, setback: float) -> None:
-    """Delete a schedule's waiting runner, so that it claims no tick with the wrong time.
+    """After a clock reset, delete a schedule's waiting runner, so that it claims no wrong tick.
 
-    The runner that is running the current tick keeps its key.
+    ``kv`` is a key in the schedule's wait queue. The runner that is running the current tick keeps
+    its key. ``setback`` is unused: all steps of ``adjust_times`` take the same arguments.
     """
     name, _, waiter = kv.key.removeprefix(RUNNERS).rpartition(b"/")
     # A runner's key is named after its lease. Any other key is left alone.
     if kv.lease and waiter == layout.waiter_name(kv.lease):
         record = _record_in(draft.get(SCHEDULES + name))
+        # The schedule's token is the revision that created the key of the latest tick's runner.
         is_running_job = record is not None and record.token == kv.create_revision
         if not is_running_job:
             draft.delete(kv.key)
@@ -73,15 +79,17 @@ def _dismiss_runner(draft: Draft, kv: KeyValue, setback: float) -> None:
 def _rewind_schedule(draft: Draft, kv: KeyValue, setback: float) -> None:
     """If a schedule's record lies in the future after a clock reset, move its times back to now.
 
-    The schedule then continues with the first tick after now. Other keys are left alone.
+    The schedule then continues with the first tick after now. A key without a valid record is left
+    alone. ``setback`` is unused: all steps of ``adjust_times`` take the same arguments.
     """
     record = _record_in(kv)
     now = draft.time
+    # ``since`` is when the schedule's rule took effect, and ``tick`` is the latest claimed tick.
     if record is not None and max(record.since, record.tick) > now:
         rewound = replace(
             record,
             since=min(record.since, now),
-            next=0.0,  # only runners can evaluate the rule
+            next=0.0,  # unknown: only a runner can compute the next tick from the rule
             tick=min(record.tick, now),
             started=min(record.started, now),
             finished=min(record.finished, now),
@@ -92,9 +100,11 @@ def _rewind_schedule(draft: Draft, kv: KeyValue, setback: float) -> None:
 def _move_timer(draft: Draft, kv: KeyValue, setback: float) -> None:
     """Move a delayed entry's timer back with the clock, so that the remaining delay stays.
 
-    Other keys are ignored, and so is a timer whose delay is known to have begun before now.
+    ``kv`` is any key of a work queue; only timers are changed. A timer is moved if the start of its
+    delay is unknown, or lies in the future now that the clock went back by ``setback`` seconds.
     """
     queue_name, is_timer, _ = kv.key.removeprefix(b"queue/").rpartition(_TIMERS)
+    # ``timer_start`` is infinite if the start is unknown. A real timer never has a lease.
     if is_timer and not kv.lease and layout.timer_start(kv) > draft.time:
         queue = layout.QueueKeys(queue_name)
         due, entry_name = queue.parse_timer(kv.key)

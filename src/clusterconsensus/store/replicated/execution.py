@@ -47,18 +47,20 @@ def _put(draft: Draft, put: Put) -> PutResult:
         if lease:
             # Raises for a missing lease, which etcd reports before a missing key.
             draft.lease(lease)
-        existing = _existing(draft, put.key)
+        existing = _require_key(draft, put.key)
         value = existing.value if put.ignore_value else value
         lease = existing.lease if put.ignore_lease else lease
     previous = draft.put(put.key, value, lease)
     if previous is None or not put.want_previous:
-        # After a write, this equals ``draft.revision``.
+        # The put belongs to the next revision. This is ``draft.revision`` without the cost of a
+        # call.
         return PutResult(draft.space.revision + 1)
+    # The previous entry counts against the size limit of the result.
     draft.charge_result((previous,))
     return PutResult(draft.revision, previous)
 
 
-def _existing(draft: Draft, key: bytes, deleted_from: bytes | None = None) -> KeyValue:
+def _require_key(draft: Draft, key: bytes, deleted_from: bytes | None = None) -> KeyValue:
     """Return a key's entry; raise if it is missing, or among the keys from ``deleted_from`` on."""
     kv = draft.get(key)
     if kv is None or (deleted_from is not None and key >= deleted_from):
@@ -116,19 +118,22 @@ def _check_plan(draft: Draft, operations: list[Put | Delete | Range]) -> None:
 
     The order is etcd's: first a put's missing key or lease, and then a range's unreadable revision.
     """
-    deleted_from: bytes | None = None  # earlier operations delete all keys from this one on
-    for each in operations:
-        if isinstance(each, Put):
-            if each.ignore_value or each.ignore_lease:
-                _existing(draft, each.key, deleted_from)
-            if each.lease:
-                draft.lease(each.lease)  # raises unless it exists
-        elif isinstance(each, Delete) and each.range_end == b"\0":
-            # This range has no end. Validation refuses a put into any other deleted range.
-            deleted_from = min(each.key, deleted_from or each.key)
-    for each in operations:
-        if isinstance(each, Range):
-            draft.space.check_revision(each.revision)
+    # If set, earlier operations delete all keys from this one on, so a later put finds them
+    # missing.
+    all_deleted_from: bytes | None = None
+    for operation in operations:
+        if isinstance(operation, Put):
+            if operation.ignore_value or operation.ignore_lease:
+                _require_key(draft, operation.key, all_deleted_from)
+            if operation.lease:
+                draft.lease(operation.lease)  # raises unless it exists
+        elif isinstance(operation, Delete) and operation.range_end == b"\0":
+            # This range has no end. Other deletions need no tracking here, because validation
+            # refuses a transaction that also puts one of their keys.
+            all_deleted_from = min(operation.key, all_deleted_from or operation.key)
+    for operation in operations:
+        if isinstance(operation, Range):
+            draft.space.check_revision(operation.revision)
 
 
 def _run_plan(draft: Draft, plan: _Plan) -> TransactionResult:
@@ -161,13 +166,13 @@ def _renew(draft: Draft, renew: RenewLease) -> LeaseResult:
 def _revoke(draft: Draft, revoke: RevokeLease) -> LeaseResult:
     """Revoke a lease, and delete its keys.
 
-    With ``revoke.renewals``, this is an expiry that the master has proposed. It has no effect if
-    the lease has ended, or was renewed or granted again, since the master saw it. The result then
-    has the lease's TTL, or 0 if the lease is gone.
+    If ``revoke.renewals`` is set, this is an expiry that the master has proposed, with the number
+    of renewals and the grant that it saw. The expiry has no effect if the lease has since ended,
+    been renewed or been granted again. The result then has the lease's TTL, or 0 if it is gone.
     """
     if revoke.renewals is not None:
         lease = draft.leases.by_id.get(revoke.id)
-        # Older feature levels do not record the grant. None compares only the renewals.
+        # Older feature levels do not record the grant, so there only the renewals are compared.
         granted = revoke.granted if draft.context.level >= LIMITS_LEVEL else None
         if lease is None or not _is_unchanged(lease, granted, revoke.renewals):
             # Nothing was written, so the revision is still the committed one.
@@ -177,23 +182,25 @@ def _revoke(draft: Draft, revoke: RevokeLease) -> LeaseResult:
 
 
 def _checkpoint(draft: Draft, checkpoint: CheckpointLeases) -> Done:
-    """Apply the master's record of how long leases have gone without a renewal.
+    """Apply a checkpoint: the master's record of how long leases have gone without a renewal.
 
     Below ``DEADLINES_LEVEL``, or without ``clock_ms``, this only raises the leases' ages. Otherwise
-    it sets the lease clock, gives those leases deadlines, and ends the leases that are due. Such a
-    checkpoint has no effect unless it follows the latest one that was applied.
+    it advances the replicated lease clock, gives the leases deadlines on that clock, and ends the
+    leases that are due.
+
+    The second form names the checkpoint that it ``follows``, and has no effect if another one was
+    applied in between. That one may have set deadlines that this one's clock does not allow for, so
+    leases could end early.
     """
     if checkpoint.clock_ms is None or draft.context.level < DEADLINES_LEVEL:
         for lease, age_ms in _current_ages(draft, checkpoint):
             if age_ms > lease.age_ms:
                 draft.set_lease(replace(lease, age_ms=min(age_ms, 1000 * lease.ttl)))
     elif checkpoint.follows == draft.leases.checkpoint:
-        # A checkpoint in between may have set deadlines that this one's clock does not allow for,
-        # and those leases could end early.
         draft.set_clock(checkpoint.clock_ms)
         for lease, age_ms in _current_ages(draft, checkpoint):
-            draft.set_lease(lease.dated(checkpoint.clock_ms, age_ms))
-        _sweep(draft, checkpoint.spare_after_ms)
+            draft.set_lease(lease.dated(checkpoint.clock_ms, age_ms))  # with a deadline
+        _end_due_leases(draft, checkpoint.spare_after_ms)
     return Done(draft.revision)
 
 
@@ -205,10 +212,11 @@ def _current_ages(draft: Draft, checkpoint: CheckpointLeases) -> Iterator[tuple[
             yield lease, age_ms
 
 
-def _sweep(draft: Draft, spare_after_ms: int | None) -> None:
-    """End the most urgent of the leases that are due, up to a limit of keys and of bytes.
+def _end_due_leases(draft: Draft, spare_after_ms: int | None) -> None:
+    """Revoke the most urgent of the overdue leases, up to a limit of keys and of bytes.
 
-    If ``spare_after_ms`` is given, holders may still renew the leases with a later deadline.
+    A new master gives ``spare_after_ms``, a time on the lease clock. Leases with a later deadline
+    are then left for now, so that their holders can renew them after the election.
     """
     # Collect the ids first, because revoking a lease changes the index that ``due`` iterates over.
     ids = []

@@ -29,8 +29,8 @@ SCANNED_EVENTS = 32
 FREED_AT_ONCE_BYTES = 4 * 1024 * 1024
 """Freeing more history than this is worth the overhead of slices."""
 
-_revision = attrgetter("kv.mod_revision")
-_number = itemgetter(0)
+_revision_of_event = attrgetter("kv.mod_revision")
+_number_of_revision = itemgetter(0)
 
 
 def events_bytes(events: Iterable[Event]) -> int:
@@ -45,9 +45,9 @@ def events_bytes(events: Iterable[Event]) -> int:
 
 def by_revision(events: Sequence[Event]) -> Iterator[Revision]:
     """Group events that are in revision order."""
-    if events and _revision(events[0]) == _revision(events[-1]):
-        return iter([(_revision(events[0]), tuple(events))])
-    return ((number, tuple(group)) for number, group in groupby(events, _revision))
+    if events and _revision_of_event(events[0]) == _revision_of_event(events[-1]):
+        return iter([(_revision_of_event(events[0]), tuple(events))])
+    return ((number, tuple(group)) for number, group in groupby(events, _revision_of_event))
 
 
 class _Segment:
@@ -57,7 +57,7 @@ class _Segment:
 
     def __init__(self, events: Sequence[Event]) -> None:
         self.events = tuple(events)
-        self.last: int = _revision(events[-1])
+        self.last: int = _revision_of_event(events[-1])
         """The revision of the last event."""
         keys = [event.kv.key for event in events]
         key_order = sorted(range(len(keys)), key=keys.__getitem__)
@@ -70,18 +70,26 @@ class _Segment:
 
     def select(self, first: bytes, end: bytes | None, since: int) -> Sequence[Event]:
         """Return the events of a key range from the revision ``since`` on, oldest first."""
-        keys = self._keys
+        # ``events`` is in the order of revisions. ``_keys`` has their keys, sorted, and
+        # ``_positions`` has the index in ``events`` for each of those keys.
+        sorted_keys = self._keys
         events = self.events
-        low = bisect_left(keys, first)
-        high = len(keys) if end is None else bisect_left(keys, end, low)
-        if low == high:
+        first_key_index = bisect_left(sorted_keys, first)
+        end_key_index = (
+            len(sorted_keys) if end is None else bisect_left(sorted_keys, end, first_key_index)
+        )
+        if first_key_index == end_key_index:
             return ()
-        start = bisect_left(events, since, key=_revision)
-        # If the events are in key order, or all are in the range, then ``low`` and ``high`` are
-        # indexes of ``events`` too.
-        if self._positions is None or high - low == len(keys):
-            return events[max(low, start) : high]
-        return [events[index] for index in sorted(self._positions[low:high]) if index >= start]
+        first_event_index = bisect_left(events, since, key=_revision_of_event)
+        # If the events are in key order too (no ``_positions``), or all are in the key range, then
+        # the indexes of the keys also bound the events.
+        if self._positions is None or end_key_index - first_key_index == len(sorted_keys):
+            return events[max(first_key_index, first_event_index) : end_key_index]
+        return [
+            events[index]
+            for index in sorted(self._positions[first_key_index:end_key_index])
+            if index >= first_event_index
+        ]
 
 
 class History:
@@ -99,7 +107,7 @@ class History:
         """The events after the last segment."""
         self._tail_index: _Segment | None = None
         """An index of the tail, built when scanning it has become more expensive."""
-        self._scanned_events = 0
+        self._tail_events_searched = 0
         """The tail events that were searched since the last append."""
 
     def __len__(self) -> int:
@@ -131,7 +139,7 @@ class History:
             self._start_segment(events)
         # The tail has changed, so its index is out of date.
         self._tail_index = None
-        self._scanned_events = 0
+        self._tail_events_searched = 0
         self._revisions.append(revision)
         self._cumulative_bytes.append(self._cumulative_bytes[-1] + size)
         self.size_bytes += size
@@ -148,20 +156,29 @@ class History:
 
     def discard_before(self, revision: int) -> None:
         """Remove all revisions below this one. A large history is freed gradually."""
-        count = bisect_left(self._revisions, revision, key=_number)
-        discarded: list[object] = []
-        if self._cumulative_bytes[count] - self._cumulative_bytes[0] > FREED_AT_ONCE_BYTES:
-            # Keep references, so that ``release_soon`` frees the events instead of the code below.
-            discarded += self._segments, self._revisions[:count], self._cumulative_bytes[:count]
-        segments = self._segments[self._segment_of(revision) :]
-        if segments and (start := bisect_left(segments[0].events, revision, key=_revision)):
-            segments[0] = _Segment(segments[0].events[start:])  # it is only partly discarded
-        self._segments = segments
+        discarded_count = bisect_left(self._revisions, revision, key=_number_of_revision)
+        freed_later: list[object] = []
+        discarded_bytes = self._cumulative_bytes[discarded_count] - self._cumulative_bytes[0]
+        if discarded_bytes > FREED_AT_ONCE_BYTES:
+            # These references keep the events alive during the deletions below. ``release_soon``
+            # then frees them in slices, without blocking the event loop.
+            freed_later += (
+                self._segments,
+                self._revisions[:discarded_count],
+                self._cumulative_bytes[:discarded_count],
+            )
+        kept_segments = self._segments[self._segment_of(revision) :]
+        if kept_segments:
+            # The first of these segments may begin with events that are discarded.
+            first_kept = bisect_left(kept_segments[0].events, revision, key=_revision_of_event)
+            if first_kept:
+                kept_segments[0] = _Segment(kept_segments[0].events[first_kept:])
+        self._segments = kept_segments
         self._tail_index = None
-        del self._tail[: bisect_left(self._tail, revision, key=_revision)]
-        del self._revisions[:count], self._cumulative_bytes[:count]
+        del self._tail[: bisect_left(self._tail, revision, key=_revision_of_event)]
+        del self._revisions[:discarded_count], self._cumulative_bytes[:discarded_count]
         self.size_bytes = self._cumulative_bytes[-1] - self._cumulative_bytes[0]
-        release_soon(discarded)
+        release_soon(freed_later)
 
     def revision_within(self, size: int) -> int:
         """Return the revision to compact at so that at most ``size`` bytes remain, if possible."""
@@ -170,20 +187,23 @@ class History:
 
     def bytes_since(self, revision: int) -> int:
         """Return the size of this revision and all later ones."""
-        index = bisect_left(self._revisions, revision, key=_number)
+        index = bisect_left(self._revisions, revision, key=_number_of_revision)
         return self._cumulative_bytes[-1] - self._cumulative_bytes[index]
 
     def select(self, first: bytes, end: bytes | None, since: int) -> Iterator[Sequence[Event]]:
         """Yield the events of a key range from a revision on, in chunks of complete revisions."""
+        # Older events are in segments, each of which has an index by key.
         for index in range(self._segment_of(since), len(self._segments)):
             if events := self._segments[index].select(first, end, since):
                 yield events
         # The newest events, the tail, are in no segment yet. An index of them pays off only when
         # the searches since the last append have together covered more than the whole tail.
-        start = bisect_left(self._tail, since, key=_revision)
-        count = len(self._tail) - start
-        self._scanned_events += count
-        is_scan_cheaper = count <= SCANNED_EVENTS or self._scanned_events <= len(self._tail)
+        start = bisect_left(self._tail, since, key=_revision_of_event)
+        tail_event_count = len(self._tail) - start
+        self._tail_events_searched += tail_event_count
+        is_scan_cheaper = tail_event_count <= SCANNED_EVENTS or self._tail_events_searched <= len(
+            self._tail
+        )
         if is_scan_cheaper:
             events = events_in(self._tail[start:], first, end)
         else:

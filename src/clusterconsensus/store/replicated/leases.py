@@ -76,11 +76,11 @@ class LeaseRecord(msgspec.Struct, gc=False):
         elif key in self.keys:
             self.keys = ()
 
-    def names(self, key: bytes) -> bool:
+    def is_named_in(self, key: bytes) -> bool:
         """Return whether a key ends in this lease's id, as that of a waiter for a lock does."""
         return key.endswith(b"%x" % self.id)
 
-    def seems_to_expire(self, key: bytes) -> bool:
+    def seems_to_be_expiry_lease_of(self, key: bytes) -> bool:
         """Return whether a lease of an unknown kind was granted only to expire a key."""
         return not self.renewals and self.id == expiry_lease(key, self.id)
 
@@ -94,9 +94,9 @@ class LeaseRecord(msgspec.Struct, gc=False):
     def _inferred_kind(self) -> Kind:
         """Infer the purpose of a lease from its keys, if it was granted without a kind."""
         keys = self.keys if len(self.keys) <= 2 else ()  # a waiter has a key and an owner record
-        if any(map(self.seems_to_expire, keys)):
+        if any(map(self.seems_to_be_expiry_lease_of, keys)):
             return Kind.KEY
-        return Kind.LOCK if any(map(self.names, keys)) else Kind.GENERAL
+        return Kind.LOCK if any(map(self.is_named_in, keys)) else Kind.GENERAL
 
 
 def _priority(lease: LeaseRecord) -> int:
@@ -139,44 +139,51 @@ class Leases(Mapping[int, LeaseRecord]):
     def set(self, id: int, lease: LeaseRecord | None) -> None:
         """Add or replace a lease; None removes it.
 
-        A lease with a deadline is also kept in ``dated``, and any other lease in ``undated``.
+        Every lease is in ``by_id``. A lease with a deadline is also in the sorted index ``dated``,
+        and any other lease in the table ``undated``.
         """
         previous = self.by_id.get(id)
         if lease is None:
             self.by_id.pop(id, None)
         else:
+            # ``with_entry`` sets the entry, and may return a new table if this one has grown large.
             self.by_id = with_entry(self.by_id, id, lease)
+        # The deadline is part of the key in ``dated``, so the old entry must be removed.
         if previous is not None and previous.deadline_ms:
             try:  # noqa: SIM105 - ``suppress`` would double the cost
                 self.dated.remove(_index_key(previous))
             except KeyError:
                 # An earlier call was interrupted after this removal, and is now rolled back.
                 pass
-        if lease is not None and not lease.deadline_ms:
-            self.undated = with_entry(self.undated, id, lease)
-        else:
+        if lease is None:
             self.undated.pop(id, None)
-            if lease is not None:
-                self.dated.set(_index_key(lease), lease)
+        elif lease.deadline_ms:
+            self.undated.pop(id, None)
+            self.dated.set(_index_key(lease), lease)
+        else:
+            self.undated = with_entry(self.undated, id, lease)
 
     def remove_dated(self, ids: Collection[int]) -> None:
-        """Remove leases that have a deadline."""
-        if REBUILD_RATIO * len(ids) > len(self.dated):  # rebuilding the index is cheaper
-            self.dated = SortedMap(each for each in self.dated.items() if each[1].id not in ids)
+        """Remove leases with a deadline from ``by_id`` and from the sorted index ``dated``."""
+        is_rebuilding_cheaper = REBUILD_RATIO * len(ids) > len(self.dated)
+        if is_rebuilding_cheaper:
+            self.dated = SortedMap(
+                (key, lease) for key, lease in self.dated.items() if lease.id not in ids
+            )
             for id in ids:
                 del self.by_id[id]
         else:
             for id in ids:
                 self.set(id, None)
 
-    def is_overdue_key(self, id: int) -> bool:
+    def is_overdue_expiry_lease(self, id: int) -> bool:
         """Return whether a lease is that of an expiring key, and only awaits the sweep."""
         lease = self.by_id.get(id)
         if lease is None or lease.kind is not Kind.KEY:
             return False
         return 0 < lease.deadline_ms <= self.clock_ms
 
-    def heads(self) -> Iterator[LeaseRecord]:
+    def earliest_per_priority(self) -> Iterator[LeaseRecord]:
         """Iterate over the lease with the earliest deadline of each priority, most urgent first."""
         priority = 0
         while (head := next(self.dated.values(bytes([priority])), None)) is not None:
@@ -187,16 +194,18 @@ class Leases(Mapping[int, LeaseRecord]):
         """Iterate over the leases whose deadline the lease clock has reached, most urgent first.
 
         A new master gives ``spare_after_ms``, so that holders have time to renew: leases with a
-        later deadline are omitted, unless they only expire a key, and so have no holder.
+        later deadline are omitted. That does not apply to ``Kind.KEY``, whose leases only expire a
+        key, and so have no holder.
         """
-        # The index is sorted by priority and then by deadline. Each head starts one priority.
-        for head in self.heads():
+        # The keys of ``dated`` are (priority, deadline, id), so the due leases of each priority
+        # form one range. All leases of one priority have the same kind.
+        for earliest in self.earliest_per_priority():
             until_ms = self.clock_ms
-            if spare_after_ms is not None and head.kind is not Kind.KEY:
+            if spare_after_ms is not None and earliest.kind is not Kind.KEY:
                 until_ms = min(until_ms, spare_after_ms)
-            if head.deadline_ms <= until_ms:
-                end = _pack_index_key(_priority(head), until_ms + 1, 0)
-                yield from self.dated.values(_index_key(head), end)
+            if earliest.deadline_ms <= until_ms:
+                end = _pack_index_key(_priority(earliest), until_ms + 1, 0)
+                yield from self.dated.values(_index_key(earliest), end)
 
     def without_deadlines(self) -> Leases:
         """Return the same leases as members below feature level 5 keep them."""

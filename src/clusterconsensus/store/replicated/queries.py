@@ -85,21 +85,22 @@ class RangeView:
         """Show the range as it was at a revision in the history, by undoing the later events."""
         first = self._first
         end = self._end
-        earlier = self._earlier
-        # An estimate of all later events, including those outside the range.
-        skipped = history.bytes_since(revision + 1) // EVENT_BYTES
-        cost.charge(len(pending) + skipped // SKIPPED_PER_STEP)
-        later = chain(
+        earlier_entries = self._earlier
+        # Searching the history takes a little work for every later event, even outside the range.
+        estimated_later_events = history.bytes_since(revision + 1) // EVENT_BYTES
+        cost.charge(len(pending) + estimated_later_events // SKIPPED_PER_STEP)
+        later_events = chain(
             chain.from_iterable(history.select(first, end, revision + 1)),
             events_in(pending, first, end),
         )
         # The cost must be the same on all members, so it is charged per event, and not per chunk of
         # the history.
-        for event in cost.metered(later):
+        for event in cost.metered(later_events):
             # A key's first later event has replaced the entry that the key had at the revision.
-            earlier.setdefault(event.kv.key, event.previous)
+            earlier_entries.setdefault(event.kv.key, event.previous)
             was_created = event.previous is None
-            # Undoing a deletion adds a key, and undoing a creation removes one.
+            # Undoing a deletion adds a key, and undoing a creation removes one. Each flag is 0 or
+            # 1.
             self.count += event.deleted - was_created
 
     def entries(self, reverse: bool, cost: Cost) -> Iterator[KeyValue]:
@@ -118,7 +119,8 @@ class RangeView:
 def select(view: RangeView, query: Range, revision: int, cost: Cost) -> RangeResult:
     """Filter, sort and limit the keys of a range as a query specifies, and charge the work.
 
-    The result's count is that of the whole range, before the filter and the limit.
+    The result's count is that of the whole range, before the filter and the limit. Work is charged
+    in steps, before it is done; one step is about the work of examining one key.
     """
     count = view.count
     cost.charge(count // SKIPPED_PER_STEP)
@@ -126,26 +128,27 @@ def select(view: RangeView, query: Range, revision: int, cost: Cost) -> RangeRes
         return RangeResult(revision, (), count)
     limit = query.limit if 0 < query.limit < count else count
     descending = query.sort_order == SortOrder.DESCEND
-    by_key = query.sort_target == SortTarget.KEY
-    filtered = has_filter(query)
-    source = view.entries(descending and by_key, cost)
-    if filtered:
+    sorts_by_key = query.sort_target == SortTarget.KEY
+    is_filtered = has_filter(query)
+    source = view.entries(reverse=descending and sorts_by_key, cost=cost)
+    if is_filtered:
         source = _filter(cost.metered(source), query)
     # The scan can stop at the limit if the keys already come in the wanted order. As in etcd, it
     # also does for an unfiltered query without a sort order, whose limit applies before sorting.
-    stops_early = by_key or (query.sort_order == SortOrder.NONE and not filtered)
-    wanted = limit + 1 if stops_early else count  # one more shows whether others follow
-    cost.charge(wanted // COPIED_PER_STEP)
-    entries = list(islice(source, wanted))
-    if not by_key:
+    stops_early = sorts_by_key or (query.sort_order == SortOrder.NONE and not is_filtered)
+    read_count = limit + 1 if stops_early else count  # one more shows whether others follow
+    cost.charge(read_count // COPIED_PER_STEP)
+    entries = list(islice(source, read_count))
+    if not sorts_by_key:
         cost.charge(SORT_STEPS * len(entries))
         if query.sort_target == SortTarget.VALUE:
+            # A sort compares each value about log2(n) times, and long values take longer.
             cost.charge(payload_bytes(entries) * len(entries).bit_length() // BYTES_PER_STEP)
         entries.sort(key=_SORT_FIELDS[query.sort_target], reverse=descending)
     more = len(entries) > limit
     del entries[limit:]
     if query.keys_only:
-        cost.charge(len(entries) // 2)
+        cost.charge(len(entries) // 2)  # for copying the entries without their values
         entries = [
             KeyValue(kv.key, b"", kv.create_revision, kv.mod_revision, kv.version, kv.lease)
             for kv in entries
@@ -181,14 +184,17 @@ def holds(keys: SortedMap[KeyValue], compare: Compare, cost: Cost) -> bool:
 
     An empty range compares like a missing key.
     """
-    test = _OPERATORS[compare.result]
-    field = _COMPARED_FIELDS[compare.target]
-    by_value = compare.target == CompareTarget.VALUE
-    operand = compare.value if by_value else compare.number
+    compare_with = _OPERATORS[compare.result]
+    field_of = _COMPARED_FIELDS[compare.target]
+    compares_value = compare.target == CompareTarget.VALUE
+    operand = compare.value if compares_value else compare.number
     if not compare.range_end:
         if (kv := keys.get(compare.key)) is not None:
-            return test(field(kv), operand)
+            return compare_with(field_of(kv), operand)
     elif count := keys.count(*end_of(compare)):
         cost.charge(count * (1 + len(compare.value) // BYTES_PER_STEP))
-        return all(map(test, map(field, keys.values(*end_of(compare))), repeat(operand)))
-    return not by_value and test(0, operand)  # a missing key has no value, and its numbers are 0
+        fields = map(field_of, keys.values(*end_of(compare)))
+        return all(map(compare_with, fields, repeat(operand)))
+    # The key is missing, or the range is empty. As in etcd, a comparison of the value then fails,
+    # and the version, the revisions and the lease count as 0.
+    return not compares_value and compare_with(0, operand)
