@@ -33,21 +33,21 @@ from clusterconsensus.machine.defaults.recorded import (
     Defaults,
     default_of,
     may_have_moved,
-    rebuild,
+    rebuild_default,
 )
 from clusterconsensus.machine.defaults.sameness import (
     attributes,
     encode_value,
-    is_close,
-    is_same,
+    is_loosely_equal,
+    is_strictly_equal,
     parts,
 )
 from clusterconsensus.machine.defaults.usage import DefaultUsage
 from clusterconsensus.machine.fields import Field
 from clusterconsensus.machine.legacy.inexact_defaults import are_same_options
-from clusterconsensus.machine.snapshots.evolution import Adapter, as_array, changed_default
+from clusterconsensus.machine.snapshots.evolution import Adapter, as_array, changed_default_error
 from clusterconsensus.machine.snapshots.slots import Record, Slot
-from clusterconsensus.machine.snapshots.writer import Writer
+from clusterconsensus.machine.snapshots.writer import WriterSchema
 
 _decode = msgspec.msgpack.Decoder().decode
 
@@ -69,23 +69,29 @@ class CallAdapter(Adapter):
 
     def __init__(
         self,
-        writer: Writer,
+        writer: WriterSchema,
         written: Defaults,
         own: Defaults,
         *annotations: Any,
         attached: Collection[tuple[str, str]],
         usage: DefaultUsage | None,
     ) -> None:
+        """Prepare to give a logged call's records the defaults of the version that logged it.
+
+        ``writer`` describes that version's signature. ``written`` has the defaults that it logged
+        beside the signature, and ``own`` those of this version. ``attached`` names the fields, by
+        record and key, that are left alone because the call carries their values.
+        """
         super().__init__(writer, *annotations, usage=usage)
-        self._recorded_defaults = written
+        self._logged_defaults = written
         self._own_defaults = own
-        self._attached = attached
+        self._attached_fields = attached
         self._old_defaults: dict[tuple[type, str], Default | None] = {}
         """The cached results of ``_old_default``, by record type and field key."""
-        self._apply_defaults: Callable[[Record, Data, dict[str, bytes]], object] = _build
-        """The last step for a record with changed defaults. Only ``is_unnoticed`` replaces it."""
-        self._is_equal = is_same
-        """The comparison with which ``is_unnoticed`` judges its two trials."""
+        self._finish_record: Callable[[Record, Data, dict[str, bytes]], object] = _build
+        """Builds a record with its old defaults. The trials of ``is_unnoticed`` replace it."""
+        self._are_trials_equal = is_strictly_equal
+        """Compares the results of those trials."""
         self.refusal: TypeError | None = None
         """An error that names a changed default, if the call relies on one. It is set even if the
         old value was restored, so that a later check can raise it."""
@@ -95,19 +101,20 @@ class CallAdapter(Adapter):
         for record in slot.named_tuples if isinstance(data, list) else ():
             for key in list(record.fields)[len(data) :]:
                 if self._old_default(record, key):
-                    raise changed_default(record.name, key)
+                    raise changed_default_error(record.name, key)
         return super().adapt_part(data, slot)
 
-    def omitted(self, record: Record, key: str) -> Data:
+    def item_for_omitted(self, record: Record, key: str) -> Data:
         """Add nothing for an omitted field, because ``adapt_record`` handles them all together."""
         return {}
 
     def adapt_record(self, data: Data, records: list[Record], slot: Slot) -> Any:
         """Return a record's data, with the defaults that its omitted fields had when it was logged.
 
-        The record's type is the first of ``records``. The result is plain data if that can carry
-        the old defaults, and otherwise the built record. Any changed default also sets ``refusal``,
-        an error that later checks raise if the substitution could be noticed.
+        ``records`` are the record types that fit the data, of which the first is used. The result
+        is plain data if that can carry the old defaults, and otherwise the built record. Any
+        changed default also sets ``refusal``, an error that the caller raises if validators could
+        notice the substitution.
 
         Raises:
             TypeError: an omitted field had another default, which cannot be reproduced.
@@ -119,54 +126,56 @@ class CallAdapter(Adapter):
             old = None if key in data else self._old_default(record, key)
             if old is None:
                 continue  # the field is given, or its default is unchanged
-            self.refusal = changed_default(record.name, key)
+            self.refusal = changed_default_error(record.name, key)
             # A Struct with ``omit_defaults`` is encoded without the values that equal its defaults,
             # so the caller may have given this one. Data cannot carry options, such as ``maxlen``.
             may_have_been_given = omits_defaults(record.kind) and not old.options
-            is_known = old.is_exact or key in self._recorded_defaults
+            is_old_default_certain = old.is_exact or key in self._logged_defaults
             if may_have_been_given and old.data:
                 data = data | {key: _decode(old.data)}
-            elif is_typeddict(record.kind) and is_known:
+            elif is_typeddict(record.kind) and is_old_default_certain:
                 # A ``TypedDict`` has no defaults, so the old one, if any, becomes an ordinary item.
                 if old.data:
                     data = data | {key: _decode(old.data)}
             elif old.is_exact:  # the logged encoding restores the very same value
                 to_restore[key] = old.data
-            else:
+            else:  # the old default is unknown, or its encoding would not restore it
                 raise self.refusal
         if not to_restore:
             return data
         try:
             # Build the record, and then set those fields as if they held their defaults.
-            return self._apply_defaults(record, data, to_restore)
+            return self._finish_record(record, data, to_restore)
         except (TypeError, ValueError, msgspec.ValidationError) as error:
-            raise changed_default(record.name, min(to_restore)) from error
+            raise changed_default_error(record.name, min(to_restore)) from error
 
     def is_unnoticed(self, bind: Callable[[], object]) -> bool:
         """Return whether a call's validators cannot notice that some records were built in advance.
 
         To restore an old default, this adapter passes a built record where the original validators
-        saw a dict without the field. The original code is not available, so ``bind`` converts the
-        call in both ways with this version's defaults, and the results are compared. Two failures
-        count as equal.
+        saw a dict without the field. Their original code is not available, so the difference is
+        tested with this version's code and defaults: ``bind`` converts the call through this
+        adapter once with built records, and once with dicts. The results must be equal, and two
+        failures count as equal.
 
         This changes how the adapter builds records, so it must not adapt a real call afterwards.
         """
-        built = None
-        omitted = None
-        self._apply_defaults = self._with_own_defaults  # passes built records
+        result_with_records = None
+        result_with_dicts = None
+        self._finish_record = self._as_built_record
         with suppress(Exception):  # the call may be invalid with these defaults
-            built = bind()
-        self._apply_defaults = self._without_own_defaults  # passes dicts that omit the fields
+            result_with_records = bind()
+        self._finish_record = self._as_plain_dict
         with suppress(Exception):
-            omitted = bind()
-        return self._is_equal(built, omitted)
+            result_with_dicts = bind()
+        return self._are_trials_equal(result_with_records, result_with_dicts)
 
     def check_models(self, arguments: Data) -> None:
-        """Raise ``TypeError`` if a converted model has today's default where the call had another.
+        """Raise ``TypeError`` if a pydantic model has got another default than the call meant.
 
-        This searches the converted ``arguments``, because plain data does not always show which
-        model a union chooses, or what a validator builds.
+        The call was logged by another version of the class, and must keep that version's defaults.
+        This is a last check of the converted ``arguments``, because plain data does not always show
+        which model a union chooses, or what a validator builds.
         """
         pending = list(arguments.values())
         seen = set()
@@ -177,17 +186,17 @@ class CallAdapter(Adapter):
             if not is_model(type(value)):
                 pending += parts(value)
                 continue
-            record = Record(type(value), {})
+            record = Record(type(value), scope={})
             for key in record.fields:
                 part = vars(value).get(key)
                 if key in value.model_fields_set:  # it was given, but may contain further models
                     pending.append(part)
                     continue
-                default = self._old_default(record, key)  # None if it has not changed
-                if default and encode_value(part) != default.data:
-                    raise changed_default(record.name, key)
+                old_default = self._old_default(record, key)  # None if it has not changed
+                if old_default and encode_value(part) != old_default.data:
+                    raise changed_default_error(record.name, key)
 
-    def _with_own_defaults(self, record: Record, data: Data, changed: dict[str, bytes]) -> object:
+    def _as_built_record(self, record: Record, data: Data, changed: dict[str, bytes]) -> object:
         """Build a record whose ``changed`` fields hold this version's defaults, as a trial.
 
         ``changed`` has the encoded old defaults by key. An old one stays if this version's cannot
@@ -197,18 +206,21 @@ class CallAdapter(Adapter):
         exact = {key: each.data for key, each in own.items() if each.is_exact}
         return _build(record, data, changed | exact)
 
-    def _without_own_defaults(self, record: Record, data: Data, changed: dict[str, bytes]) -> Data:
-        """Return a record's plain data with the ``changed`` fields left to this version's defaults.
+    def _as_plain_dict(self, record: Record, data: Data, changed: dict[str, bytes]) -> Data:
+        """Return a record's data for a trial in which it is passed to validators as a dict.
 
-        ``is_unnoticed`` compares the outcome with that of a trial in which the record is built in
-        advance. ``changed`` has the encoded old defaults by key.
+        The result of this trial is compared with that of another, in which the record is built in
+        advance. Both must use the same values for the omitted fields whose defaults have changed.
+        ``changed`` has their encoded old defaults by key. A field normally stays omitted here, and
+        so gets this version's default.
         """
         for key, default in changed.items():
             if not default_of(record.fields[key]).is_exact:
-                # The other trial cannot rebuild this version's default and uses the old one, so
-                # this trial must too. The record may convert that value, so compare leniently.
+                # This version's default cannot be restored from its encoding, so the built record
+                # has the old one, and the dict must have it too. The record may convert that value,
+                # so compare leniently.
                 data = data | {key: _decode(default)}
-                self._is_equal = is_close  # takes 1 for 1.0
+                self._are_trials_equal = is_loosely_equal  # takes 1 for 1.0
         return data
 
     def _old_default(self, record: Record, key: str) -> Default | None:
@@ -217,62 +229,68 @@ class CallAdapter(Adapter):
         The result is None if there is nothing to restore, and an empty ``Default`` if the old value
         is unknown.
         """
-        if (record.name, key) in self._attached:
+        if (record.name, key) in self._attached_fields:
             return None  # the field's value was logged with the call
         # Without a description of the record, assume that the other version had the field.
-        if key not in self._writer.records.get(record.name, [key]):
+        old_keys = self._writer.defaults_by_record.get(record.name, [key])
+        if key not in old_keys:
             return None  # the field was added later
         if (record.kind, key) not in self._old_defaults:
+            # A default is logged separately if the signature cannot describe it fully.
             find = (
                 self._old_default_from_recorded
-                if key in self._recorded_defaults
+                if key in self._logged_defaults
                 else self._old_default_from_signature
             )
             self._old_defaults[record.kind, key] = find(record, record.fields[key])
         return self._old_defaults[record.kind, key]
 
     def _old_default_from_recorded(self, record: Record, field: Field) -> Default | None:
-        """Return a field's changed default, from the defaults that were logged with record names.
+        """Return the default that a field had when the call was logged, if it has changed since.
 
-        The result is None if the default is unchanged, and an empty ``Default`` if the old one is
-        ambiguous.
+        This uses the defaults that were logged with the names of their records. The result is None
+        if the default is unchanged, and an empty ``Default`` if the old one is ambiguous.
 
         Several record types may have a field with this key. They are matched by name. A record
         without a match may have been renamed, so all unmatched records are candidates.
         """
-        before = self._recorded_defaults[field.key]
-        now = self._own_defaults.get(field.key, [])
-        own_names = {name for defaults in self._own_defaults.values() for name, _ in defaults}
-        names_in_both = {name for name, _ in before if name in own_names}
+        old_by_record = self._logged_defaults[field.key]
+        own_by_record = self._own_defaults.get(field.key, [])
+        own_record_names = {
+            name for defaults in self._own_defaults.values() for name, _ in defaults
+        }
+        records_in_both = {name for name, _ in old_by_record if name in own_record_names}
 
         def candidates(defaults: list[tuple[str, Default]]) -> list[Default]:
             """Return those defaults of the field's name that may belong to this record."""
-            if record.name in names_in_both:
+            if record.name in records_in_both:
                 return [each for name, each in defaults if name == record.name]
-            return [each for name, each in defaults if name not in names_in_both]
+            return [each for name, each in defaults if name not in records_in_both]
 
-        old = candidates(before)
-        if old == candidates(now):
+        old_candidates = candidates(old_by_record)
+        if old_candidates == candidates(own_by_record):
             return None
         # ``ABSENT`` marks a key of a ``TypedDict``, which had no default to preserve.
-        if all(each == ABSENT or self._is_current(each, field) for each in old):
+        if all(each == ABSENT or self._equals_own_default(each, field) for each in old_candidates):
             return None
         may_be_moved = may_have_moved(
-            record.name, field.key, self._writer.fields, self._own_defaults
+            record.name, field.key, self._writer.defaults_by_key, self._own_defaults
         )
-        if may_be_moved and record.name not in names_in_both:
+        if may_be_moved and record.name not in records_in_both:
             # The candidates may belong to an unrelated record, rather than a renamed one.
             return self._old_default_from_signature(record, field)
-        return old[0] if len(set(old)) == 1 else Default()
+        is_unambiguous = len(set(old_candidates)) == 1
+        return old_candidates[0] if is_unambiguous else Default()
 
-    def _is_current(self, old: Default, field: Field) -> bool:
+    def _equals_own_default(self, old: Default, field: Field) -> bool:
         """Return whether an old default equals this version's default of a field.
 
         Both the encoded values and the *options* must agree, which are the ``maxlen`` of deques and
         the factories of defaultdicts. A default with options may hold records that have since
         gained or lost fields. That is not a change, so it is adapted to this version first.
         """
-        # A default with options comes from a factory, which must be called for the comparison.
+        # A default with options comes from a factory. Treat that as constant, so that it is called
+        # and its result can be compared.
         own = default_of(field, is_constant=bool(old.options))
         data = old.data
         if old.options and data != own.data:
@@ -282,8 +300,9 @@ class CallAdapter(Adapter):
                 data = encode_value(convert(adapted, field.annotation))
             with suppress(msgspec.DecodeError):  # the order of keys may come from a set
                 data = own.data if _decode(data) == _decode(own.data) else data
-        # The empty key stands for the default itself, and the others for fields within it.
-        common_keys = {"", *self._writer.fields} & {"", *self._own_defaults}
+        # Options are compared only in the fields that both versions have. The empty key stands for
+        # the default itself, and the others for fields within it.
+        common_keys = {"", *self._writer.defaults_by_key} & {"", *self._own_defaults}
         return are_same_options(old.options, own.options, common_keys) and data == own.data
 
     def _old_default_from_signature(self, record: Record, field: Field) -> Default | None:
@@ -298,10 +317,17 @@ class CallAdapter(Adapter):
         if not candidates:
             return None
         # Only one of the logged records has this key, and this version still has it.
-        has_one_owner = len(writer.fields.get(field.key, ())) == 1 and not writer.surplus(field.key)
-        may_be_moved = may_have_moved(record.name, field.key, writer.fields, self._own_defaults)
-        is_of_this_record = (has_one_owner and not may_be_moved) or record.name in writer.records
-        # Releases up to 0.9.0 did not record whether a default is exact, so judge by the new one.
+        has_one_owner = (
+            len(writer.defaults_by_key.get(field.key, ())) == 1
+            and writer.net_removals(field.key) == 0
+        )
+        may_be_moved = may_have_moved(
+            record.name, field.key, writer.defaults_by_key, self._own_defaults
+        )
+        is_listed_by_record = record.name in writer.defaults_by_record
+        is_of_this_record = (has_one_owner and not may_be_moved) or is_listed_by_record
+        # A signature does not say whether decoding restores the very same value. Assume that it
+        # does, unless this version's default is known, and would not be restored exactly.
         own = default_of(field)
         is_exact = is_of_this_record and (own.is_exact or not own.data)
         return Default(candidates[0], is_exact) if len(candidates) == 1 else Default()
@@ -310,22 +336,23 @@ class CallAdapter(Adapter):
 def _build(record: Record, data: Data, defaults: dict[str, bytes]) -> object:
     """Build a record from ``data`` as if its omitted fields had the encoded ``defaults``.
 
-    The defaults are passed as given values, which the record may convert, such as 0 into 0.0. Such
-    a value is set back. This raises ``TypeError`` if it is not even equal, or if a validator or
-    ``__post_init__`` may have read it.
+    The defaults are passed as given values, which the record may convert, such as 0 into 0.0. A
+    real default is never converted, so the field is then overwritten with the exact one. This
+    raises ``TypeError`` if the converted value is not even equal to it, or if a validator or
+    ``__post_init__`` may already have read it.
     """
     given = deepcopy(data) | {key: _decode(each) for key, each in defaults.items()}
     built = convert(as_array(record, given) if record.is_array else given, record.full_type)
     for key, default in defaults.items():
         field = record.fields[key]
         if is_model(record.kind):
-            arrived = attributes(built)[field.name]
+            as_received = attributes(built)[field.name]
             built.model_fields_set.discard(field.name)  # the caller has not set it
         else:
-            arrived = convert(_decode(default), field.annotation)  # as ``__post_init__`` got it
-        wanted = rebuild(field, default)
-        if not is_same(arrived, wanted):
-            if arrived != wanted or has_hook(record.kind):
+            as_received = convert(_decode(default), field.annotation)  # as ``__post_init__`` got it
+        exact_default = rebuild_default(field, default)
+        if not is_strictly_equal(as_received, exact_default):
+            if as_received != exact_default or has_hook(record.kind):
                 raise TypeError(f"{field.name} would not arrive unchanged")
-            force_setattr(built, field.name, wanted)
+            force_setattr(built, field.name, exact_default)
     return built

@@ -7,8 +7,8 @@ Each member would compute another id, so the member that receives the call write
 A *record* is a value with named fields, such as a dataclass; a *model* is a record of pydantic. A
 *hook* is code that runs when a record is built, such as a validator. *Plain data* is what a codec
 decodes: dicts, lists and scalars. A value is *given* if it is in the call's plain data. A function
-*varies* if its result can differ between members. ``is_same`` compares types and values, whereas
-``is_close`` also takes 1 for 1.0.
+*varies* if its result can differ between members. ``is_strictly_equal`` compares types and values,
+whereas ``is_loosely_equal`` also takes 1 for 1.0.
 
 A record cannot tell an added value from one that the caller gave, and may convert, change or refuse
 it. So a value is added only if the record stays exactly as it was without it. The exception is a
@@ -47,15 +47,15 @@ from clusterconsensus.machine.defaults.sameness import (
     deviates,
     encode_value,
     has_option,
-    is_close,
-    is_same,
+    is_loosely_equal,
+    is_strictly_equal,
     varies,
 )
 from clusterconsensus.machine.fields import Field, record_fields, types_in
 from clusterconsensus.machine.methods.method import CODEC_ERRORS, Arguments, Method
 from clusterconsensus.machine.snapshots.evolution import Adapter, as_array
 from clusterconsensus.machine.snapshots.slots import Record, Slot
-from clusterconsensus.machine.snapshots.writer import Writer
+from clusterconsensus.machine.snapshots.writer import WriterSchema
 from clusterconsensus.state import Codec
 
 _decode = msgspec.msgpack.Decoder().decode
@@ -89,54 +89,61 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
     Raises:
         TypeError, msgspec.ValidationError: no form gives every member the same arguments.
     """
-    # Decode the call again, because validators may have modified the data that ``bound`` came from.
+    # Find out what the conversion has done to the data. Decode the call again for that, because
+    # validators may have modified the data that ``bound`` came from.
     name, args, named = codec.decode_change(data)
-    complete = []  # stays empty if the converted arguments cannot be encoded
+    complete_form = []  # stays empty if the converted arguments cannot be encoded
     # Unless a comparison shows otherwise, assume that the conversion has computed fields.
-    change = _Change.FIELDS
+    conversion_effect = _Change.FIELDS
     bound_args, bound_named = bound
     with suppress(*CODEC_ERRORS):  # the arguments may hold objects that only validators understand
-        complete = _decode(encode([bound_args[1:], bound_named]))
-        complete_args, complete_named = complete
+        complete_form = _decode(encode([bound_args[1:], bound_named]))
+        complete_args, complete_named = complete_form
         sent = [*args, *named.values()]
         received = [*complete_args, *complete_named.values()]
-        change = _change_between(sent, received, _constant_defaults_by_key(method))
-    is_as_sent = change is _Change.NONE
-    may_fill = change is _Change.FIELDS or _takes_inherited_defaults(method)
-    if is_as_sent and not may_fill:
+        conversion_effect = _change_between(sent, received, _constant_defaults_by_key(method))
+    is_unchanged = conversion_effect is _Change.NONE
+    # A default that a dataclass inherits from its class does not show in the comparison.
+    may_have_computed_fields = conversion_effect is _Change.FIELDS or _takes_inherited_defaults(
+        method
+    )
+    if is_unchanged and not may_have_computed_fields:
         return data
 
     # Try the filled form.
-    filler = _Filler(is_as_sent=is_as_sent)
+    filler = _Filler(is_as_sent=is_unchanged)
     fill = partial(method.adapt_arguments, filler, args, named)
-    filled = fill() if may_fill else [args, named]
-    if is_as_sent and filled == [args, named]:
-        return data
+    filled_form = fill() if may_have_computed_fields else [args, named]
+    if is_unchanged and filled_form == [args, named]:
+        return data  # there was nothing to add
 
+    # A dry run must show that the filled form gives the same arguments as the call that was sent.
     trial = _Trial(name, method, codec, bound)
     convert_as_sent = partial(trial.arguments_from, [args, named])
     # ``deviates`` needs several samples to tell the effects of filling from random differences.
     # This series is lazy and endless: each further item fills the call again.
-    filled_samples = map(trial.arguments_from, chain([filled], iter(fill, None)))
+    filled_samples = map(trial.arguments_from, chain([filled_form], iter(fill, None)))
     # The filler checks each record alone, but its parent or a custom codec may change its data.
     is_checked_by_filler = not filler.has_filled_nested and type(codec) is MsgpackCodec
     filling_keeps_arguments = is_checked_by_filler or not deviates(
-        filled_samples, trial.wanted, convert_as_sent, method
+        filled_samples, trial.original_arguments, convert_as_sent, method
     )
     if filling_keeps_arguments:
         # Two conversions stand for two members, which must get the same arguments.
-        first = trial.arguments_from(filled)
-        second = trial.arguments_from(filled)
-        cannot_compare = not complete
-        if cannot_compare or encode(first) == encode(second) or is_close(first, second):
-            return codec.encode_change([name, *filled])
-    elif not varies(convert_as_sent, method) and not trial.reproduces(complete, is_same):
+        first = trial.arguments_from(filled_form)
+        second = trial.arguments_from(filled_form)
+        cannot_compare = not complete_form
+        if cannot_compare or encode(first) == encode(second) or is_loosely_equal(first, second):
+            return codec.encode_change([name, *filled_form])
+    elif not varies(convert_as_sent, method) and not trial.reproduces(
+        complete_form, is_strictly_equal
+    ):
         # Both other forms would alter the arguments, and the call is deterministic as it was sent.
         return data
 
     # The complete form also covers a record that a validator builds from other data, such as text.
-    if trial.reproduces(complete, is_close):
-        return codec.encode_change([name, *complete])
+    if trial.reproduces(complete_form, is_loosely_equal):
+        return codec.encode_change([name, *complete_form])
     raise TypeError(
         f"the arguments of {name} would differ on each member: validators and __post_init__ must "
         "be deterministic for a value that is given; use default_factory for ids and times. "
@@ -155,7 +162,7 @@ class _Trial:
         self._method = method
         self._codec = codec
         bound_args, bound_named = bound
-        self.wanted: Arguments = ((None, *bound_args[1:]), bound_named)
+        self.original_arguments: Arguments = ((None, *bound_args[1:]), bound_named)
         """The converted arguments of the call as it was sent, with None in place of ``self``."""
 
     def arguments_from(self, form: list[object]) -> Arguments:
@@ -166,14 +173,16 @@ class _Trial:
         return tuple(positional), by_name
 
     def reproduces(self, form: list[object], is_equal: Comparison) -> bool:
-        """Return whether logging the call as ``form`` would give members the wanted arguments.
+        """Return whether logging the call as ``form`` would give members the original arguments.
 
         ``form`` is ``[positional arguments, named arguments]`` as plain data, and may be invalid.
-        The result is always False if the wanted arguments hold a deque's ``maxlen`` or a
+        The result is always False if the original arguments hold a deque's ``maxlen`` or a
         defaultdict's factory (an *option*), because plain data loses those.
         """
         with suppress(Exception):  # validators may raise anything
-            return not has_option(self.wanted) and is_equal(self.arguments_from(form), self.wanted)
+            return not has_option(self.original_arguments) and is_equal(
+                self.arguments_from(form), self.original_arguments
+            )
         return False
 
 
@@ -209,8 +218,8 @@ def _constant_defaults_by_key(method: Method) -> dict[str, list[object]]:
     ``{"count": [1]}``, with one item for each record type that has such a default. A key is left
     out if its default may differ between members in any record type.
     """
-    found: dict[str, list[object]] = {}
-    varying = set()
+    constants: dict[str, list[object]] = {}
+    varying_keys = set()
     for kind in types_in(*method.annotations.values()):
         model_fields = kind.model_fields.values() if is_model(kind) else ()
         if isinstance(kind, TypeVar) or any(each.exclude for each in model_fields):
@@ -221,17 +230,17 @@ def _constant_defaults_by_key(method: Method) -> dict[str, list[object]]:
             # ``started: float = time()`` looks constant, but each process computes its own at
             # import. A model's float or bytes still counts as constant: adding it to the call would
             # mark the field as set, which breaks partial updates.
-            may_be_computed = any(
+            may_be_time_or_id = any(
                 each in TIMES_AND_IDS and not (each in SIMPLE and is_model(kind))
                 for each in types_in(field.annotation)
             )
             encoded_default = constant_of(field)  # empty unless the default is a constant
             # A value such as 0.0 or None is not a computed time or id.
-            if not encoded_default or (may_be_computed and _decode(encoded_default)):
-                varying.add(field.key)
+            if not encoded_default or (may_be_time_or_id and _decode(encoded_default)):
+                varying_keys.add(field.key)
             else:
-                found.setdefault(field.key, []).append(_decode(encoded_default))
-    return {key: values for key, values in found.items() if key not in varying}
+                constants.setdefault(field.key, []).append(_decode(encoded_default))
+    return {key: values for key, values in constants.items() if key not in varying_keys}
 
 
 @lru_cache(maxsize=1024)
@@ -260,25 +269,34 @@ class _Filler(Adapter):
     """
 
     def __init__(self, *, is_as_sent: bool = False) -> None:
-        super().__init__(Writer(None, {}))  # there is no other version to adapt from
+        """Prepare to add the values of omitted fields to the records of one call.
+
+        ``is_as_sent`` means that a conversion of the call has shown that no validator or
+        ``__post_init__`` changes any of its records.
+        """
+        # There is no other version to adapt from.
+        super().__init__(WriterSchema(fields=None, current={}))
         self.has_filled_nested = False
         """Whether fields were added to a record inside another record."""
-        self._is_as_sent = is_as_sent
-        self._constants_by_shape: dict[tuple[object, ...], Data] = {}
+        self._hooks_change_nothing = is_as_sent
+        self._constants_by_type_and_keys: dict[tuple[object, ...], Data] = {}
         """By record type and given keys, the values to add if they are the same for all records."""
         self._factory_varies: dict[tuple[Record, str], bool] = {}
         """For each field that was checked, whether its factory varies."""
 
-    def drops(self, record: Record, key: Any, value: Any) -> bool:
+    def should_drop(self, record: Record, key: Any, value: Any) -> bool:
         """Keep every given field, even one that the record does not declare."""
         return False
 
     def adapt_record(self, data: Data, records: list[Record], slot: Slot) -> Any:
-        """Return a record's data with the omitted values that members might compute differently.
+        """Return a record's data plus the defaults that members might compute differently.
 
-        The record's type is the first of ``records``. The record is built once to learn those
-        values. If passing them all would change it, only two kinds are added: the results of
-        factories that vary, and values that the record accepts unchanged.
+        Such a default, like a random id, is logged with the call. The record is built once to learn
+        the values of its omitted fields. They are all added if the record stays the same when they
+        are passed explicitly. Otherwise only two kinds are added: the results of factories that use
+        a clock or random numbers, and values that the record accepts unchanged.
+
+        ``records`` are the record types that fit the data, of which the first is used.
         """
         adapted = super().adapt_record(data, records, slot)  # fills the nested records
         self.has_filled_nested |= adapted != data
@@ -287,23 +305,27 @@ class _Filler(Adapter):
         if record.fields.keys() <= data.keys():
             return data  # no field is omitted
         # Records of one type that give the same keys can share their constant defaults.
-        shape = (record, *data)
-        if shape in self._constants_by_shape:
-            return data | self._constants_by_shape[shape]
+        type_and_keys = (record, *data)
+        if type_and_keys in self._constants_by_type_and_keys:
+            return data | self._constants_by_type_and_keys[type_and_keys]
         try:
             built = _build(record, data)
         except Exception:
             return data  # it may be valid only within its parent
-        values = _omitted_values(record, data, built)
-        can_add_all = not values or not _changed_keys(record, data | values, built, is_same)
+        omitted_values = _omitted_values(record, data, built)
+        can_add_all = not omitted_values or not _changed_keys(
+            record, data | omitted_values, built, is_strictly_equal
+        )
         if can_add_all:
             if self._has_only_constants(record, data, built):
-                self._constants_by_shape[shape] = values
-            return data | values
-        self._add_varying(record, data, [record.fields[key] for key in values])
+                self._constants_by_type_and_keys[type_and_keys] = omitted_values
+            return data | omitted_values
+        self._add_varying(record, data, [record.fields[key] for key in omitted_values])
         # If the record's own code uses a clock or random numbers, compare it leniently.
         has_varying_hook = varies(partial(_build, record, data), record.kind)
-        return _with_unchanged_values(record, data, is_close if has_varying_hook else is_same)
+        return _with_unchanged_values(
+            record, data, is_loosely_equal if has_varying_hook else is_strictly_equal
+        )
 
     def _add_varying(self, record: Record, data: Data, fields: list[Field]) -> None:
         """Add to ``data``, in place, a value for each of ``fields`` whose default factory varies.
@@ -322,11 +344,12 @@ class _Filler(Adapter):
     def _has_only_constants(self, record: Record, data: Data, built: object) -> bool:
         """Return whether the omitted fields of ``built`` all hold their declared constants.
 
-        If so, the values to add can be reused for other records that omit the same fields. That is
-        unsafe if a hook may derive them from the given values.
+        ``built`` is the record that was built from ``data``. If the result is True, the values to
+        add can be reused for other records that omit the same fields. That is unsafe if a hook (a
+        validator or ``__post_init__``) may derive them from the given values.
         """
-        # ``_is_as_sent`` means that no hook has changed any record of this call.
-        if not self._is_as_sent and has_hook(record.kind):
+        hook_may_derive_values = not self._hooks_change_nothing and has_hook(record.kind)
+        if hook_may_derive_values:
             return False
         held = attributes(built)
         with suppress(*CODEC_ERRORS):  # not encodable
@@ -342,19 +365,21 @@ class _Filler(Adapter):
     ) -> object:
         """Return ``value``, the result of a field's factory, as plain data for the log.
 
-        The record's own hooks may still change that value on each member. Records inside the value
-        have already run their hooks, so they must stay the same when they are built again.
+        The value is first tried out, by building the record from ``data`` with it. The record's own
+        hooks (validators or ``__post_init__``) may change it, as they would have changed the
+        default. But records inside the value have already run their hooks, so they must stay the
+        same when each member builds them again.
 
         Raises:
             TypeError: the record refuses that result, or the records inside it would change.
         """
         plain = _plain_value(field, value)
         try:
-            arrived = attributes(_build(record, data | {field.key: plain}))[field.name]
-            for each in differences(value, arrived):
+            rebuilt_value = attributes(_build(record, data | {field.key: plain}))[field.name]
+            for difference in differences(value, rebuilt_value):
                 # Other differences are the work of the record's own hooks, which is allowed.
-                if each.is_in_record or each.is_other_class:
-                    raise TypeError(each.describe(field.name))
+                if difference.is_in_record or difference.is_other_class:
+                    raise TypeError(difference.describe(field.name))
         except CODEC_ERRORS as error:
             if field.factory is field.annotation:
                 # With ``address: Address = field(default_factory=Address)``, empty data builds the
@@ -368,30 +393,32 @@ class _Filler(Adapter):
 
 
 def _with_unchanged_values(record: Record, data: Data, is_equal: Comparison) -> Data:
-    """Return ``data`` plus those omitted values that can be given without changing the record.
+    """Return ``data`` plus those defaults that can be passed without changing the built record.
 
-    Each value is tried alone, and then all together. If the record still differs, nothing is added.
-    Members compute the fields that stay omitted themselves.
+    The aim is to log as many omitted values as possible. Each is tried alone, and then all
+    together. If the record still differs, nothing is added. Members compute the fields that stay
+    omitted themselves.
     """
     built = _build(record, data)
 
     def keys_changed_by(added: Data) -> list[str]:
         return _changed_keys(record, data | added, built, is_equal)
 
-    values = {}
-    for key, final in _omitted_values(record, data, built).items():
-        # Find a value that, if given, ends up as ``final``, the field's value when omitted.
-        for value in _values_to_try(record.fields[key], final):
+    values_to_add = {}
+    for key, value_if_omitted in _omitted_values(record, data, built).items():
+        # Find a value that, if given, leaves the field as it is when omitted. A hook may transform
+        # a given value, so that need not be the field's own value.
+        for value in _values_to_try(record.fields[key], value_if_omitted):
             if key not in keys_changed_by({key: value}):
-                values[key] = value
+                values_to_add[key] = value
                 break
     # A hook may skip a step once a field is given, as in ``if self.fee is None: self.price -= 1``.
     # Compensate by also giving the final value of each field that this affects, here ``price``.
-    for key in keys_changed_by(values):
+    for key in keys_changed_by(values_to_add):
         field = record.fields[key]
         with suppress(*CODEC_ERRORS):
-            values[field.key] = _plain_value(field, attributes(built)[field.name])
-    return data if keys_changed_by(values) else data | values
+            values_to_add[field.key] = _plain_value(field, attributes(built)[field.name])
+    return data if keys_changed_by(values_to_add) else data | values_to_add
 
 
 def _factory_of(record: Record, data: Data, field: Field) -> Callable[[], object]:
@@ -443,13 +470,17 @@ def _changed_keys(record: Record, data: Data, built: object, is_equal: Compariso
     with suppress(Exception):  # validators may raise anything
         before = attributes(built)
         after = attributes(_build(record, data))
-        names = {name for name in before | after if not is_equal(before.get(name), after.get(name))}
-        keys = [key for key, field in record.fields.items() if field.name in names]
+        changed_names = {
+            name for name in before | after if not is_equal(before.get(name), after.get(name))
+        }
+        changed_keys = [key for key, field in record.fields.items() if field.name in changed_names]
         # An attribute that is not a field cannot be logged. If one differs, all keys count as
-        # changed too, unless the caller has asked for the lenient comparison.
-        only_fields_differ = len(keys) == len(names)
-        if only_fields_differ or is_equal is is_close:
-            return keys
+        # changed too. The lenient comparison ignores that, because it is used for records whose
+        # own code reads a clock or random numbers.
+        only_fields_differ = len(changed_keys) == len(changed_names)
+        is_lenient = is_equal is is_loosely_equal
+        if only_fields_differ or is_lenient:
+            return changed_keys
     return list(record.fields)
 
 

@@ -23,7 +23,11 @@ from clusterconsensus.codec.containers import COLLECTIONS, any_collection
 from clusterconsensus.codec.models import convert
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import is_model
-from clusterconsensus.machine.defaults.sameness import encode_value, is_same, stays_omitted
+from clusterconsensus.machine.defaults.sameness import (
+    encode_value,
+    is_strictly_equal,
+    stays_omitted,
+)
 from clusterconsensus.machine.fields import (
     NO_DEFAULT,
     Field,
@@ -51,7 +55,7 @@ class Default(msgspec.Struct, frozen=True, array_like=True):
     data: bytes = NO_DEFAULT
     """The encoded value. It is empty if the default is unknown, or if there is none."""
     is_exact: bool = False
-    """Whether ``rebuild`` returns exactly the default."""
+    """Whether ``rebuild_default`` returns exactly the default."""
     options: tuple[Option, ...] = ()
     """The ``maxlen`` of its deques and the factories of its defaultdicts, which ``data`` lacks."""
 
@@ -77,6 +81,8 @@ def must_log(kind: type, field: Field, value: object) -> bool:
         return True  # it is not the declared constant
     if is_model(kind) and type(value) in SIMPLE:
         return False  # the model would mark the field as set, which breaks partial updates
+    # A value such as 0.0 was not computed. The others are logged if their annotation has their
+    # type, so that they are decoded as that type again.
     is_time_or_id = type(value) in TIMES_AND_IDS and bool(value)
     return is_time_or_id and type(value) in types_in(field.annotation)
 
@@ -90,8 +96,9 @@ def default_of(field: Field, *, is_constant: bool = False) -> Default:
     Arguments:
         is_constant: Whether to assume that its factory always returns the same value.
     """
-    is_constant |= not callable(field.factory) or bool(constant_of(field))
-    # Another factory is sampled only if it seems free of side effects, or builds a collection.
+    has_constant_default = not callable(field.factory) or bool(constant_of(field))
+    is_constant |= has_constant_default
+    # Any other factory is called only if it seems free of side effects, or builds a collection.
     may_call = is_safe_to_call(field.factory) or any_collection(types_in(field.annotation))
     if not field.has_default or not (is_constant or may_call):
         return Default()
@@ -99,13 +106,13 @@ def default_of(field: Field, *, is_constant: bool = False) -> Default:
         value = field.factory() if callable(field.factory) else field.plain_default
         data = encode_value(value)
         options = tuple(options_in(value))
-        # A factory's result is normally added to each call, and needs no description. If a call
-        # cannot carry it, describe it here, provided that a second result is equal.
+        # A factory's result is normally added to each call's data, so nothing is returned for it.
+        # If passing it would change it, it counts as a constant if a second result is equal.
         if not is_constant and cannot_be_given(field, value):
             is_constant = data == encode_value(field.factory())
         if is_constant:
             # Decoding loses the options: a deque's ``maxlen`` and a defaultdict's factory.
-            is_exact = not options and is_same(rebuild(field, data), value)
+            is_exact = not options and is_strictly_equal(rebuild_default(field, data), value)
             return Default(data, is_exact, options)
     return Default()
 
@@ -113,23 +120,28 @@ def default_of(field: Field, *, is_constant: bool = False) -> Default:
 def defaults_in(*annotations: Any) -> tuple[Defaults, Defaults]:
     """Return the defaults of all records in some annotations, and the subset that must be logged.
 
-    Both are by field key. The subset has the keys that a call may omit, and that a signature does
-    not describe fully: for example, the default is inexact, or several record types have that key.
+    Both map a field key to the name and the default of each record type with that key. A method's
+    signature already holds simple defaults. The subset is logged beside it, and has the optional
+    fields that it does not describe fully: for example, decoding would not restore the default
+    exactly, or several record types have that key.
     """
-    found: Defaults = {}
-    fields = fields_in(*annotations)
-    incomplete = set()
+    all_defaults: Defaults = {}
+    in_signature = fields_in(*annotations)
+    keys_to_log = set()
     for kind in dict.fromkeys(filter(record_fields, types_in(*annotations, with_bounds=True))):
         for field in record_fields(kind) or ():
+            # A TypedDict has no defaults, which a signature cannot tell from an unknown default.
             default = ABSENT if is_typeddict(kind) else default_of(field)
-            found.setdefault(field.key, []).append((kind.__name__, default))
-            is_described = default.is_exact and fields.get(field.key) == [default.data]
-            if _may_be_omitted(kind, field) and (default is ABSENT or not is_described):
-                incomplete.add(field.key)
-    return found, {key: each for key, each in found.items() if key in incomplete}
+            all_defaults.setdefault(field.key, []).append((kind.__name__, default))
+            is_fully_in_signature = default.is_exact and in_signature.get(field.key) == [
+                default.data
+            ]
+            if _may_be_omitted(kind, field) and (default is ABSENT or not is_fully_in_signature):
+                keys_to_log.add(field.key)
+    return all_defaults, {key: each for key, each in all_defaults.items() if key in keys_to_log}
 
 
-def rebuild(field: Field, data: bytes) -> object:
+def rebuild_default(field: Field, data: bytes) -> object:
     """Decode a field's encoded default, and convert it to the annotated type if that is lossless.
 
     Python does not convert defaults, so that of ``price: float = 0`` must remain the integer 0.
@@ -151,9 +163,8 @@ def may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
     """Return whether the field ``key`` of record ``name`` may have been in another record before.
 
     ``written`` holds the fields in another version's signature, and ``own`` this version's. A
-    signature may not name its records, but it lists their fields record by record, so the preceding
-    key hints at a field's owner. A move is suspected if that key belongs neither to the record
-    ``name``, nor to the record whose key precedes the field in this version.
+    signature may not name its records, but it lists their fields record by record. So the key that
+    precedes a field hints at the record that the field belonged to.
     """
 
     def preceding_record(keys: list[str]) -> str:
@@ -163,12 +174,15 @@ def may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
         """
         common = [each for each in keys[: keys.index(key)] if each in written and each in own]
         preceding_key = common[-1] if common else next(iter(own))
-        record_name, _ = own[preceding_key][0]
+        record_name, _ = own[preceding_key][0]  # the first record type with that key
         return record_name
 
     if key not in written or key not in own:
         return False
-    return preceding_record([*written]) not in (name, preceding_record([*own]))
+    neighbour_before = preceding_record([*written])
+    neighbour_now = preceding_record([*own])
+    # The field has stayed if it followed a field of its own record, or follows the same record now.
+    return neighbour_before not in (name, neighbour_now)
 
 
 def _may_be_omitted(kind: type, field: Field) -> bool:

@@ -29,14 +29,14 @@ from clusterconsensus.codec.nesting import SIMPLE, is_flat
 from clusterconsensus.codec.records import is_model, runs_own_code
 from clusterconsensus.machine.defaults.attachments import Attachment, Path, parts_of, value_of
 from clusterconsensus.machine.defaults.logged import logged_defaults_of
-from clusterconsensus.machine.defaults.sameness import is_same
+from clusterconsensus.machine.defaults.sameness import is_strictly_equal
 from clusterconsensus.machine.defaults.saved_values import SavedValue, Saver, save
 from clusterconsensus.machine.fields import Field, record_fields
 from clusterconsensus.machine.methods.method import Arguments, CallerVersion, Method
-from clusterconsensus.machine.snapshots.evolution import changed_default
+from clusterconsensus.machine.snapshots.evolution import changed_default_error
 
 
-class _Logged(msgspec.Struct, frozen=True):
+class _LoggedField(msgspec.Struct, frozen=True):
     """The logged value of one field of one record."""
 
     record: str
@@ -60,8 +60,8 @@ class _Converted:
         """The converted arguments that the caller passed, by index or name."""
         self.records: dict[Path, Any] = {}
         """All records in those arguments, including nested ones."""
-        # Walk depth first and from left to right, as ``logged`` does. A record that occurs
-        # twice then gets the same path as in the attachment.
+        # Walk depth first and from left to right, as the member that logged the call did. A record
+        # that occurs twice then gets the same path as in the log.
         pending: list[tuple[Path, object]] = [((step,), value) for step, value in values.items()]
         seen = set()
         pending.reverse()
@@ -76,25 +76,25 @@ class _Converted:
                 if type(part) not in SIMPLE:
                     pending.append(((*path, step), part))
 
-    def field(self, logged: _Logged) -> Field | None:
+    def field(self, logged: _LoggedField) -> Field | None:
         """Return the field of a logged value, or None if this version lacks it."""
         for field in record_fields(type(self.records.get(logged.path))) or ():
             if field.key == logged.key:
                 return field
         return None
 
-    def value(self, logged: _Logged, field: Field) -> object:
+    def value(self, logged: _LoggedField, field: Field) -> object:
         """Return the value that the field has now."""
         return value_of(self.records[logged.path], field.name)
 
-    def has_hook_for(self, logged: _Logged) -> bool:
+    def has_hook_for(self, logged: _LoggedField) -> bool:
         """Return whether code of a field's record, or of one around it, may have read the field."""
         paths = (logged.path[:length] for length in range(len(logged.path) + 1))
         kinds: list[type] = [type(self.records[path]) for path in paths if path in self.records]
         return any(map(runs_own_code, kinds))
 
 
-Changes = list[tuple[_Logged, Field]]
+Changes = list[tuple[_LoggedField, Field]]
 """Logged values that differ from this version's defaults, each with this version's field."""
 
 
@@ -114,6 +114,11 @@ class AttachedCall:
         named: Mapping[str, object],
         attachment: Attachment,
     ) -> None:
+        """Prepare to bind a logged call whose ``attachment`` holds the defaults that it omits.
+
+        ``args`` and ``named`` are the call's plain data. ``caller`` is the version of the class
+        that received the call, or None if that has this version's signature.
+        """
         self._method = method
         self._caller = caller
         self._machine = machine
@@ -122,7 +127,7 @@ class AttachedCall:
         self._logged_parameters = attachment.parameters
         """The logged values of the omitted parameters, by name."""
         self._logged_fields = [
-            _Logged(omitted.record, key, path, saved, omitted.is_in_data)
+            _LoggedField(omitted.record, key, path, saved, omitted.is_in_data)
             for omitted in attachment.fields
             for path in omitted.paths
             for key, saved in omitted.values.items()
@@ -149,7 +154,7 @@ class AttachedCall:
         for name, saved in self._logged_parameters.items():
             field = self._method.optional_parameters.get(name)
             # Skip a parameter that is no longer optional, or whose default is unchanged.
-            if field is None or self._is_current(saved, field, current.arguments[name]):
+            if field is None or self._equals_own_default(saved, field, current.arguments[name]):
                 continue
             try:
                 current.arguments[name] = saved.load(field.annotation, self._adapt)
@@ -185,41 +190,43 @@ class AttachedCall:
             if all_resemble_logged:
                 return self._convert().bound  # ``_restore`` may have modified ``converted``
             logged, _ = changes[0]
-            raise changed_default(logged.record, logged.key) from error
+            raise changed_default_error(logged.record, logged.key) from error
 
     def _bind_after_failure(self, refusal: Exception) -> Arguments:
         """Bind a call whose usual conversion has failed with ``refusal``, or raise that error.
 
-        The field values that were logged with the call can remedy two causes, which are tried in
-        turn.
+        The values of the omitted fields were logged with the call. They can remedy two causes,
+        which are tried in turn. An exception within an attempt only ends that attempt.
         """
         # The conversion may have refused a changed default. Repeat it without that check for the
         # logged fields, and then restore their values.
         if self._caller is not None:
-            attached = frozenset((logged.record, logged.key) for logged in self._logged_fields)
-            self._caller = msgspec.structs.replace(self._caller, attached=attached)
-        with _SuppressRefusal():
+            exempt_fields = frozenset((logged.record, logged.key) for logged in self._logged_fields)
+            self._caller = msgspec.structs.replace(self._caller, attached=exempt_fields)
+        with _IgnoreFailure():
             converted = self._convert()
             return self._restore(converted, self._find_changes(converted))
         # A field may have become required. Pass the logged values as given ones, which is safe only
         # if no validator or ``__post_init__`` can read them.
-        with _SuppressRefusal():
-            known = [
+        with _IgnoreFailure():
+            still_declared = [
                 each for each in self._logged_fields if each.key in self._method.signature.fields
             ]
-            converted = self._convert(given=known)
-            is_unnoticed = not any(converted.has_hook_for(logged) for logged in known)
+            converted = self._convert(given=still_declared)
+            is_unnoticed = not any(converted.has_hook_for(logged) for logged in still_declared)
             if is_unnoticed:
                 self._set_logged_values(converted, self._find_changes(converted))
                 return converted.bound
         raise refusal
 
     def _restore(self, converted: _Converted, changes: Changes) -> Arguments:
-        """Return the call's arguments with the logged values of ``changes`` in their fields.
+        """Return the call's arguments, with the logged values in place of this version's defaults.
 
-        A hook may already have used this version's default, say to compute a total from a fee. Then
-        the call is converted again with the logged values as given ones. That result is accepted if
-        it is the same, or if the hooks do not distinguish given values from defaults.
+        ``changes`` has the omitted fields in which the two differ. A hook (a validator or
+        ``__post_init__``) may already have used this version's default, say to compute a total from
+        a fee. Then the call is converted again with the logged values passed explicitly. That
+        result is accepted if it is the same, or if the hooks do not distinguish passed values from
+        defaults.
 
         Raises:
             Exception: the values cannot be restored. Validators may raise anything.
@@ -227,26 +234,30 @@ class AttachedCall:
         self._set_logged_values(converted, changes)
         if not any(converted.has_hook_for(logged) for logged, _ in changes):
             return converted.bound
-        given = self._convert_with(changes)
-        if is_same(given.values, converted.values) or self._hooks_treat_given_like_default(changes):
-            return given.bound
+        with_values_passed = self._convert_with(changes)
+        if is_strictly_equal(
+            with_values_passed.values, converted.values
+        ) or self._hooks_treat_given_like_default(changes):
+            return with_values_passed.bound
         raise TypeError("a hook treats a given value unlike a default")
 
     def _hooks_treat_given_like_default(self, changes: Changes) -> bool:
         """Return whether it makes no difference to the records if a default is passed explicitly.
 
-        A hook (a validator or ``__post_init__``) could tell the two apart, and then a logged value
-        must not be passed either. As a test, the call is converted twice: once without the fields
-        of ``changes``, and once with this version's own defaults given for them.
+        ``changes`` has the omitted fields whose defaults have changed since the call was logged.
+        Their logged values can be passed only if no hook (a validator or ``__post_init__``) can
+        tell a passed value from a default. As a test, the call is converted twice: once with those
+        fields omitted, and once with this version's own defaults passed for them.
         """
-        omitted = self._convert()
-        own: Changes = []
+        with_fields_omitted = self._convert()
+        own_defaults: Changes = []
         for logged, field in changes:
-            saved = save(omitted.value(logged, field), field.annotation)
+            saved = save(with_fields_omitted.value(logged, field), field.annotation)
             if saved is None:
                 return False  # the default cannot be passed as data, so the test is impossible
-            own.append((msgspec.structs.replace(logged, saved=saved), field))
-        return is_same(self._convert_with(own).values, omitted.values)
+            own_defaults.append((msgspec.structs.replace(logged, saved=saved), field))
+        with_defaults_passed = self._convert_with(own_defaults)
+        return is_strictly_equal(with_defaults_passed.values, with_fields_omitted.values)
 
     def _convert_with(self, changes: Changes) -> _Converted:
         """Convert the call with the values of ``changes`` as given ones, so that hooks see them.
@@ -257,10 +268,11 @@ class AttachedCall:
         self._set_logged_values(converted, changes)
         return converted
 
-    def _convert(self, given: Collection[_Logged] = ()) -> _Converted:
-        """Build the call's typed arguments, with the logged values of ``given`` added to its data.
+    def _convert(self, given: Collection[_LoggedField] = ()) -> _Converted:
+        """Convert the call's plain arguments to their annotated types.
 
-        Models still report those fields as unset, because the caller omitted them.
+        ``given`` are logged values of omitted fields, which are first inserted into the data.
+        Pydantic models still report those fields as unset, because the caller omitted them.
         """
         method = self._method
         args = self._args
@@ -269,7 +281,8 @@ class AttachedCall:
             # Hooks and the loop below may modify the data, which later conversions need intact.
             args, named = deepcopy((args, named))
         for logged in given:
-            _data_of(logged, args, named)[logged.key] = msgspec.msgpack.decode(logged.saved.data)
+            value = msgspec.msgpack.decode(logged.saved.data)
+            _record_data_for(logged, args, named)[logged.key] = value
         if self._caller is None:  # the call was logged with this version's signature
             bound = method.bind(self._machine, args, named)
         else:
@@ -285,11 +298,13 @@ class AttachedCall:
         changes = []
         for logged in self._logged_fields:
             field = converted.field(logged)
-            if field and not self._is_current(logged.saved, field, converted.value(logged, field)):
+            if field and not self._equals_own_default(
+                logged.saved, field, converted.value(logged, field)
+            ):
                 changes.append((logged, field))
         return changes
 
-    def _is_current(self, saved: SavedValue, field: Field, value: object) -> bool:
+    def _equals_own_default(self, saved: SavedValue, field: Field, value: object) -> bool:
         """Return whether a logged default equals the ``value`` that this version has computed.
 
         They are compared in their saved forms. Records in another version's default may have other
@@ -313,7 +328,7 @@ class AttachedCall:
             force_setattr(converted.records[logged.path], field.name, value)
 
 
-class _SuppressRefusal:
+class _IgnoreFailure:
     """A block that ignores a failed conversion. Validators may raise any exception.
 
     A ``MemoryError`` passes: it is a local failure, and no evidence about the call or the class.
@@ -326,8 +341,8 @@ class _SuppressRefusal:
         return isinstance(error, Exception) and not isinstance(error, MemoryError)
 
 
-def _data_of(
-    logged: _Logged, args: Sequence[object], named: Mapping[str, object]
+def _record_data_for(
+    logged: _LoggedField, args: Sequence[object], named: Mapping[str, object]
 ) -> dict[str, object]:
     """Return the dict in a call's plain arguments to which a logged field value can be added.
 
@@ -341,6 +356,7 @@ def _data_of(
         is_root_model = step == "root" and step not in data
         if not is_root_model:
             data = data[step]
+    # ``is_in_data`` is False if a validator had built or moved the record when it was logged.
     if not logged.is_in_data or not isinstance(data, dict):
         raise TypeError(f"the data of {logged.record} cannot take the field {logged.key!r}")
     return data

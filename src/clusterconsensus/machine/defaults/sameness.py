@@ -67,16 +67,16 @@ def stays_omitted(value: object) -> bool:
     return has_option(value) or (type(value) in COLLECTIONS and not value)
 
 
-def is_same(one: object, other: object) -> bool:
+def is_strictly_equal(one: object, other: object) -> bool:
     """Return whether two values have the same types and contents, so 1 differs from 1.0."""
     return one is other or _comparable_form(one) == _comparable_form(other)
 
 
-def is_close(one: object, other: object) -> bool:
+def is_loosely_equal(one: object, other: object) -> bool:
     """Return whether two values are equal as plain data, as 1 and 1.0 are."""
     # Try the exact comparison first, which also works for values that cannot be encoded.
     with suppress(RecursionError):
-        if is_same(one, other):
+        if is_strictly_equal(one, other):
             return True
     first = encode_value(one)
     second = encode_value(other)
@@ -125,7 +125,9 @@ def varies(compute: Callable[[], object], subject: Hashable) -> bool:
         subject: The field, record type or method whose code the function runs.
     """
     with suppress(Exception):  # a factory may need arguments
-        return _clock_use_of(subject).detect_in(compute) or not is_same(compute(), compute())
+        return _clock_use_of(subject).detect_in(compute) or not is_strictly_equal(
+            compute(), compute()
+        )
     return False
 
 
@@ -134,10 +136,13 @@ def deviates(
 ) -> bool:
     """Return whether another way to compute a value gives other results than ``compute`` does.
 
-    For example, ``compute`` converts a call's arguments as they were sent, and the candidates are
-    those arguments with their defaults filled in. One comparison is not enough, because a value may
-    hold a random id or the time. A part therefore counts only if it differs from ``sample`` in
-    every candidate that is tried, and in no further result of ``compute``.
+    For example, ``compute`` converts a call's arguments as they were sent, and ``candidates`` are
+    those arguments with their defaults filled in.
+
+    One comparison is not enough, because a value may hold a random id or the time. So the parts in
+    which a candidate differs from ``sample`` are only suspects. A suspect is cleared if it also
+    differs in a new result of ``compute``, or if a later candidate agrees with the sample there.
+    The result is True if a suspect remains.
 
     An exception counts as a deviation, unless it is a ``RecursionError``.
 
@@ -157,7 +162,7 @@ def deviates(
             if not suspect_paths:
                 return False
             if count == 0 and not varies(compute, subject):
-                return True  # further samples would show the same
+                return True  # ``compute`` is deterministic, so more samples would show the same
             suspect_paths.intersection_update(_differing_paths(sample, next(candidates)))
     except Exception as error:  # validators may raise anything
         return not isinstance(error, RecursionError)  # records in a cycle cannot be compared
@@ -179,7 +184,7 @@ def _differing_paths(one: object, other: object, path: Path = ()) -> Iterator[Pa
         return
     # Values without parts, or with different numbers of them, are compared as a whole.
     with suppress(TypeError, ValueError):  # not encodable
-        if is_close(one, other):
+        if is_loosely_equal(one, other):
             return
     yield path
 
@@ -193,10 +198,10 @@ class _ClockUse:
     """
 
     def __init__(self) -> None:
-        self._uses = 0
+        self._call_count = 0
         """The number of calls of ``detect_in`` so far."""
-        self._next_observed_use = 0.0
-        """The value of ``_uses`` from which the next observation is due."""
+        self._next_profiled_call = 0.0
+        """The value of ``_call_count`` from which the next observation is due."""
         self._was_found = False
         """Whether any observation has found a clock or random numbers. It is never reset."""
 
@@ -207,16 +212,17 @@ class _ClockUse:
         limited number of times. In between, the result is whether any earlier run has found such a
         use.
         """
-        self._uses += 1
-        if self._uses < self._next_observed_use or not may_observe():
+        self._call_count += 1
+        is_too_early = self._call_count < self._next_profiled_call
+        if is_too_early or not may_observe():
             return self._was_found
-        self._next_observed_use = self._uses * OBSERVATION_GROWTH
+        self._next_profiled_call = self._call_count * OBSERVATION_GROWTH
         detector = CallDetector()
         # ``compute`` may be a C function, which the profiler sees only if Python code calls it.
         if sys.getprofile() is None:
             detector.run(lambda: compute())
         else:
-            # This thread's profiler must keep running.
+            # This thread's own profiler must keep running, so use another thread.
             with futures.ThreadPoolExecutor(1) as pool:
                 pool.submit(lambda: detector.run(lambda: compute())).result()
         is_found = any(each.kind in (Forbidden.CLOCK, Forbidden.CHANCE) for each in detector.calls)

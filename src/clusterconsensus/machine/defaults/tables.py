@@ -27,6 +27,8 @@ ATTRIBUTES = "(attributes)"
 
 HELPER = "()"
 """Ends the name of a function that only methods call. No data is older than its parameters."""
+_NO_CHECKSUM = 0
+"""Stands in a ``Table`` for a default that is absent or unknown."""
 
 
 def names_of(owners: Collection[Owner]) -> dict[Owner, str]:
@@ -63,18 +65,23 @@ def counterpart(saved: Mapping[str, dict[str, T]], own: Table, name: str) -> dic
 def differences(saved: Table, own: Table) -> tuple[set[Place], set[Place]]:
     """Return the defaults in ``own`` that differ from those in ``saved``, and those that are new.
 
-    Each is identified by its owner's name and its key. The tables hold checksums, and 0 stands for
-    a default that is absent or unknown, which is never reported.
+    ``saved`` belongs to an earlier version of the class, and ``own`` to this one. Each table maps
+    an owner (a record type, a method or the class) and a field key to the checksum of the default.
+    The results are pairs of an owner's name and a key. A default that is absent or unknown is never
+    reported.
     """
     changed, added = set(), set()
     for name, fields in own.items():
-        before = counterpart(saved, own, name)
-        for key, default in fields.items():
-            if default and before.get(key, 0) not in (0, default):
+        before = counterpart(saved, own, name)  # also if the owner has been renamed
+        # A table of an earlier release, which lacks ``ATTRIBUTES``, does not list all owners. If
+        # one is missing there, that does not show that its fields are new.
+        are_old_keys_known = before or ATTRIBUTES in saved
+        for key, checksum in fields.items():
+            if checksum == _NO_CHECKSUM:
+                continue
+            if before.get(key, _NO_CHECKSUM) not in (_NO_CHECKSUM, checksum):
                 changed.add((name, key))
-            elif default and key not in before and (before or ATTRIBUTES in saved):
-                # Only a table with ``ATTRIBUTES`` is complete. In an older one, a missing owner
-                # does not show that its fields are new.
+            elif key not in before and are_old_keys_known:
                 added.add((name, key))
     # Helper functions have no saved calls, so no data is older than their parameters.
-    return changed, {place for place in added if not place[0].endswith(HELPER)}
+    return changed, {(name, key) for name, key in added if not name.endswith(HELPER)}

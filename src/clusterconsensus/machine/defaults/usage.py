@@ -51,19 +51,23 @@ class DefaultUsage:
     def on_snapshot(self, saved: Table, attributes: Collection[str]) -> None:
         """Compare the class's defaults with those of a snapshot that is about to be decoded.
 
-        ``saved`` is the snapshot's table of defaults, and ``attributes`` are the names in it. If
-        anything differs, the state depends on this class until a new snapshot is taken.
+        ``saved`` has the checksums of the snapshot's defaults, and ``attributes`` are the names in
+        it. If anything differs, the state depends on this class until a new snapshot is taken.
+        ``filled`` is reset to the defaults that the snapshot's data is already known to get.
         """
         self.saved = saved
+        # The defaults that release 0.11.0 has recorded matter only until a snapshot has the values.
         if self.history is not None and self.history.is_superseded_by(saved):
             self.history = None
         changed, added = differences(saved, self.table)
-        missing = {(ATTRIBUTES, key) for key in self.table.get(ATTRIBUTES, {}).keys() - attributes}
-        # A missing attribute gets its initial value. So may a new field of a record whose data does
-        # not show its fields. ``fill`` notes all other fields during decoding.
-        self.filled = missing | {place for place in added if place[0] in self.undescribed}
+        own_attributes = self.table.get(ATTRIBUTES, {}).keys()
+        missing_attributes = {(ATTRIBUTES, key) for key in own_attributes - attributes}
+        # A missing attribute gets its initial value. Missing fields are noted during decoding,
+        # except in records whose data does not show its fields. Their new fields are noted here.
+        undetectable = {(name, key) for name, key in added if name in self.undescribed}
+        self.filled = missing_attributes | undetectable
         self.added |= added
-        if changed or added or missing:
+        if changed or added or missing_attributes:
             self.on_unsaved()
 
     def on_unsaved(self) -> None:
@@ -76,32 +80,37 @@ class DefaultUsage:
         Snapshots store these. After a rollback, the older class may then drop such a field if it
         holds just that value, because no data is lost.
         """
-        found: Records = {}
-        places = self.added | self.filled
+        results: Records = {}
+        # These fields were missing from an installed snapshot, or from other older data.
+        added_fields = self.added | self.filled
         for owner, name in self.names.items():
             for each in record_fields(owner) or ():
                 # A constant default (``full_default``) is stored with the record's description.
-                if (name, each.key) in places and not each.full_default:
+                if (name, each.key) in added_fields and not each.full_default:
                     with suppress(Exception):  # a factory may need the other fields
                         value = encode_default(default_value(owner, each))
-                        found.setdefault(owner.__name__, {})[each.key] = value
-        return found
+                        results.setdefault(owner.__name__, {})[each.key] = value
+        return results
 
     def fill(self, owner: Owner, missing: Field) -> SavedValue | None:
         """Note that older data lacks a field or parameter, and therefore gets a default.
 
-        Return None if that is the current default. If release 0.11.0 has already given the data
-        another one, which ``history`` shows, return that value.
+        The state then depends on that default until the next snapshot. ``owner`` is the record type
+        or the method. Return None if the data gets the current default. If release 0.11.0 has
+        already given it another one, which ``history`` shows, return that value.
 
         Raises:
             TypeError: the data had another default, which is unknown or no longer fits.
         """
-        place = self.names.get(owner, ""), missing.key
+        owner_name = self.names.get(owner, "")
+        place = owner_name, missing.key
         if self.history is not None and self.history.has(place):
             self.on_unsaved()
             return self.history.earlier_default(place, owner, missing)
-        # The table has 0 for a default that is unknown, whose changes cannot be detected.
-        if self.table.get(place[0], {}).get(missing.key):
+        # A default without a checksum is unknown. Its changes cannot be detected, so it is not
+        # noted.
+        checksum = self.table.get(owner_name, {}).get(missing.key)
+        if checksum:
             self.filled.add(place)
             self.on_unsaved()
         return None

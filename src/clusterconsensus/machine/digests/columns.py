@@ -46,17 +46,22 @@ class Source:
 class Column:
     """The sum of the hashes of all values under one key."""
 
-    __slots__ = ("_children", "_depth", "_is_dependent", "_total", "is_flat", "layouts")
+    __slots__ = ("_children", "_depth", "_is_layout_dependent", "_total", "is_flat", "layouts")
 
     def __init__(self, depth: int = 0, *, is_flat: bool = False) -> None:
+        """Create an empty sum of hashes, for one attribute or one field of a record type.
+
+        Columns form a tree that follows the fields of nested records. Each has its own digest, so
+        that two versions of a class can compare the fields that both have.
+        """
         self.is_flat = is_flat
         """Whether the fields of its records get no columns of their own."""
         self.layouts: set[str] = set()
-        """The descriptions of the record types on whose fields the sum depends."""
+        """The layouts (lists of fields) of the record types on which the sum depends."""
         self._depth = depth
-        """The number of columns above this one, not counting dependent ones."""
-        self._is_dependent = False
-        """Whether this column is a result of ``dependent``."""
+        """The number of attributes and fields on the way to this column."""
+        self._is_layout_dependent = False
+        """Whether this is a separate column for contents whose sum may depend on a layout."""
         self._total: int | None = None
         """The sum of the squared hashes; None if no values were added."""
         self._children: dict[str, Column] = {}
@@ -67,39 +72,44 @@ class Column:
         self._total = sum(map(mul, hashes, hashes), self._total or 0)
 
     def child(self, source: Source) -> Column:
-        """Return the column of an attribute, or of a field of this column's records."""
-        found = self._children.get(source.label)
-        if found is None:
+        """Return the column of an attribute, or of a field of this column's records.
+
+        ``source`` describes that attribute or field. Its column is created at the first use.
+        """
+        child = self._children.get(source.label)
+        if child is None:
             # Recursive or deep fields get no columns below them, which limits the number of keys.
             is_flat = source.is_recursive or self._depth >= MAX_DEPTH
-            found = Column(self._depth + 1, is_flat=is_flat)
-            self._children[source.label] = found
-        found.layouts |= source.layouts
-        return found
+            child = Column(self._depth + 1, is_flat=is_flat)
+            self._children[source.label] = child
+        # Versions can compare the sum only if they agree on these types' fields.
+        child.layouts |= source.layouts
+        return child
 
-    def dependent(self) -> Column:
+    def layout_dependent_child(self) -> Column:
         """Return the column for the contents of dicts and sets, and for fields without their own.
 
         The sum of such contents may depend on which fields a record type has (its *layout*), which
         differs between versions. In a separate column, it does not affect this column's sum. The
         two have the same key until the separate one gets a layout.
         """
-        if self._is_dependent:
+        if self._is_layout_dependent:
             return self
-        found = self._children.get("")  # the empty label adds nothing to the key
-        if found is None:
-            found = Column(self._depth, is_flat=self.is_flat)
-            self._children[""] = found
-            found._is_dependent = True
-        return found
+        contents = self._children.get("")  # the empty label adds nothing to the key
+        if contents is None:
+            contents = Column(self._depth, is_flat=self.is_flat)
+            self._children[""] = contents
+            contents._is_layout_dependent = True
+        return contents
 
     def collect(self, key: str, digests: dict[str, int]) -> None:
         """Add the sums of this column and its descendants to ``digests``, starting at ``key``."""
-        # The sum depends on the fields of some records. With their checksum in the key, only
-        # versions that have the same fields compare it.
+        # A sum may depend on which fields some record types have (their layouts). With a checksum
+        # of those in the key, only versions that have the same fields compare it.
         if self.layouts:
-            key += f"/#{small_crc32(' '.join(sorted(self.layouts)).encode()):08x}"
-        if self._total is not None:
+            layout_checksum = small_crc32(" ".join(sorted(self.layouts)).encode())
+            key += f"/#{layout_checksum:08x}"
+        if self._total is not None:  # None if no value was added
             digests[key] = (digests.get(key, 0) + self._total) % 2**64
         for label, child in self._children.items():
             child.collect(key + label, digests)
@@ -143,8 +153,9 @@ def field_sources(kind: Any) -> tuple[Source, ...]:
     sources = [
         Source(
             name,
-            f"{prefix}.{name}",
-            _typed_dicts(annotations.get(name)),
+            label=f"{prefix}.{name}",
+            # The digest of a TypedDict is comparable only between versions with the same keys.
+            layouts=_typed_dicts(annotations.get(name)),
             is_recursive=kind in types_in(annotations.get(name)),
         )
         for name in names
@@ -154,7 +165,7 @@ def field_sources(kind: Any) -> tuple[Source, ...]:
         # only between versions with the same fields.
         layouts = frozenset([description])
         sources.append(Source("model_extra", f"{prefix}.model_extra", layouts, is_exact=False))
-    return tuple(sources) or (Source("", prefix),)
+    return tuple(sources) or (Source(name="", label=prefix),)
 
 
 def _typed_dicts(annotation: Any) -> frozenset[str]:

@@ -65,25 +65,27 @@ class DefaultHistory:
     def earlier_default(self, place: Place, owner: Owner, field: Field) -> SavedValue | None:
         """Return the default that release 0.11.0 gave to data which is older than a field.
 
-        Return None if today's default can be used instead.
+        ``owner`` is the field's record type or method, and ``place`` the field's key in the file in
+        which that release has recorded such defaults. Return None if today's default can be used
+        instead.
 
         Raises:
             TypeError: the value is unknown, or does not fit the field.
         """
         if self.loss:  # the file with those defaults is corrupt
             raise TypeError(f"the value of {owner.__name__}.{field.key} is unknown: {self.loss}")
-        value = self._value(place)
+        earlier = self._value(place)
         with suppress(Exception):  # factories and validators may raise anything
-            if value == save(default_value(owner, field), field.annotation):
-                return None
+            if earlier == save(default_value(owner, field), field.annotation):
+                return None  # the default has not changed
         with suppress(Exception):
-            value.load(field.annotation)  # raises if the value no longer fits the annotation
-            return value
+            earlier.load(field.annotation)  # raises if the value no longer fits the annotation
+            return earlier
         with suppress(Exception):
             # It does not fit, but today's default may differ only by added or removed fields.
-            if value.resembles(default_value(owner, field)):
+            if earlier.resembles(default_value(owner, field)):
                 return None
-        raise lost_default(owner.__name__, field.key)
+        raise lost_default_error(owner.__name__, field.key)
 
     def count_older(self, name: str, others: list[str], key: str) -> int:
         """Return how many other records had a field before the record ``name`` got it."""
@@ -92,7 +94,7 @@ class DefaultHistory:
         return sum(own is None or each.generation < own.generation for each in found)
 
 
-def lost_default(owner: str, key: str) -> TypeError:
+def lost_default_error(owner: str, key: str) -> TypeError:
     """Return the error for old data that cannot get the default which it had before."""
     return TypeError(
         f"the default of the field {owner}.{key} has changed, and older data cannot keep the "
@@ -100,14 +102,16 @@ def lost_default(owner: str, key: str) -> TypeError:
     )
 
 
-def arrive_exactly(record: Record, defaults: Mapping[str, SavedValue]) -> bool:
+def survive_as_plain_data(record: Record, defaults: Mapping[str, SavedValue]) -> bool:
     """Return whether a record treats the plain data of some defaults like the defaults."""
     has_corrections = any(each.corrections or each.type_name for each in defaults.values())
     return not (has_corrections or is_model(record.kind))
 
 
-def correct(made: Any, record: Record, defaults: Mapping[str, SavedValue], adapt: Adapt) -> None:
-    """Set the fields of the record ``made`` to the exact values of their earlier ``defaults``.
+def set_exact_defaults(
+    built: Any, record: Record, defaults: Mapping[str, SavedValue], adapt: Adapt
+) -> None:
+    """Set the fields of the record ``built`` to the exact values of their earlier ``defaults``.
 
     The record was built with those defaults as plain data, which loses details such as a tuple or a
     time zone, and makes a model regard the fields as set.
@@ -117,11 +121,13 @@ def correct(made: Any, record: Record, defaults: Mapping[str, SavedValue], adapt
     """
     for key, saved in defaults.items():
         field = record.fields[key]
-        if not has_hook(record.kind) or saved.resembles(getattr(made, field.name)):
-            force_setattr(made, field.name, saved.load(field.annotation, adapt))
+        # A hook is a validator or ``__post_init__``, which may have changed the value.
+        is_untouched = not has_hook(record.kind) or saved.resembles(getattr(built, field.name))
+        if is_untouched:
+            force_setattr(built, field.name, saved.load(field.annotation, adapt))
         elif saved.corrections or is_model(record.kind):
-            # The record's own code has changed the value, and might have treated the default
-            # differently: it saw an inexact form, or it validates only given values.
-            raise lost_default(record.name, key)
+            # The hook's result can stay only if it would have done the same to a real default. But
+            # it saw an inexact form of the value, or is a model's, which validates only given ones.
+            raise lost_default_error(record.name, key)
         if is_model(record.kind):
-            made.model_fields_set.discard(field.name)
+            built.model_fields_set.discard(field.name)

@@ -22,7 +22,12 @@ from clusterconsensus.codec.containers import COLLECTIONS, option_of
 from clusterconsensus.codec.models import convert
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import is_record, values_of
-from clusterconsensus.machine.defaults.sameness import encode_value, is_same, parts, stays_omitted
+from clusterconsensus.machine.defaults.sameness import (
+    encode_value,
+    is_strictly_equal,
+    parts,
+    stays_omitted,
+)
 from clusterconsensus.machine.fields import NO_DEFAULT, Field
 
 Option = tuple[str, int | bytes]
@@ -60,14 +65,17 @@ def cannot_be_given(field: Field, value: object) -> bool:
     """Return whether a default would change if a call passed it, as 1 does in a ``float``."""
     with suppress(msgspec.ValidationError):
         plain = _decode(encode_value(value))
-        return stays_omitted(value) or not is_same(convert(plain, field.annotation), value)
+        return stays_omitted(value) or not is_strictly_equal(
+            convert(plain, field.annotation), value
+        )
     return True
 
 
 def options_in(value: object, key: str = "") -> Iterator[Option]:
-    """Yield the options of the collections in a value, which its encoding lacks.
+    """Yield each deque's ``maxlen`` and each defaultdict's factory in a value, at any depth.
 
-    Each comes with the key of the innermost field that holds it, or "" outside any record. So
+    These *options* are missing from the value's encoding, so they are described separately. Each
+    comes with the key of the innermost field that holds it, or "" outside any record. So
     ``deque(maxlen=3)`` yields ``("", 3)``. A factory is described by its encoded result, or by
     ``NO_DEFAULT`` if it is not safe to call.
     """
@@ -88,8 +96,9 @@ def options_in(value: object, key: str = "") -> Iterator[Option]:
 def are_same_options(old: Collection[Option], new: Collection[Option], keys: set[str]) -> bool:
     """Return whether two versions of a default have the same options in the fields of ``keys``.
 
-    Factories are compared in order. A result that is missing or unknown (empty) in either version
-    counts as unchanged.
+    An *option* is a field's key with a deque's ``maxlen``, or with the encoded result of a
+    defaultdict's factory. Factories are compared in order. A result that is missing or unknown
+    (empty) in either version counts as unchanged.
     """
 
     def results(options: Collection[Option]) -> list[bytes]:

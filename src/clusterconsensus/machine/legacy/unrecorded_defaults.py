@@ -22,7 +22,9 @@ _EMPTY = (encode_value([]), encode_value({}), encode_value(False))
 def lost_defaults(fields: Fields, records: Records, kinds: list[type], own: Defaults) -> Defaults:
     """Find the fields whose default may have been empty in 0.9.0, and is another constant now.
 
-    Each gets an empty ``Default``, which means unknown, so that a call that omits it is refused.
+    Release 0.9.0 logged nothing about an empty default from a factory such as ``list[str]``. So if
+    its signature has no default for a field, a call that omits the field may have meant ``[]``.
+    Each such field gets an empty ``Default``, which means unknown, so that the call is refused.
 
     Arguments:
         fields: The encoded defaults in the logged signature, by field key.
@@ -46,9 +48,13 @@ def lost_defaults(fields: Fields, records: Records, kinds: list[type], own: Defa
 
 
 def _could_be_empty(field: Field) -> bool:
-    """Return whether a field accepts ``[]``, ``{}`` or False, but has another constant default."""
+    """Return whether a field accepts ``[]``, ``{}`` or False, but has another constant default.
+
+    If so, its default may have been one of those empty values before, which release 0.9.0 did not
+    always log.
+    """
     if field.full_default in (NO_DEFAULT, *_EMPTY):
-        return False
+        return False  # it has no constant default, or that is still empty
     for empty in _EMPTY:
         with suppress(Exception):  # validators may raise anything
             if encode_value(convert(msgspec.msgpack.decode(empty), field.annotation)) == empty:

@@ -32,13 +32,13 @@ class UnvalidatedCalls:
         self._machine = machine
         self.suspects: dict[str, Suspect] = {}
         """For each method name, the first call that does not fit. ``check`` clears it."""
-        self.fitting: set[str] = set()
+        self.methods_with_valid_calls: set[str] = set()
         """The names of the methods that have a call which fits."""
 
     @property
     def needs_evidence(self) -> bool:
         """Whether some call may either have been invalid or indicate a changed class."""
-        return not self.fitting.issuperset(self.suspects)
+        return not self.methods_with_valid_calls.issuperset(self.suspects)
 
     def note_earlier_call(self, change: Sequence[Any]) -> None:
         """Count a call from before the snapshot as evidence that its method is unchanged.
@@ -48,22 +48,27 @@ class UnvalidatedCalls:
         """
         with suppress(Exception):
             resolve(self._machine, change)
-            self.fitting.add(change[0])
+            self.methods_with_valid_calls.add(change[0])
 
     def check(self) -> None:
-        """Raise ``ReplayError`` if a logged call that the class refuses shows a changed class.
+        """Raise ``ReplayError`` if the old calls that the class refuses show that it has changed.
 
-        Such a call, a *suspect*, may also have been invalid from the start. If all suspects can be
-        explained in that way, they are forgotten.
+        Early releases logged the calls of clients without validation. So a refused call, a
+        *suspect*, may also have been invalid from the start. If all suspects can be explained in
+        that way, they are forgotten.
         """
         methods = methods_of(type(self._machine))
-        unused = [method for name, method in methods.items() if name not in self.fitting]
+        without_valid_calls = [
+            method for name, method in methods.items() if name not in self.methods_with_valid_calls
+        ]
         for name, suspect in self.suspects.items():
-            if name in self.fitting:
+            if name in self.methods_with_valid_calls:
                 continue  # other calls of this method are valid, so it has not changed
             # The method exists but accepts none of its calls, or it seems to have been renamed to a
             # method that has no valid calls and accepts these arguments.
-            if name in methods or any(self._fits(method, suspect) for method in unused):
+            if name in methods or any(
+                self._fits(method, suspect) for method in without_valid_calls
+            ):
                 raise suspect.error
         self.suspects.clear()
 

@@ -21,9 +21,14 @@ class CheckPacer:
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
+        """Begin with no rest owed.
+
+        A check verifies that a read has not changed the state, and blocks the event loop meanwhile.
+        The loop is then owed a rest without checks, as long as the check's work.
+        """
         self._clock = clock
-        self._rested_at = -math.inf
-        """When the event loop will have rested from all checks so far."""
+        self._rest_ends_at = -math.inf
+        """When the rest that is owed for all checks so far will end."""
         self._began_at = 0.0
         """When the current check began."""
         self._worked_seconds = 0.0
@@ -31,7 +36,7 @@ class CheckPacer:
 
     def rest_seconds(self) -> float:
         """Return how long the next check should wait."""
-        owed = self._rested_at - self._clock()
+        owed = self._rest_ends_at - self._clock()
         return owed if owed > NEGLIGIBLE_SECONDS else 0.0
 
     def is_overdrawn(self) -> bool:
@@ -46,9 +51,9 @@ class CheckPacer:
     def __exit__(self, *_: object) -> None:
         """End the check, and add its work to the rest that is owed."""
         now = self._clock()
-        owed = max(0.0, self._rested_at - self._began_at)
+        owed = max(0.0, self._rest_ends_at - self._began_at)
         owed += min(self._worked_seconds, now - self._began_at)
-        self._rested_at = now + min(owed, MAX_REST_SECONDS)
+        self._rest_ends_at = now + min(owed, MAX_REST_SECONDS)
 
     def charge(self, cpu_seconds: float) -> None:
         """Add work to the current check."""

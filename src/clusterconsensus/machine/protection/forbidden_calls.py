@@ -48,6 +48,11 @@ MAX_OBSERVATIONS = 100_000
 
 _observations = count()
 
+# The distances of a frame from the user's code.
+_USER_CODE = 0
+_THIRD_PARTY = 1
+_INFRASTRUCTURE = 2
+
 
 def may_observe() -> bool:
     """Count an observation, and return whether it is within ``MAX_OBSERVATIONS``."""
@@ -118,12 +123,15 @@ class CallDetector:
     """
 
     def __init__(self, owner: type = object, limit_seconds: float = math.inf) -> None:
+        """Prepare to observe methods of the state class ``owner``, each for ``limit_seconds``."""
         self.owner = owner
         self.calls: list[ForbiddenCall] = []
         self.hints: dict[str, str] = {}
+        """Where ``hash``, ``id`` and ``set.pop`` were first called; their results can vary."""
         self.seconds = 0.0
+        """The CPU time for which the last run was observed."""
         self.allows_files = False
-        self._opening: ForbiddenCall | None = None
+        self._pending_open: ForbiddenCall | None = None
         """The latest call that opens a file, until ``on_open`` has judged its path."""
         self._limit_seconds = limit_seconds
         self._recorded_places: set[tuple[str, str]] = set()
@@ -170,11 +178,11 @@ class CallDetector:
     def on_open(self, *, is_allowed: bool) -> None:
         """Report the latest call that opened a file as forbidden, unless its path ``is_allowed``.
 
-        The profiler only keeps that call in ``_opening``, because it cannot see a C function's
+        The profiler only keeps that call in ``_pending_open``, because it cannot see a C function's
         arguments. The caller checks the path.
         """
-        call = self._opening
-        self._opening = None
+        call = self._pending_open
+        self._pending_open = None
         if not is_allowed:
             self._add(call)
 
@@ -211,9 +219,11 @@ class CallDetector:
             elif event == "call" and frame.f_code.co_name in _PYTHON_NAMES:
                 # ``os.environ`` and ``Random.seed`` are written in Python. ``a`` is the seed.
                 if frame.f_code in _ENVIRONMENT:
-                    self._note(Forbidden.OUTSIDE, frame, "os.environ", os.environ)
+                    self._record_forbidden(Forbidden.OUTSIDE, frame, "os.environ", os.environ)
                 elif frame.f_code is _SEED and frame.f_locals.get("a") is None:
-                    self._note(Forbidden.CHANCE, frame, "random.Random() without a seed", None)
+                    self._record_forbidden(
+                        Forbidden.CHANCE, frame, "random.Random() without a seed", None
+                    )
             elif event == "return" and frame.f_code.co_qualname == "BaseModel.__init__":
                 # pydantic calls default factories from compiled code, which raises no events.
                 for factory in _used_c_factories(frame):
@@ -229,12 +239,13 @@ class CallDetector:
         copies differ.
         """
         owner = getattr(called, "__self__", None)
-        if (kind := _classify(called)) is not None:
+        if (forbidden_kind := _classify(called)) is not None:
             if not (self.allows_files and _is_file_operation(called)):
-                self._note(kind, frame, _name_of(called), owner)
+                self._record_forbidden(forbidden_kind, frame, _name_of(called), owner)
             elif called.__name__ in ("open", "connect"):
-                # Only its path decides whether this is allowed, which ``on_open`` learns next.
-                self._opening = self._describe(kind, frame, _name_of(called), owner)
+                # Whether this is allowed depends on the file's path, which a profiler cannot see.
+                # Keep the call until ``on_open`` gets that decision.
+                self._pending_open = self._describe(forbidden_kind, frame, _name_of(called), owner)
         # Inside a ``__hash__`` method, ``hash`` is the ordinary way to compute the result.
         elif called is _ID or (called is _HASH and frame.f_code.co_name != "__hash__"):
             self._note_hint(frame, called.__name__)
@@ -242,10 +253,16 @@ class CallDetector:
             self._note_hint(frame, "set.pop")
 
     def _note_hint(self, frame: FrameType, name: str) -> None:
-        if name not in self.hints and self._distance(frame) == 0 and self._stack(frame):
+        if (
+            name not in self.hints
+            and self._distance_from_user(frame) == _USER_CODE
+            and self._frames_unless_exempt(frame)
+        ):
             self.hints[name] = _place(frame)
 
-    def _note(self, kind: Forbidden, frame: FrameType, called: str, owner: object) -> None:
+    def _record_forbidden(
+        self, kind: Forbidden, frame: FrameType, called: str, owner: object
+    ) -> None:
         self._add(self._describe(kind, frame, called, owner))
 
     def _describe(
@@ -255,11 +272,11 @@ class CallDetector:
 
         ``frame`` has called the function named ``called``, which is a method of ``owner``, if any.
         """
-        frames = self._stack(frame)
+        frames = self._frames_unless_exempt(frame)
         if not frames or (self.allows_files and "tempfile" in map(_module, frames)):
-            return None  # such as logging, or the random name of a temporary file
+            return None  # an exempt library such as logging, or the random name of a temporary file
         # Use the innermost frame of the user's code, or else of a third-party library.
-        user_frame = min(frames, key=self._distance)
+        user_frame = min(frames, key=self._distance_from_user)
         # Name the call after the library function that this frame has called, if there is one.
         for inner in reversed(frames[: frames.index(user_frame)]):
             if not (_is_generated(inner) or _module(inner).startswith("pydantic.")):
@@ -272,48 +289,55 @@ class CallDetector:
             self._recorded_places.add((call.called, call.where))
             self.calls.append(call)
 
-    def _stack(self, frame: FrameType) -> list[FrameType]:
+    def _frames_unless_exempt(self, frame: FrameType) -> list[FrameType]:
         """Return the frames from ``frame`` out to ``run``, or [] if their calls are exempt.
 
         Exempt are the calls of finalizers, of signal handlers, of replaced standard streams, and of
         libraries that only import or report, such as ``logging``. They do not affect the state.
         """
         frames: list[FrameType] = []
-        is_inside_method = True  # further out, a tracing library may be the method's decorator
-        while frame.f_code is not _RUN:
-            is_inside_method = is_inside_method and not self._is_method(frame)
+        # A library is exempt only if the state's method has called it. Further out on the stack, a
+        # tracing library may be the method's decorator, which must not exempt the method.
+        is_inside_method = True
+        while frame.f_code is not _CODE_OF_RUN:
+            is_inside_method = is_inside_method and not self._is_state_method(frame)
             is_tolerated = is_inside_method and f"{_module(frame)}.".startswith(_TOLERATED)
-            if is_tolerated or frame.f_code.co_name == "__del__" or frame.f_back is None:
+            is_finalizer = frame.f_code.co_name == "__del__"
+            # If the stack ends before ``run`` is reached, the call is not part of the observed one.
+            if is_tolerated or is_finalizer or frame.f_back is None:
                 return []
             frames.append(frame)
             frame = frame.f_back
+        # This is the code of the signal handlers and of replaced standard streams.
         unrelated = set(_unrelated_code()) if frames else ()
         return [] if any(each.f_code in unrelated for each in frames) else frames
 
-    def _is_method(self, frame: FrameType) -> bool:
+    def _is_state_method(self, frame: FrameType) -> bool:
         name = frame.f_code.co_qualname.rpartition(".")[0]
         return any(name == base.__qualname__ for base in self.owner.__mro__)
 
-    def _distance(self, frame: FrameType) -> int:
+    def _distance_from_user(self, frame: FrameType) -> int:
         """Return how far a frame is from the user's code, so that a report names the nearest frame.
 
-        The result is 0 for the user's code, 1 for a third party's, and 2 for this library, the
-        standard library and generated code.
+        The user's own code is nearest, and then that of third parties. This library, the standard
+        library and generated code are farthest.
         """
         filename = frame.f_code.co_filename
         module = _module(frame)
         # Generated code has a file name like ``<string>``, but so may the state's own methods.
-        if module.startswith(_OWN_MODULES) or (filename[:1] == "<" and not self._is_method(frame)):
-            return 2
+        if module.startswith(_OWN_MODULES) or (
+            filename[:1] == "<" and not self._is_state_method(frame)
+        ):
+            return _INFRASTRUCTURE
         # The package of the state's class is the user's code, even if it is installed.
         if module.partition(".")[0] == self.owner.__module__.partition(".")[0]:
-            return 0
+            return _USER_CODE
         if "site-packages" in filename or "dist-packages" in filename:
-            return 1
-        return 2 if filename.startswith(_STANDARD_LIBRARY) else 0
+            return _THIRD_PARTY
+        return _INFRASTRUCTURE if filename.startswith(_STANDARD_LIBRARY) else _USER_CODE
 
 
-_RUN = CallDetector.run.__code__
+_CODE_OF_RUN = CallDetector.run.__code__
 
 
 def _set_hook(setter: Callable[[Any], None], hook: Any) -> None:

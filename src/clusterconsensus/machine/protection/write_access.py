@@ -71,7 +71,11 @@ class WriteAccess:
         """The time that checks may take, including the delays that they cause."""
 
     def __enter__(self) -> None:
-        """Let this thread change the machine, after a brief wait for running checks."""
+        """Let this thread change the machine, after a brief wait for running checks.
+
+        A check undoes the changes that it detects, so it must not overlap with a writer. The queue
+        holds the checks and the ids of the writing threads, in the order of arrival.
+        """
         queue = self.queue
         thread = get_ident()
         # A nested entry has nothing to wait for. It goes first, as ``__exit__`` removes the first
@@ -80,7 +84,7 @@ class WriteAccess:
             queue.insert(0, thread)
             return
         queue.append(thread)
-        if len(queue) > 1:
+        if len(queue) > 1:  # a check may be ahead
             try:
                 self._wait_for_checks(thread)
             except BaseException:
@@ -96,7 +100,11 @@ class WriteAccess:
         return any(isinstance(each, Check) and each.thread == thread for each in self.queue.copy())
 
     def wait_for_head(self, check: Check) -> bool:
-        """Wait briefly until a check is first in the queue, and return whether it may now run."""
+        """Wait briefly until a check is first in the queue, and return whether it may now run.
+
+        A check detects and undoes changes of the machine, so it must wait for the threads that are
+        changing it legitimately, and for other checks. All of them queue in the order of arrival.
+        """
         if self.queue[0] is check:
             return True
         if not self.budget.is_available():
@@ -109,8 +117,9 @@ class WriteAccess:
     def _wait_for_checks(self, thread: int) -> None:
         """Wait briefly for the checks that are queued before a thread with changes to make.
 
-        They are then cancelled, so that one which is still running cannot undo that thread's
-        changes.
+        A check detects and undoes changes of the machine. The queue holds the checks and the ids of
+        the writing threads, in the order of arrival. After the wait, the checks are cancelled, so
+        that one which is still running cannot undo that thread's changes.
         """
         queue = self.queue.copy()
         began = time.monotonic()

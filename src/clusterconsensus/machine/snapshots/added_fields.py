@@ -8,13 +8,13 @@ from clusterconsensus.machine.defaults.saved_values import SavedValue
 from clusterconsensus.machine.defaults.usage import DefaultUsage
 from clusterconsensus.machine.fields import record_fields, types_in
 from clusterconsensus.machine.snapshots.slots import Record
-from clusterconsensus.machine.snapshots.writer import Writer
+from clusterconsensus.machine.snapshots.writer import WriterSchema
 
 
 class AddedFields:
     """The fields that the writer of one call or attribute did not have yet."""
 
-    def __init__(self, writer: Writer, usage: DefaultUsage, *annotations: Any) -> None:
+    def __init__(self, writer: WriterSchema, usage: DefaultUsage, *annotations: Any) -> None:
         self._writer = writer
         self._usage = usage
         self._annotations = annotations
@@ -35,24 +35,28 @@ class AddedFields:
         return self._defaults[record.kind, key]
 
     def _is_added(self, record: Record, key: str) -> bool:
-        """Return whether a record has got a field only after the version that wrote the data."""
+        """Return whether a record has got a field only after the version that wrote the data.
+
+        ``writer`` describes that version. If it does not show which record types had the key,
+        ``history`` decides: it has the order in which deploys have added fields.
+        """
         writer, history, names = self._writer, self._usage.history, self._usage.names
-        if record.name in writer.records:  # that version has listed this record's fields
-            return key not in writer.records[record.name]
-        if writer.surplus(key) >= 0:  # no more records have this key now than had it then
+        if record.name in writer.defaults_by_record:  # that version has listed this record's fields
+            return key not in writer.defaults_by_record[record.name]
+        if writer.net_removals(key) >= 0:  # no more records have this key now than had it then
             return False
-        if key not in writer.fields or history is None:
+        if key not in writer.defaults_by_key or history is None:
             return True  # no record had it, or nothing shows which ones did
         # Some records had this key, but which ones is not stored. They are those that got it first,
         # so the field is new here if enough other records got it earlier.
-        kinds = set(filter(self._may_be_known, types_in(*self._annotations))) - {record.kind}
-        others = [names.get(kind, "") for kind in kinds]
-        return history.count_older(names.get(record.kind, ""), others, key) >= len(
-            writer.fields[key]
-        )
+        other_kinds = set(filter(self._may_be_known, types_in(*self._annotations))) - {record.kind}
+        other_names = [names.get(kind, "") for kind in other_kinds]
+        earlier_owner_count = history.count_older(names.get(record.kind, ""), other_names, key)
+        former_owner_count = len(writer.defaults_by_key[key])
+        return earlier_owner_count >= former_owner_count
 
     def _may_be_known(self, kind: object) -> bool:
         """Return whether a type is a record that the writer may have had."""
         fields = record_fields(kind) or ()
         required = {field.key for field in fields if field.is_required}
-        return bool(fields) and required.issubset(self._writer.fields)
+        return bool(fields) and required.issubset(self._writer.defaults_by_key)

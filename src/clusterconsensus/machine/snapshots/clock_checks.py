@@ -27,7 +27,7 @@ from clusterconsensus.machine.protection.forbidden_calls import (
 MAX_OBSERVED_SNAPSHOTS = 100
 LIMIT_SECONDS = 0.005
 
-HAZARD = (
+CLOCK_WARNING = (
     "%s is validated against the clock (%s). Members validate saved data again, so a start or "
     "another member can refuse or lose data that was acknowledged. Remove that check, and compare "
     "with self.context.time in the method"
@@ -81,7 +81,7 @@ class ObservedDecoder:
         self._owner = owner
         self._name = f"{owner.__name__}.{attribute}"
         self._observations_left = MAX_OBSERVED_SNAPSHOTS
-        self.is_due = False
+        self.is_first_chunk = False
         """Whether the next chunk is the first of a snapshot."""
 
     def __call__(self, data: bytes, annotation: Any) -> Any:
@@ -89,10 +89,10 @@ class ObservedDecoder:
 
         Profiling is slow, so only the first chunk of a limited number of snapshots is observed.
         """
-        is_due = self.is_due and self._observations_left > 0
-        self.is_due = False
+        should_observe = self.is_first_chunk and self._observations_left > 0
+        self.is_first_chunk = False
         # Do not displace another profiler, nor exceed the process's limit of observations.
-        if not is_due or sys.getprofile() is not None or not may_observe():
+        if not should_observe or sys.getprofile() is not None or not may_observe():
             return decode_as(data, annotation)
         self._observations_left -= 1
         detector = CallDetector(self._owner, LIMIT_SECONDS)
@@ -103,5 +103,5 @@ class ObservedDecoder:
                 # Clocks such as ``perf_counter`` only measure durations, and are harmless.
                 if call.kind is Forbidden.CLOCK and not call.called.startswith(STOPWATCHES):
                     self._observations_left = 0  # warn only once
-                    logger.warning(HAZARD, self._name, f"{call.called} at {call.where}")
+                    logger.warning(CLOCK_WARNING, self._name, f"{call.called} at {call.where}")
                     break

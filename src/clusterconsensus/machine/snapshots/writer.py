@@ -13,7 +13,7 @@ from clusterconsensus.machine.fields import Field, Fields, Records, encode_defau
 from clusterconsensus.machine.snapshots.slots import Record
 
 
-class Writer:
+class WriterSchema:
     """The fields of another version of a class, compared with those of this version.
 
     Arguments:
@@ -32,24 +32,36 @@ class Writer:
         records: Records | None = None,
         computed: Records | None = None,
     ) -> None:
+        """Describe the version of a class that wrote some data, for comparison with this version.
+
+        ``fields`` and ``records`` belong to that version, and ``current`` to this one. An empty
+        encoded default stands for a field without a known default.
+        """
         self.is_known = fields is not None
         """Whether the other version's fields are known at all."""
-        self.fields = fields or {}
-        self.current = current
-        self.records = records or {}
-        self._computed = computed or {}
+        self.defaults_by_key = fields or {}
+        """For each field key, the encoded default in each record type of the other version."""
+        self.own_defaults_by_key = current
+        """The same for this version."""
+        self.defaults_by_record = records or {}
+        """The other version's encoded defaults by record name and key, if it has stored them."""
+        self._factory_results = computed or {}
+        """By record name and key, an encoded result of the factory of a field that it has added."""
         self._retired = {
             (owner, _spelling(key)) for owner, _, key in (each.rpartition(".") for each in retired)
         }
         """The record name and the normalized key of each field whose data may be dropped."""
 
-    def surplus(self, key: str) -> int:
-        """Return how many more record types have a field in the other version than in this one."""
-        return len(self.fields.get(key, ())) - len(self.current.get(key, ()))
+    def net_removals(self, key: str) -> int:
+        """Return how many fewer record types have a field with this key now than before.
 
-    def declares(self, record: Record, key: str) -> bool:
+        The result is negative if the field has been added to record types since the other version.
+        """
+        return len(self.defaults_by_key.get(key, ())) - len(self.own_defaults_by_key.get(key, ()))
+
+    def had_field(self, record: Record, key: str) -> bool:
         """Return whether a key that a record lacks is a field in the other version."""
-        return self.surplus(key) > 0 or key in self.records.get(record.name, ())
+        return self.net_removals(key) > 0 or key in self.defaults_by_record.get(record.name, ())
 
     def is_retired(self, record: Record, key: str) -> bool:
         """Return whether this version discards a field, named with its record or a base class."""
@@ -61,9 +73,9 @@ class Writer:
 
     def holds_default(self, record: Record, key: str, value: Any) -> bool:
         """Return whether a field that this version lacks holds its default."""
-        exact = self.records.get(record.name, {}).get(key)
-        defaults = self.other_defaults(key) if exact is None else [exact]
-        if computed := self._computed.get(record.name, {}).get(key):
+        exact = self.defaults_by_record.get(record.name, {}).get(key)
+        defaults = self.former_defaults(key) if exact is None else [exact]
+        if computed := self._factory_results.get(record.name, {}).get(key):
             defaults.append(computed)
         return self._is_default(value, defaults)
 
@@ -73,32 +85,40 @@ class Writer:
             return True
         # An empty default is unknown, as with ``default_factory=Address``. The value then counts as
         # that default if it is a record whose fields all hold their own defaults.
+        has_unknown_default = not all(defaults)
         return (
-            not all(defaults)
+            has_unknown_default
             and isinstance(value, dict)
             and bool(value)
-            and all(self._is_default(part, self.fields.get(key, [])) for key, part in value.items())
+            and all(
+                self._is_default(part, self.defaults_by_key.get(key, []))
+                for key, part in value.items()
+            )
         )
 
     def changed_defaults(self, record: Record, field: Field) -> list[bytes]:
-        """Return the encoded defaults that a changed field may have had in the other version.
+        """Return the candidates for a field's default in the other version, if it has changed.
 
-        The result is [] if the default is unchanged, or if the field had none.
+        They are encoded. There can be several if that version has not stored which record type each
+        default belongs to. The result is [] if the default is unchanged, or if the field had none.
         """
-        if (written_fields := self.records.get(record.name)) is not None:
+        if (written_fields := self.defaults_by_record.get(record.name)) is not None:
             default = written_fields.get(field.key)
             return [default] if default and default != field.full_default else []
         # Only the defaults of all records with this key are known. If today's default is no more
         # frequent among them than before, this record cannot be shown to have changed.
-        before = self.fields.get(field.key, [])
-        now = self.current.get(field.key, [])
+        before = self.defaults_by_key.get(field.key, [])
+        now = self.own_defaults_by_key.get(field.key, [])
         if now.count(field.default) <= before.count(field.default):
             return []
-        return [default for default in self.other_defaults(field.key) if default]
+        return [default for default in self.former_defaults(field.key) if default]
 
-    def other_defaults(self, key: str) -> list[bytes]:
+    def former_defaults(self, key: str) -> list[bytes]:
         """Return the defaults of a field name that only the other version has."""
-        return list(Counter(self.fields.get(key, ())) - Counter(self.current.get(key, ())))
+        return list(
+            Counter(self.defaults_by_key.get(key, ()))
+            - Counter(self.own_defaults_by_key.get(key, ()))
+        )
 
 
 def _spelling(name: str) -> str:
