@@ -3,11 +3,14 @@
 import gc
 import os
 import sys
+import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from clusterconsensus import ParticipantClosedError, sync
+from clusterconsensus.sync.wrapper import bridge_of
 from tests.harness.commands import run_process
 from tests.harness.ports import Ports
 from tests.support.patience import PATIENCE
@@ -48,6 +51,20 @@ def test_client_connects_on_first_use_and_stays_closed_until_started(tmp_path):
                 call()
         with client:
             assert counter.add() == 21
+
+
+@pytest.mark.parametrize("patched", ["select", "socket", "time"])
+def test_call_starts_in_the_loop_if_gevent_has_patched_io_but_not_threads(
+    tmp_path, monkeypatch, patched
+):
+    async def current_thread():
+        return threading.current_thread()
+
+    with served(tmp_path) as (_, address), sync.StoreClient([address]) as client:
+        monkey = SimpleNamespace(is_module_patched=lambda name: name == patched)
+        monkeypatch.setitem(sys.modules, "gevent.monkey", monkey)
+        thread = bridge_of(client).request(current_thread)
+        assert (thread is threading.current_thread()) == (patched == "time")
 
 
 def test_dropped_client_is_closed(tmp_path):

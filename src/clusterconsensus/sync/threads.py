@@ -48,6 +48,18 @@ def uses_gevent() -> bool:
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
+def has_gevent_io() -> bool:
+    """Return whether gevent has patched threads, sockets or polling.
+
+    Its sockets and poll objects belong to the thread that creates them. Using one in another thread
+    can crash the process, also after ``patch_all(thread=False)``.
+    """
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and any(
+        map(monkey.is_module_patched, ("threading", "socket", "select"))
+    )
+
+
 class Latch:
     """An event that is set once, by one thread.
 
