@@ -450,7 +450,7 @@ def test_restarts_and_transfers_do_not_digest_a_large_custom_state(tmp_path, mon
             followers = master._driver.replica.master.progress
             await until(lambda: all(each.matched_seq for each in followers.values()))
             assert not digests
-            assert schedule._periodic(is_whole=False)[0] > master._driver.clock() + 1000
+            assert schedule._next_periodic_round(is_whole=False)[0] > master._driver.clock() + 1000
 
     run(main())
 

@@ -461,7 +461,7 @@ def test_completed_submits_release_all_memory() -> None:
         submits = bench.submits
         assert not submits._pending
         assert not submits._attempts
-        assert not submits._attempt_of
+        assert not submits._attempt_by_first_request
         assert not submits._retried
         assert submits.pending_bytes == 0
         assert submits.deadline == float("inf")

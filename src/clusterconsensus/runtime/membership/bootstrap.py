@@ -147,10 +147,14 @@ class Bootstrap:
         """The messages that have already been logged."""
 
     @property
-    def is_open(self) -> bool:
-        """Whether bootstrap is still pending: there is a member list, but no cluster yet."""
+    def is_pending(self) -> bool:
+        """Whether the bootstrap is pending: there is an initial member list, but the log is empty.
+
+        A cluster id ends it too, because a master has then added this member.
+        """
         parts = self._parts
-        # A founder has its cluster id before its first entry, and must still write that entry.
+        # The member that creates the cluster is an exception: it has the cluster id before the
+        # first entry, and must still write that entry.
         return (
             bool(parts.expected)
             and not parts.replica.local.log.last_seq
@@ -164,21 +168,22 @@ class Bootstrap:
             self.obstacle = f"this member has no log entries of its cluster yet; {LOST_BEGINNING}"
 
     def evaluate(self, now: float) -> None:
-        """Create the cluster if all listed members are ready; otherwise record the obstacle.
+        """Create the cluster if all listed members are ready; otherwise record and log why not.
 
-        The obstacles are, in this order: an existing cluster, a conflicting list, and a silent
-        member. Only the member with the smallest id creates the cluster.
+        The obstacles are, in this order: an existing cluster, a conflicting member list, and a
+        silent member. Only the member with the smallest id creates the cluster.
         """
         if not self._others and not self._may_begin_alone(now):
             return
         silent = [other for other in self._others if not other.is_fresh(now, self._max_age)]
         responding = [other for other in self._others if other not in silent]
-        existing = list(filter(None, map(self._existing, responding)))
-        # Each item is a log level and a text; report the most severe.
+        # Each member that already belongs to a cluster gives a log level and a text. Report the
+        # most severe.
+        existing = list(filter(None, map(self._existing_cluster_advice, responding)))
         log_level, obstacle = max(existing, key=itemgetter(0), default=(0, ""))
         if not obstacle:
             log_level = logging.WARNING
-            obstacle = next(filter(None, map(self._contradiction, responding)), "")
+            obstacle = next(filter(None, map(self._list_conflict, responding)), "")
         if not obstacle and silent:
             log_level = logging.INFO
             missing = "; ".join(self._describe_missing(other, now) for other in silent)
@@ -194,7 +199,7 @@ class Bootstrap:
             other_voters = tuple(
                 Seat(
                     id=other.member.id,
-                    disk_id=other.source.partition("@")[2],
+                    disk_id=other.source.partition("@")[2],  # the sender is "id@disk_id"
                     address=other.member.address,
                     standing=Standing.VOTER,
                 )
@@ -240,10 +245,11 @@ class Bootstrap:
             self._logged.add(obstacle)
             self._parts.logger.log(level, "%s", obstacle)
 
-    def _existing(self, other: ExpectedMember) -> tuple[int, str] | None:
+    def _existing_cluster_advice(self, other: ExpectedMember) -> tuple[int, str] | None:
         """Return a log level and advice if ``other`` already belongs to a cluster, or else None.
 
-        The advice depends on what that cluster knows about this member.
+        This member must then not bootstrap. The advice depends on what that cluster knows about
+        this member: its present disk, another disk, its removal, or nothing.
         """
         response = other.response
         own = self._parts.member
@@ -300,7 +306,7 @@ class Bootstrap:
             "directory of a member that still has its data"
         )
 
-    def _contradiction(self, other: ExpectedMember) -> str:
+    def _list_conflict(self, other: ExpectedMember) -> str:
         """Describe how a peer's response conflicts with the local member list, if it does."""
         responder_id = member_id_of(other.source)
         response = other.response

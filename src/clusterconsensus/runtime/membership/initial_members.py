@@ -32,7 +32,7 @@ class Roster:
         parts = self._parts = host.parts
         self._clock = host.clock
         self._messenger = host.messenger
-        self._max_age = parts.settings.election_timeout_seconds
+        self._max_response_age = parts.settings.election_timeout_seconds
         """Maximum age of a usable response, in seconds."""
         self._last_nonce = 0
         self._probes: dict[int, tuple[float, ExpectedMember]] = {}
@@ -40,8 +40,10 @@ class Roster:
         own = parts.member.id
         self._others = {each.id: ExpectedMember(each) for each in parts.expected if each.id != own}
         """The other listed members and the results of probing them, by id."""
-        self._bootstrap = Bootstrap(host, membership, tuple(self._others.values()), self._max_age)
-        self._relocation = Relocation(host, self._max_age, self._probe)
+        self._bootstrap = Bootstrap(
+            host, membership, tuple(self._others.values()), self._max_response_age
+        )
+        self._relocation = Relocation(host, self._max_response_age, self._probe)
         self._probe_non_members_at = 0.0
         self.deadline = math.inf
         """The time at which ``on_tick`` must run next."""
@@ -62,15 +64,18 @@ class Roster:
         return self._relocation.emptied
 
     def start(self) -> None:
-        """Start to watch for new addresses, and to probe if there is a member list."""
+        """Watch for peers' new addresses, and start the bootstrap from the initial member list.
+
+        Without such a list, nothing is probed until an address changes.
+        """
         self._parts.envelopes.on_address = self._on_address
         self._relocation.start()
         self._wake_for_relocation()
         if not self._parts.expected:
             return
         now = self._clock()
-        self.deadline = now + self._max_age / 2
-        if self._bootstrap.is_open:
+        self.deadline = now + self._max_response_age / 2  # probe again before a response is too old
+        if self._bootstrap.is_pending:
             self._probe_all()
             if not self._others:
                 # A member that is alone on the list gets no response that would trigger this.
@@ -88,23 +93,25 @@ class Roster:
     def _wake_for_relocation(self) -> None:
         """Start the ticks, which a member without a list does not need until an address changes."""
         if self._relocation.has_work:
-            self.deadline = min(self.deadline, self._clock() + self._max_age / 2)
+            self.deadline = min(self.deadline, self._clock() + self._max_response_age / 2)
 
     def on_tick(self, now: float) -> None:
-        """Forget expired probes, and continue the bootstrap or, after it, the search for peers."""
-        self.deadline = now + self._max_age / 2
+        """Forget expired probes, and continue the bootstrap or else the search for moved peers."""
+        self.deadline = now + self._max_response_age / 2  # probe again before a response is too old
         self._probes = {
             nonce: (sent_at, target)
             for nonce, (sent_at, target) in self._probes.items()
-            if now - sent_at <= self._max_age
+            if now - sent_at <= self._max_response_age
         }
-        if self._bootstrap.is_open:
+        if self._bootstrap.is_pending:
             self._bootstrap.evaluate(now)
             self._probe_all()
         else:
             self._bootstrap.close()
             self._relocation.on_tick(now)
-            # While the log is empty, only the list shows which peers need this member's address.
+            # Listed members outside the configuration are probed rarely, to detect a separate
+            # cluster. While the log is empty they are probed at every tick, because only the list
+            # then shows which peers need this member's address.
             if now >= self._probe_non_members_at or not self._parts.replica.local.log.last_seq:
                 self._probe_non_members_at = now + UNKNOWN_PEER_SECONDS
                 self._probe_non_members()
@@ -124,8 +131,12 @@ class Roster:
                 self._probe(target)
 
     def _probe(self, target: ExpectedMember) -> None:
-        """Send a probe to a member's expected address, and remember it by its nonce."""
-        if not self._last_nonce:  # random in each run, so late responses never match (C-25)
+        """Ask the address at which a member is expected for its identity and its cluster.
+
+        The probe is remembered by its nonce, which the response repeats.
+        """
+        if not self._last_nonce:
+            # Start at random, so that a late response to an earlier run never matches (C-25).
             self._last_nonce = self._parts.environment.chance.getrandbits(48)
         self._last_nonce += 1
         now = self._clock()
@@ -151,22 +162,29 @@ class Roster:
             return
         self._messenger.answer(source, at, response)
         now = self._clock()
-        if not self._bootstrap.is_open:
+        if not self._bootstrap.is_pending:
+            # Only a member of this same cluster is trusted about addresses.
             if cluster_id == self._parts.envelopes.cluster_id:
                 if message.found:  # the sender has reached this member at a new address
                     self._relocation.on_found()
                 self._relocation.on_advertised(source, at, now)
-                self.deadline = min(self.deadline, now + self._max_age / 2)
+                # A search for the sender may have begun, and needs ticks.
+                self.deadline = min(self.deadline, now + self._max_response_age / 2)
             return
-        # The sender may be the last member to start, so probe it right away.
         target = self._others.get(at.id)
         if target and at == target.member:
             target.last_contact_at = now
-        if target and (target.source != source or not target.is_fresh(now, self._max_age)):
+        # The sender may be the last member to start. Probe it right away, unless it has responded
+        # recently.
+        if target and (target.source != source or not target.is_fresh(now, self._max_response_age)):
             self._probe(target)
 
     def _response_for(self, source: Incarnation, nonce: int) -> FormTell:
-        """Return the response to a probe: the local cluster, and what it knows of the sender."""
+        """Return the response to a probe: this member's cluster, and what that knows of the sender.
+
+        The sender learns the disk id under which it is a member, if any, and whether it was
+        removed. A member without a configuration reports its initial member list.
+        """
         log = self._parts.replica.local.log
         member_id = member_id_of(source)
         seat = log.configuration.seat_of_id(member_id)
@@ -187,7 +205,7 @@ class Roster:
             return
         sent_at, target = probe
         target.on_response(source, message, sent_at)
-        if self._bootstrap.is_open:
+        if self._bootstrap.is_pending:
             self._bootstrap.evaluate(self._clock())
         else:
             self._relocation.on_probe_response(target, self._clock())

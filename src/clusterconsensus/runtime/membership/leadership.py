@@ -56,7 +56,7 @@ class Leadership:
         """Callers waiting for any master."""
         self._successor_waiters: list[tuple[Ballot, asyncio.Future[None]]] = []
         """Callers waiting for a master with a ballot above the given one."""
-        self._announced_master = False
+        self._has_published_became_master = False
         """Whether the last leadership event published was ``BecameMaster``."""
         self._logged_ballot: Ballot | None = None
         """The ballot of the master that was most recently logged as followed."""
@@ -178,41 +178,46 @@ class Leadership:
             effect.reason,
         )
         previous_leader = self._host.leader
+        # ``leader`` is where requests go: another member, ``ITSELF``, or None without a master.
         leader: Incarnation | None = effect.master or None
         if role in (Role.MASTER, Role.PENDING_MASTER):
             # A pending master is elected but does not serve yet. Requests already go to it.
             leader = ITSELF
-        changed = leader != previous_leader
-        self._update_statistics(role, leader, changed)
-        if changed:
+        has_leader_changed = leader != previous_leader
+        self._update_statistics(role, leader, has_leader_changed)
+        if has_leader_changed:
             self._host.follow(leader)
         if leader is not None:
             self.master_contact = True
             self._host.wake()  # to send the waiting requests
         if role is Role.MASTER:
-            self._announced_master = True
+            self._has_published_became_master = True
             self._host.publish(BecameMaster(effect.ballot))
-        elif previous_leader == ITSELF and leader != ITSELF and self._announced_master:
-            self._announced_master = False
+        elif previous_leader == ITSELF and leader != ITSELF and self._has_published_became_master:
+            self._has_published_became_master = False
             self._host.publish(LostMaster(effect.reason))
-        if changed and leader != ITSELF:
+        if has_leader_changed and leader != ITSELF:
             self._host.publish(MasterChanged(self.master()))
         self._wake_waiters()
-        self._log_change(effect, led=previous_leader == ITSELF, changed=changed)
+        self._log_change(
+            effect, was_leader=previous_leader == ITSELF, has_leader_changed=has_leader_changed
+        )
 
-    def _log_change(self, effect: effects.RoleChanged, *, led: bool, changed: bool) -> None:
+    def _log_change(
+        self, effect: effects.RoleChanged, *, was_leader: bool, has_leader_changed: bool
+    ) -> None:
         """Log that this member has become master, has stepped down, or follows a new master.
 
         Arguments:
-            led: Whether this member was master, or pending master, before.
-            changed: Whether the destination of requests has changed.
+            was_leader: Whether this member was master, or pending master, before.
+            has_leader_changed: Whether the destination of requests has changed.
         """
         logger = self._parts.logger
         if effect.role is Role.MASTER:
             logger.info("became master with ballot %s", effect.ballot)
-        elif changed and led:
+        elif has_leader_changed and was_leader:
             logger.info("stepped down as master: %s", effect.reason)
-        follows = changed and effect.master and effect.role is not Role.PENDING_MASTER
+        follows = has_leader_changed and effect.master and effect.role is not Role.PENDING_MASTER
         # Log once per ballot: with a one-way link, a follower loses its master repeatedly.
         if follows and effect.ballot != self._logged_ballot:
             self._logged_ballot = effect.ballot
@@ -220,14 +225,17 @@ class Leadership:
                 "following master %s with ballot %s", member_id_of(effect.master), effect.ballot
             )
 
-    def _update_statistics(self, role: Role, leader: Incarnation | None, changed: bool) -> None:
+    def _update_statistics(
+        self, role: Role, leader: Incarnation | None, has_leader_changed: bool
+    ) -> None:
         """Count candidacies, won elections and changes of master."""
         counts = self.elections
         counts["stood"] += role is Role.CANDIDATE
         counts["won"] += role is Role.MASTER
-        if changed:
+        if has_leader_changed:
             counts["masters_seen"] += leader is not None
             self.changed_at = self._clock()
+            # Commit latencies are measured afresh, for the entries that follow this one.
             self.commit_times.on_lead(self._local.log.last_seq)
 
     async def hand_over(self) -> None:
@@ -238,15 +246,22 @@ class Leadership:
         only logged.
         """
         replica = self._parts.replica
-        if self._local.role is not Role.MASTER or replica.membership.handover.best() == NO_MEMBER:
+        if self._local.role is not Role.MASTER:
+            return
+        best_successor = replica.membership.handover.best()
+        if best_successor == NO_MEMBER:
             return
         # Without a target, the core picks the successor.
         transfer = MembershipChange(messages.Action.TRANSFER, Member("", ""))
         election_timeout = self._parts.settings.election_timeout_seconds
         try:
-            # The core ends each phase of the transfer by its own deadline.
-            request = self._requests.change(transfer, (COMPARE_TIMEOUTS + 2) * election_timeout)
-            await self._wait_while_leading(asyncio.ensure_future(request), election_timeout / 4)
+            # The core ends each phase of the transfer by its own deadline. This timeout allows for
+            # the comparison of the states, and for two more election timeouts.
+            timeout = (COMPARE_TIMEOUTS + 2) * election_timeout
+            request = self._requests.change(transfer, timeout)
+            await self._wait_while_leading(
+                asyncio.ensure_future(request), interval=election_timeout / 4
+            )
             async with asyncio.timeout(election_timeout):
                 await self.wait_for_master()
         except (ConsensusError, TimeoutError) as error:
@@ -280,8 +295,8 @@ class Leadership:
 
         Exceptions from the handler are only logged.
         """
-        if self._announced_master:
-            self._announced_master = False
+        if self._has_published_became_master:
+            self._has_published_became_master = False
             try:
                 self._host.publish(LostMaster(reason))
             except Exception:

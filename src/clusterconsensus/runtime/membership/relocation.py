@@ -31,17 +31,17 @@ Origin = Literal["list", "advertised", "peer"]
 class Search:
     """The state of the search for one unreachable member."""
 
-    def __init__(self, here: Member, now: float) -> None:
-        self.here = ExpectedMember(here)
+    def __init__(self, member: Member, now: float) -> None:
+        self.known_address = ExpectedMember(member)
         """The member's currently known address."""
         self.candidates: dict[Origin, ExpectedMember] = {}
         """The member's possible new addresses. Any of them may be outdated."""
         self.began_at = now
 
-    def consider(self, origin: Origin, member: Member) -> bool:
+    def set_candidate(self, origin: Origin, member: Member) -> bool:
         """Set the candidate from one origin. Return whether that is a change."""
         known = self.candidates.get(origin)
-        if member == self.here.member or (known is not None and known.member == member):
+        if member == self.known_address.member or (known is not None and known.member == member):
             return False
         self.candidates[origin] = ExpectedMember(member)
         return True
@@ -52,25 +52,28 @@ class Relocation:
 
     Arguments:
         host: The running member.
-        patience: How long the old address must stay silent, in seconds.
+        min_search_seconds: How long the old address must stay silent, in seconds.
         probe: Sends a probe to an address.
     """
 
     def __init__(
-        self, host: Host, patience: float, probe: Callable[[ExpectedMember], None]
+        self, host: Host, min_search_seconds: float, probe: Callable[[ExpectedMember], None]
     ) -> None:
         self._host = host
         self._parts = host.parts
         self._local = host.parts.replica.local
         self._messenger = host.messenger
-        self._min_search_seconds = patience
+        self._min_search_seconds = min_search_seconds
+        """How long a member's known address must stay silent before another one is accepted."""
         self._probe = probe
-        self._listed = {each.id: each for each in host.parts.expected}
+        self._initial_members = {each.id: each for each in host.parts.expected}
         """The members on the initial list, by id."""
         self._searches: dict[Incarnation, Search] = {}
         """The search for each member that may have moved."""
         self.double: Member | None = None
-        """The address that peers use for this member, if it differs from the local one."""
+        """This member's id with the address that the peers use for it, if that is not the address
+        of this process. A second process may be running there under the same id.
+        """
         self._previous_members = self._local.log.configuration.everyone
         """The members of the previous configuration."""
         self.emptied: set[str] = set()
@@ -97,11 +100,11 @@ class Relocation:
         for seat in seats:
             name = seat.incarnation
             search = self._searches.get(seat.incarnation)
-            if search is not None and search.here.member != self._messenger.address(seat):
-                del self._searches[name]  # the address that it doubted has been replaced
+            if search is not None and search.known_address.member != self._messenger.address(seat):
+                del self._searches[name]  # the configuration has replaced the address in doubt
             may_be_outdated = not self._local.leads or name not in self._previous_members
-            if may_be_outdated and (at := self._parts.envelopes.address_of(name)):
-                self.on_advertised(name, at, now)
+            if may_be_outdated and (advertised := self._parts.envelopes.address_of(name)):
+                self.on_advertised(name, advertised, now)
         self._previous_members = self._local.log.configuration.everyone
 
     def _is_in_contact(self, name: Incarnation) -> bool:
@@ -126,16 +129,17 @@ class Relocation:
             if name == self._local.name or (self._is_in_contact(name) and not has_advertised):
                 continue
             search = self._searches[name] = search or Search(self._messenger.address(seat), now)
-            if seat.id in self._listed:
-                search.consider("list", self._listed[seat.id])
+            if seat.id in self._initial_members:
+                search.set_candidate("list", self._initial_members[seat.id])
             self._probe_addresses(search)
-        # Only a member that is still searched for can count as having an empty directory.
+        # ``emptied`` has the ids of the members that have responded with an empty directory. Forget
+        # those that are no longer searched for.
         self.emptied &= {member_id_of(name) for name in self._searches}
         self.report_moves()
 
     def _probe_addresses(self, search: Search) -> None:
         distinct = {each.member: each for each in search.candidates.values()}
-        for target in (search.here, *distinct.values()):
+        for target in (search.known_address, *distinct.values()):
             self._probe(target)
 
     def on_found(self) -> None:
@@ -154,7 +158,7 @@ class Relocation:
         if at == known_address or not self._can_reach(at):
             return
         search = self._searches.setdefault(source, Search(known_address, now))
-        if search.consider("advertised", at):
+        if search.set_candidate("advertised", at):
             self._probe_addresses(search)
 
     def _can_reach(self, member: Member) -> bool:
@@ -176,6 +180,7 @@ class Relocation:
         response = target.response
         if response is None:
             return
+        # A peer without a cluster id has an empty directory.
         if response.cluster_id:
             self.emptied.discard(target.member.id)
         else:
@@ -183,6 +188,7 @@ class Relocation:
         if response.cluster_id == self._parts.envelopes.cluster_id:
             own = self._parts.member
             own_as_seen = next((each for each in response.members if each.id == own.id), own)
+            # If the peer has another address for this member's id, a second process may run there.
             self.double = None if own_as_seen == own else own_as_seen
             if response.configuration_seq > self._local.log.configuration_seq:
                 self._add_peer_candidates(response.members)
@@ -194,7 +200,7 @@ class Relocation:
         seat = self._local.log.configuration.seat(target.source)
         if search is None or seat is None:
             return
-        if target is search.here:
+        if target is search.known_address:
             del self._searches[target.source]  # the member has not moved
         elif (
             target in search.candidates.values()
@@ -203,7 +209,7 @@ class Relocation:
             del self._searches[target.source]
             self._redirect(seat, target.member)
             # Notify the member that it was found at its new address.
-            self._messenger.answer(target.source, target.member, FormAsk(0, found=True))
+            self._messenger.answer(target.source, target.member, FormAsk(nonce=0, found=True))
 
     def _add_peer_candidates(self, reached: Sequence[Member]) -> None:
         """Take candidate addresses from a peer's newer configuration."""
@@ -211,7 +217,7 @@ class Relocation:
         for name, search in self._searches.items():
             member = members.get(member_id_of(name))
             if member and self._can_reach(member):
-                search.consider("peer", member)
+                search.set_candidate("peer", member)
 
     def _redirect(self, seat: Seat, member: Member) -> None:
         """Send a member's messages to a new address; if that is a change, log and report it."""
@@ -236,4 +242,6 @@ class Relocation:
             if moved:
                 self._host.post(events.Moved(moved))
         elif master in moved:
-            self._messenger.send(master, FormAsk(0, found=True))  # the first one may have been lost
+            # Tell the master again that it was found at a new address, in case the first notice was
+            # lost. The nonce is 0, because no response is awaited.
+            self._messenger.send(master, FormAsk(nonce=0, found=True))

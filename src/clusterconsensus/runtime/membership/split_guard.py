@@ -36,12 +36,16 @@ class SplitGuard:
     """
 
     def __init__(self, host: Host, report: Callable[[], None]) -> None:
+        """Prepare to stop this member if it has bootstrapped a second cluster by mistake."""
         self._host = host
         self._parts = host.parts
         self._report = report
+        """Updates the status with the other cluster, just before this member stops."""
         self._log = host.parts.replica.local.log
         self._yields_until = -math.inf if self._log.last_seq else host.clock() + YOUNG_SECONDS
-        """Until when this new member also yields to a cluster that has no master."""
+        """Until when this member also stops in favour of a cluster that has no master. That holds
+        only for a short time after a start with an empty log.
+        """
         self._foreign_members: set[tuple[str, str]] = set()
         """Cluster id and member id of each peer that knows this member with another disk."""
         self._stopped = False
@@ -68,7 +72,7 @@ class SplitGuard:
 
     def on_contact(self, peer: Member, cluster_id: str) -> None:
         """Query a peer of another cluster, which may lack a master because this member is gone."""
-        if self._should_record(cluster_id):
+        if self._may_yield_to(cluster_id):
             # The nonce 0 keeps a peer that is also alone from querying back without end.
             self._host.messenger.contact(peer, FormAsk(0))
 
@@ -78,8 +82,8 @@ class SplitGuard:
         This member has then lost its disk, and has bootstrapped a second cluster by mistake. A
         response confirms that if it lists this member's id and address with another disk.
         """
-        if not self._should_record(response.cluster_id):
-            return  # not another cluster, or this member would not yield to it
+        if not self._may_yield_to(response.cluster_id):
+            return  # it is no other cluster, or this member is too established to stop for it
         knows_other_disk = response.seat_disk not in ("", self._parts.envelopes.disk_id)
         if not knows_other_disk or self._parts.member not in response.members:
             return
@@ -91,7 +95,7 @@ class SplitGuard:
         if 2 * confirmations >= len(response.members):
             self._stop(peer, response.cluster_id)
 
-    def _should_record(self, cluster_id: str) -> bool:
+    def _may_yield_to(self, cluster_id: str) -> bool:
         """Return whether an id is that of another cluster, to which this member might yield."""
         foreign = cluster_id not in ("", self._parts.envelopes.cluster_id)
         return foreign and self._host.clock() < self._yields_until and self._has_always_been_alone()

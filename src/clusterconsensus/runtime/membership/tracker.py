@@ -49,12 +49,13 @@ class JoinSponsor:
             return
         if len(self._pending) >= MAX_JOINS:
             refusal = f"the limit of {MAX_JOINS} joining members is reached"
-            # The last argument marks the refusal as retryable.
-            self._messenger.send(source, MembershipReply(message.nonce, refusal, True))
+            self._messenger.send(source, MembershipReply(message.nonce, refusal, retryable=True))
             return
         action = Action.ADD_LEARNER if message.learner else Action.ADD
         member = Member(message.id, message.address)
-        future = self._requests.change(MembershipChange(action, member, message.priority), None)
+        future = self._requests.change(
+            MembershipChange(action, member, message.priority), timeout=None
+        )
         self._pending[key] = future
         future.add_done_callback(lambda done: self._respond(key, done))
 
@@ -68,7 +69,7 @@ class JoinSponsor:
         source, nonce = key
         error = done.exception()
         if error is None:
-            self._messenger.send(source, MembershipReply(nonce, "", False))
+            self._messenger.send(source, MembershipReply(nonce, refusal="", retryable=False))
         elif isinstance(error, ConsensusError) and not isinstance(error, ParticipantClosedError):
             self._messenger.send(source, MembershipReply(nonce, str(error), error.retryable))
 
@@ -92,7 +93,7 @@ class MembershipTracker:
         self._join_relay = JoinSponsor(host, requests)
         self.is_joining = False
         """Whether the directory is becoming part of a cluster, so that no other may add it."""
-        self._founded = False
+        self._has_bootstrapped = False
         """Whether this member has passed a bootstrap event to the core."""
         self._new_cluster_id = ""
         """The id for the cluster that this member bootstraps, kept across retries."""
@@ -107,10 +108,11 @@ class MembershipTracker:
         if self._local.removed:
             self.on_removed()
         self._persist_is_alone()
-        # The master may be in reconnect backoff. Any message from this member ends the backoff.
+        # The master may be in reconnect backoff. Any message from this member ends the backoff, so
+        # send a harmless identity request, whose response is not needed.
         for name in self._local.log.configuration.everyone:
             if name != self._local.name:
-                self._messenger.send(name, messages.Identify(0))
+                self._messenger.send(name, messages.Identify(nonce=0))
 
     def feature_level(self) -> int:
         """Return the feature level in use, which does not fall while a member is down (R8).
@@ -138,20 +140,19 @@ class MembershipTracker:
             self._messenger.send(source, response)
 
     def on_join_ask(self, source: Incarnation, message: messages.JoinAsk) -> None:
-        """Forward a new member's request to join this cluster to the master, or refuse it.
-
-        The last field of a refusal is whether the joining member should try again.
-        """
+        """Forward a new member's request to join this cluster to the master, or refuse it."""
         name = self._parts.member.id
         if source == self._envelopes.name:
+            # This member has tried to join via its own address, so the refusal is delivered
+            # locally.
             refusal = f"the address belongs to member {name!r} itself"
-            self._joins.on_reply(messages.MembershipReply(message.nonce, refusal, False))
+            self._joins.on_reply(MembershipReply(message.nonce, refusal, retryable=False))
         elif self.removed is not None:
             refusal = f"member {name!r} was removed from its cluster itself"
-            self._messenger.send(source, messages.MembershipReply(message.nonce, refusal, False))
+            self._messenger.send(source, MembershipReply(message.nonce, refusal, retryable=False))
         elif not self._envelopes.cluster_id:
             refusal = f"member {name!r} belongs to no cluster yet"
-            self._messenger.send(source, messages.MembershipReply(message.nonce, refusal, True))
+            self._messenger.send(source, MembershipReply(message.nonce, refusal, retryable=True))
         else:
             self._join_relay.on_ask(source, message)
 
@@ -172,16 +173,17 @@ class MembershipTracker:
         self._adopt_cluster_id(cluster_id, join, f"joined cluster {cluster_id}")
 
     def found(self, others: tuple[Seat, ...]) -> None:
-        """Bootstrap a cluster with this member and ``others`` as voters (I6).
+        """Create a new cluster with this member and ``others`` as voters (I6).
 
-        An interrupted bootstrap that wrote no entry resumes with the same cluster id.
+        Nothing happens if this member has already done so, or is saving a cluster id right now. An
+        interrupted bootstrap that wrote no entry resumes with the same cluster id.
         """
-        if self._founded or self.is_joining:
+        if self._has_bootstrapped or self.is_joining:
             return
         parts = self._parts
         # Reuse the id that an earlier run has saved, or that a failed attempt has drawn.
-        cluster_id = self._envelopes.cluster_id or self._new_cluster_id
-        cluster_id = self._new_cluster_id = cluster_id or parts.environment.new_id()
+        earlier_id = self._envelopes.cluster_id or self._new_cluster_id
+        cluster_id = self._new_cluster_id = earlier_id or parts.environment.new_id()
         bootstrap = events.Bootstrap(
             parts.environment.wall_seconds(), parts.member.address, None, others
         )
@@ -190,11 +192,12 @@ class MembershipTracker:
             f"bootstrapping cluster {cluster_id}{whom}, on the empty directory {parts.directory}"
         )
 
-        def found() -> events.Event:
+        def make_durable() -> events.Event:
+            """Save the cluster id, and return the bootstrap event with the initial state."""
             parts.found(cluster_id)
             return parts.initial.attach_to(bootstrap, parts.cluster, cluster_id)
 
-        self._adopt_cluster_id(cluster_id, found, message)
+        self._adopt_cluster_id(cluster_id, make_durable, message)
 
     def _adopt_cluster_id(
         self, cluster_id: str, make_durable: Callable[[], events.Event | None], message: str
@@ -208,7 +211,7 @@ class MembershipTracker:
             return
         self.is_joining = True
 
-        def done(then: events.Event | None, error: Exception | None) -> None:
+        def done(next_event: events.Event | None, error: Exception | None) -> None:
             """Adopt the cluster id once it is durable."""
             self.is_joining = False
             if isinstance(error, DiskFullError):
@@ -221,9 +224,9 @@ class MembershipTracker:
             self._local.cluster_id = cluster_id
             self._messenger.forget_routes()
             self._parts.logger.info("%s", message)
-            if then is not None:
-                self._founded = isinstance(then, events.Bootstrap)
-                self._host.post(then)
+            if next_event is not None:
+                self._has_bootstrapped = isinstance(next_event, events.Bootstrap)
+                self._host.post(next_event)
 
         self._parts.writer.call(make_durable, done)
 

@@ -78,7 +78,11 @@ class ClockMonitor:
         }
 
     def look(self) -> None:
-        """Log wrong clocks at growing intervals, and once more when they agree."""
+        """Warn of the members whose clocks differ from the replicated clock; called every second.
+
+        The warnings repeat at growing intervals, and a last one says that the clocks agree again.
+        ``_log_backoff`` spaces them, and is None while there is no problem.
+        """
         logger = self._parts.logger
         skews = self.skews()
         problems = describe_skews(skews, [member_id_of(name) for name in self._local.log.voters])
@@ -90,6 +94,7 @@ class ClockMonitor:
                 )
             self._log_backoff = None
         elif self._log_backoff is None:
+            # The problem is new. Do not warn yet: clocks that are being set disagree for a moment.
             self._skewed_since = self._clock()
             self._log_backoff = LogBackoff(SKEWED_SECONDS)
         elif self._log_backoff.is_due(self._clock() - self._skewed_since):

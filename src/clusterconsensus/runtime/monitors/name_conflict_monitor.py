@@ -25,47 +25,51 @@ class RivalMonitor:
     def __init__(self, host: Host) -> None:
         self._parts = host.parts
         self._clock = host.clock
-        self._contacts: dict[str, tuple[str, str, float]] = {}
+        self._foreign_members: dict[str, tuple[str, str, float]] = {}
         """The address, cluster id and last contact of each foreign member, by id."""
         self._conflict_since = 0.0
         self._log_backoff: LogBackoff | None = None
 
     def look(self) -> None:
-        """Update the members seen of another cluster with this name, and log that conflict.
+        """Track the members of another cluster that has this cluster's name, and log the conflict.
 
-        It is logged at growing intervals, and once more when all of them have fallen silent.
+        It is logged at growing intervals, and once more when all of those members have fallen
+        silent.
         """
         now = self._clock()
+        # These are the members whose messages have shown such a conflict since the last call.
         for member, cluster_id in self._parts.envelopes.take_rivals():
             if cluster_id == self._parts.envelopes.cluster_id:
-                self._contacts.pop(member.id, None)  # it has rejoined with an empty directory
+                self._foreign_members.pop(
+                    member.id, None
+                )  # it has rejoined with an empty directory
             else:
-                self._contacts[member.id] = (member.address, cluster_id, now)
-        if self._contacts:
-            self._contacts = {
+                self._foreign_members[member.id] = (member.address, cluster_id, now)
+        if self._foreign_members:  # forget the silent ones
+            self._foreign_members = {
                 name: (address, other_id, contact_at)
-                for name, (address, other_id, contact_at) in self._contacts.items()
+                for name, (address, other_id, contact_at) in self._foreign_members.items()
                 if now - contact_at < SILENT_SECONDS
             }
-        if not self._contacts:
+        if not self._foreign_members:
             if self._log_backoff is not None:
                 self._parts.logger.warning("the other cluster with this name is no longer detected")
             self._log_backoff = None
         else:
             if self._log_backoff is None:
                 self._conflict_since = now
-                self._log_backoff = LogBackoff(0.0)
+                self._log_backoff = LogBackoff(0.0)  # a new conflict is logged at once
             if self._log_backoff.is_due(now - self._conflict_since):
                 self._parts.logger.error("%s", self.trouble)
 
     @property
     def trouble(self) -> str:
         """A description of the name conflict and its remedy; empty if there is none."""
-        if not self._contacts:
+        if not self._foreign_members:
             return ""
-        clusters = sorted({cluster_id for _, cluster_id, _ in self._contacts.values()})
+        clusters = sorted({cluster_id for _, cluster_id, _ in self._foreign_members.values()})
         members = ", ".join(
-            f"{name} ({address})" for name, (address, _, _) in self._contacts.items()
+            f"{name} ({address})" for name, (address, _, _) in self._foreign_members.items()
         )
         return printable(
             f"another cluster has the name {self._parts.cluster!r}, too ({', '.join(clusters)}; "

@@ -73,6 +73,7 @@ class QuorumMonitor:
         self.certificate = CertificateMonitor(host)
         self.clocks = ClockMonitor(host)
         self.rivals = RivalMonitor(host)
+        """Detects another cluster that has the same name."""
         self.transfers = TransferMonitor(host)
         self._loop = asyncio.get_running_loop()
         self._clock = host.clock
@@ -86,6 +87,7 @@ class QuorumMonitor:
         self._leadership = leadership
         self._joins = joins
         self._roster = roster
+        """Probes the addresses on the initial member list."""
         timeout = host.settings.election_timeout_seconds
         self._silent_seconds = max(SILENT_SECONDS, SILENT_ELECTIONS * timeout)
         """How long without contact makes a member count as unreachable."""
@@ -142,65 +144,90 @@ class QuorumMonitor:
         if since is None or local.removed:
             return ""
         seats = local.log.configuration.seats
-        if not seats:  # this member has no configuration yet
-            if self._parts.replica.receiver.snapshot is not None:
-                return "its snapshot transfer is waiting for a master: check the voters"
-            known_obstacle = (
-                self._joins.obstacle or self._roster.obstacle or self._advice_if_disk_lost()
-            )
-            if known_obstacle or self._parts.expected:
-                return known_obstacle or "the cluster forms when all of its members are there"
-            if cluster_id := self._parts.envelopes.cluster_id:
-                return f"adding this member to cluster {cluster_id} did not complete: add it again"
-            return (
-                "it belongs to no cluster yet: to create one, call init_master() on one member, "
-                "once; to join one, call join() with the address of one of its members"
-            )
+        if not seats:
+            return self._obstacle_without_configuration()
         now = self._clock()
         if now - since < self._silent_seconds:
             return ""
+        # An expired certificate, another cluster with this name, or a lack of disk space or file
+        # descriptors explains the outage by itself.
         if trouble := self.certificate.trouble or self.rivals.trouble:
             return trouble
         if shortage := self._host.shortage:
             return f"{shortage}; {GOES_ON}"
         voters = [seat for seat in seats if seat.is_voter]
         missing = [seat for seat in voters if not self._is_reachable(seat, now)]
+        if len(voters) - len(missing) >= majority_size(len(voters)):
+            return self._obstacle_despite_majority(voters, missing, now)
+        if not any(seat.incarnation == local.name for seat in voters):
+            return "this member has no vote, and no master has contacted it: check the voters"
+        return self._obstacle_without_majority(voters, missing, for_operator=for_operator)
+
+    def _obstacle_without_configuration(self) -> str:
+        """Return why this member has not become part of a cluster yet, and the remedy."""
+        if self._parts.replica.receiver.snapshot is not None:
+            return "its snapshot transfer is waiting for a master: check the voters"
+        known_obstacle = (
+            self._joins.obstacle or self._roster.obstacle or self._advice_if_disk_lost()
+        )
+        # With an initial member list, the cluster forms by itself.
+        if known_obstacle or self._parts.expected:
+            return known_obstacle or "the cluster forms when all of its members are there"
+        if cluster_id := self._parts.envelopes.cluster_id:
+            return f"adding this member to cluster {cluster_id} did not complete: add it again"
+        return (
+            "it belongs to no cluster yet: to create one, call init_master() on one member, "
+            "once; to join one, call join() with the address of one of its members"
+        )
+
+    def _obstacle_despite_majority(
+        self, voters: list[Seat], missing: list[Seat], now: float
+    ) -> str:
+        """Return why there is no master although a majority is reachable, and the remedy.
+
+        ``missing`` are the voters that are not reachable.
+        """
         reachable = len(voters) - len(missing)
-        needed = majority_size(len(voters))
-        reaches_majority = reachable >= needed
         # ``double`` is the other address at which the peers look for this member's id.
-        if reaches_majority and (double := self._roster.double):
+        if double := self._roster.double:
             return (
                 f"the others reach member {double.id!r} at {double.address}, and this process is "
                 f"at {self._member.address}. If a process with its name runs there, end this one, "
                 "which has a copy of its directory, and delete the copy; if not, start all members "
                 "with a list of their present addresses"
             )
-        if reaches_majority and local.quarantined:
+        if self._local.quarantined:
             return (
                 "this member's copy of the state is quarantined, and no member with an intact copy "
                 "has taken over. Start the former master with the version of the program that it "
                 "ran last. If its data is lost, run `master elect` on a diverged member"
             )
-        if reaches_majority:
-            summary = f"{reachable} of {len(voters)} voters are reachable, but"
-            if misaddressed := [seat for seat in voters if self._is_misaddressed(seat, now)]:
-                who = "; ".join(
-                    self._describe(self._messenger.address(seat)) for seat in misaddressed
-                )
-                return f"messages do not reach {who}. Check those addresses and their host names"
-            if any(seat.priority for seat in voters if seat not in missing):
-                return f"{summary} have not elected a master yet: check their disks and logs"
-            eligible = "; ".join(
-                self._describe(self._messenger.address(seat)) for seat in missing if seat.priority
-            )
-            return (
-                f"{summary} have priority 0 and do not start elections. Start a member with a "
-                f"higher priority: {eligible}. If that takes too long: "
-                "clusterconsensus master elect"
-            )
-        if not any(seat.incarnation == local.name for seat in voters):
-            return "this member has no vote, and no master has contacted it: check the voters"
+        summary = f"{reachable} of {len(voters)} voters are reachable, but"
+        if misaddressed := [seat for seat in voters if self._is_misaddressed(seat, now)]:
+            who = "; ".join(self._describe(self._messenger.address(seat)) for seat in misaddressed)
+            return f"messages do not reach {who}. Check those addresses and their host names"
+        if any(seat.priority for seat in voters if seat not in missing):
+            return f"{summary} have not elected a master yet: check their disks and logs"
+        eligible = "; ".join(
+            self._describe(self._messenger.address(seat)) for seat in missing if seat.priority
+        )
+        return (
+            f"{summary} have priority 0 and do not start elections. Start a member with a "
+            f"higher priority: {eligible}. If that takes too long: "
+            "clusterconsensus master elect"
+        )
+
+    def _obstacle_without_majority(
+        self, voters: list[Seat], missing: list[Seat], *, for_operator: bool
+    ) -> str:
+        """Return a text that says that too few voters are reachable, with the likely remedy.
+
+        The ``missing`` voters may have lost their data, send their responses to a wrong address, or
+        be down. For voters that are down, only a text ``for_operator`` suggests a recovery.
+        """
+        local = self._local
+        reachable = len(voters) - len(missing)
+        needed = majority_size(len(voters))
         missing_members = [self._messenger.address(seat) for seat in missing]
         who = "; ".join(map(self._describe, missing_members))
         verb = "is" if reachable == 1 else "are"
@@ -243,8 +270,10 @@ class QuorumMonitor:
         )
         if not for_operator:
             return advice
+        # A voter that refuses connections is down. The others may only be cut off from this member,
+        # and have a master if they are a majority.
         refusing = sum(REFUSED in self._messenger.reason(member) for member in missing_members)
-        if len(voters) - refusing >= needed:  # the silent voters may have a master
+        if len(voters) - refusing >= needed:
             return f'{advice}. If their hosts are gone, see "The majority is lost" in the runbook'
         return f"{advice}. Only if they are permanently lost: clusterconsensus recover"
 

@@ -40,9 +40,10 @@ class TransferMonitor:
         self._clock = host.clock
         settings = host.settings
         self._rate_limit = settings.catch_up_bytes_per_second
-        self._stalled_seconds = (
-            PATIENCE * settings.election_timeout_seconds + settings.piece_bytes / self._rate_limit
-        )
+        # The master counts the receiver of a stalled transfer as in contact for this long.
+        contact_seconds = PATIENCE * settings.election_timeout_seconds
+        chunk_seconds = settings.piece_bytes / self._rate_limit
+        self._stalled_seconds = contact_seconds + chunk_seconds
         """How long without progress makes a transfer count as stalled."""
         self._measurements: dict[str, Measurement] = {}
         """The measurement of each current transfer, by the receiver's id."""
@@ -54,7 +55,8 @@ class TransferMonitor:
         """
         replica = self._parts.replica
         now = self._clock()
-        # A transfer counts once the receiver has acknowledged data: it may have exited instead.
+        # An outgoing transfer counts only once the receiver has acknowledged data. Until then, the
+        # receiver may have exited.
         offsets = {
             member_id_of(name): (sending.snapshot, sending.acked)
             for name, sending in replica.master.catch_up.sending.items()
@@ -68,7 +70,13 @@ class TransferMonitor:
         for name, (snapshot, done_bytes) in offsets.items():
             measured = previous.get(name)
             if measured is None or measured.snapshot != snapshot:
-                measured = Measurement(snapshot, now, done_bytes, now, done_bytes)
+                measured = Measurement(
+                    snapshot,
+                    began_at=now,
+                    first_bytes=done_bytes,
+                    moved_at=now,
+                    done_bytes=done_bytes,
+                )
             transfers[name] = self._update(measured, done_bytes, now)
             self._measurements[name] = measured
         return transfers

@@ -28,10 +28,14 @@ class BusyPolling:
         self._loop = asyncio.get_running_loop()
         self._clock = clock
         self._limit_seconds = limit_seconds
+        """The longest polling for one response; 0 disables polling."""
         self._was_response_fast = limit_seconds > 0
+        """Whether the previous response came within that limit, so that polling is worthwhile."""
         self._poll_until = -math.inf
         self._polled_at = -math.inf
+        """The time of the latest poll, which shows whether the clock advances."""
         self._running = False
+        """Whether a call of ``_poll`` is scheduled."""
 
     def expect(self, now: float) -> None:
         """Start polling for the response to a request that was just sent."""

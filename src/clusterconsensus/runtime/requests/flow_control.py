@@ -21,7 +21,7 @@ from clusterconsensus.runtime.host import Host
 from clusterconsensus.settings import MIB
 
 LEAST_BYTES = 1 * MIB
-QUICK_PART = 4
+FAST_RESPONSE_DIVISOR = 4
 """A response is fast if it arrives within the election timeout divided by this number."""
 REFUSED_PAUSE_SECONDS = 0.02
 REFUSED_BYTES_PER_SECOND = 4 * MIB
@@ -48,16 +48,19 @@ class SendWindow:
         host: Host,
         deliver: Callable[[Incarnation, int, messages.Group], None] | None = None,
     ) -> None:
+        """Prepare a congestion window, which fast responses widen and slow ones narrow."""
         settings = host.settings
         self._host = host
         self._deliver = deliver or self._deliver_directly
+        """Passes a group of requests and its attempt number to the master."""
         self._min_size = min(LEAST_BYTES, settings.window_bytes)
         self._max_size = settings.window_bytes
         self._size = self._min_size
         """The current limit on the bytes in flight."""
-        self._fast_response_seconds = settings.election_timeout_seconds / QUICK_PART
+        self._fast_response_seconds = settings.election_timeout_seconds / FAST_RESPONSE_DIVISOR
         self._in_flight_size = 0
         self._has_blocked_sender = False
+        """Whether a sender found the window full, so that its opening must wake the driver."""
 
     def is_open(self) -> bool:
         """Return whether another message may be sent; if not, wake the driver once it may."""

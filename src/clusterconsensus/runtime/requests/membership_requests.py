@@ -25,7 +25,7 @@ from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.logger import because
 from clusterconsensus.runtime.requests.pending import AwaitedRequest, PendingRequests
 
-CATCHES_UP = (Action.ADD, Action.ADD_LEARNER, Action.REPLACE, Action.PROMOTE)
+ACTIONS_THAT_AWAIT_THE_MEMBER = (Action.ADD, Action.ADD_LEARNER, Action.REPLACE, Action.PROMOTE)
 """The actions that require the affected member to be running."""
 
 JOIN_AGAIN_SECONDS = 0.2
@@ -112,7 +112,7 @@ class MembershipRequests(PendingRequests[MembershipRequest]):
         else:
             self._settle(number, MembershipError(refusal) if refusal else None)
 
-    def _late(self, request: MembershipRequest) -> ConsensusError:
+    def _timeout_error(self, request: MembershipRequest) -> ConsensusError:
         """Return the error for a membership change that has timed out, with the likely cause."""
         leader = self._host.leader
         if leader is None and request.first_master is None:
@@ -120,7 +120,7 @@ class MembershipRequests(PendingRequests[MembershipRequest]):
             return NoMasterError(because(message, self._host.why_no_master()))
         if leader is None:
             cause = "there is no master"
-        elif request.change.action in CATCHES_UP:
+        elif request.change.action in ACTIONS_THAT_AWAIT_THE_MEMBER:
             cause = "it has not answered, or not caught up yet"
         elif request.change.action is Action.RESET_CLOCK:
             cause = f"the master has not confirmed it, or is below feature level {RESET_LEVEL}"
@@ -188,7 +188,9 @@ class JoinRequests(PendingRequests[JoinRequest]):
         seat = configuration.seat(local.name)
         if seat is not None:
             for number, request in tuple(self._waiting.items()):
-                # Unconfirmed, the configuration may be that of another cluster than the requested.
+                # Until the contacted cluster has confirmed the join, the configuration may be that
+                # of another cluster. A member that asked to be a voter also waits for its
+                # promotion.
                 if request.is_confirmed and (seat.is_voter or request.learner):
                     self._settle(number)
         super().flush()
@@ -233,7 +235,7 @@ class JoinRequests(PendingRequests[JoinRequest]):
         there = Member("", request.address)
         return self._host.messenger.obstacle(there) or request.last_refusal
 
-    def _late(self, request: JoinRequest) -> ConsensusError:
+    def _timeout_error(self, request: JoinRequest) -> ConsensusError:
         return MembershipPendingError(
             f"member {self._member} timed out joining via {request.address}: "
             f"{self._why_not(request)}; it may still be added, and joining again is harmless"

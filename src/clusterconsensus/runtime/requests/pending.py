@@ -145,10 +145,10 @@ class PendingRequests(ABC, Generic[RequestT]):
         """Fail the requests that have timed out."""
         for number, request in tuple(self._waiting.items()):
             if now >= request.deadline:
-                self._settle(number, self._late(request))
+                self._settle(number, self._timeout_error(request))
 
     @abstractmethod
-    def _late(self, request: RequestT) -> ConsensusError:
+    def _timeout_error(self, request: RequestT) -> ConsensusError:
         """Return the error for a request that has timed out."""
 
     def close(self, error: ConsensusError) -> None:

@@ -82,6 +82,7 @@ class SubmitQueue:
         settings = self._settings = host.settings
         self._max_group_bytes = settings.max_batch_bytes
         if is_signed:
+            # The group is sent with the signatures of its methods, so leave half the room for them.
             signed_bytes = max(settings.max_batch_bytes, settings.max_change_bytes)
             self._max_group_bytes = min(self._max_group_bytes, signed_bytes // 2)
         clock = self._clock = host.clock
@@ -100,19 +101,22 @@ class SubmitQueue:
         self._maybe_executed: set[int] = set()
         """Requests that may have been executed in an entry that this member never applied."""
         self._executed_below = 0
-        """Lower numbers may have been executed, although the master's response is outstanding."""
+        """Requests with lower numbers may have been applied here, although the master's response
+        with their outcomes is outstanding.
+        """
         self._queue: list[int] = []
         """The numbers of the requests that are to be sent."""
         self._attempts: dict[int, Attempt] = {}
         """All attempts that may still receive a response."""
         self._in_flight: dict[int, Attempt] = {}
         """The attempts in flight, oldest first, excluding those superseded by a resend."""
-        self._attempt_of: dict[int, int] = {}
+        self._attempt_by_first_request: dict[int, int] = {}
         """The latest attempt number for each group, by the group's first request number."""
         self._next_number = 1
         self._lowest_number = 1
         """A lower bound on the pending request numbers, updated lazily."""
         self._next_attempt = host.first_number
+        """The number of the next *attempt*: one transmission of a group of consecutive requests."""
         self._next_deadline = math.inf
         """No request times out before this."""
         self._resend_at = math.inf
@@ -128,6 +132,7 @@ class SubmitQueue:
         self._session_requested_at = -math.inf
         """When a session was last requested; minus infinity if it may be requested at once."""
         self._session_used_at = -math.inf
+        """When the session was opened or last used, which shows whether it may expire soon."""
         self._samples: deque[tuple[int, float]] = deque(maxlen=MAX_SAMPLES)
         """The requests whose latency is measured: ascending numbers, and when each was made."""
         self.run = object()
@@ -307,7 +312,7 @@ class SubmitQueue:
         # the transport's queue, which would cause a needless resend.
         sent = Attempt(first, first + len(requests) - 1, self._clock(), size)
         self._attempts[attempt] = self._in_flight[attempt] = sent
-        self._attempt_of[first] = attempt
+        self._attempt_by_first_request[first] = attempt
 
     def _release(self, *numbers: int) -> None:
         """Stop counting these attempts as in flight."""
@@ -365,13 +370,14 @@ class SubmitQueue:
         An outcome of None means that the session has expired.
         """
         end = first + len(outcomes)
-        # If these outcomes cover the whole attempt that began at ``first``, it is finished.
-        attempt = self._attempt_of.get(first, 0)
-        sent = self._attempts.get(attempt)
-        if sent is not None and sent.last < end:
-            del self._attempts[attempt], self._attempt_of[first]
-            if self._in_flight.pop(attempt, None) is not None:
-                self._window.on_answered(sent.size, self._clock() - sent.sent_at)
+        # An attempt is one transmission of a group of requests. If these outcomes cover all of the
+        # attempt that began at ``first``, it is finished, and frees its part of the send window.
+        attempt_number = self._attempt_by_first_request.get(first, 0)  # 0 matches no attempt
+        sent_attempt = self._attempts.get(attempt_number)
+        if sent_attempt is not None and sent_attempt.last < end:
+            del self._attempts[attempt_number], self._attempt_by_first_request[first]
+            if self._in_flight.pop(attempt_number, None) is not None:
+                self._window.on_answered(sent_attempt.size, self._clock() - sent_attempt.sent_at)
         if self._unknown:
             # Requests with an unknown outcome are forgotten after too many later results.
             self._unknown.on_results(sum(len(outcome) for outcome in outcomes if outcome))
@@ -379,10 +385,13 @@ class SubmitQueue:
             self._retried.difference_update(range(first, end))
         pending = self._pending
         samples = self._samples
+        # Record the latency of the sampled requests among these; each sample begins with its
+        # number.
         while samples and samples[0][0] < end:
             number, submitted_at = samples.popleft()
             if number in pending:
                 self.latency_seconds.add(self._clock() - submitted_at)
+        # Complete the callers' futures.
         number = first
         for outcome in outcomes:
             submit = pending.pop(number, None)
@@ -406,7 +415,7 @@ class SubmitQueue:
         self._pending.clear()  # an emptied dict keeps its slots, which slows down iteration
         self._release(*self._in_flight)
         self._attempts.clear()
-        self._attempt_of.clear()
+        self._attempt_by_first_request.clear()
         self._queue.clear()
         self._maybe_executed.clear()
 
@@ -455,8 +464,8 @@ class SubmitQueue:
         del self._attempts[attempt]  # nothing of it was appended
         self._release(attempt)
         self._window.narrow()
-        if self._attempt_of.get(sent.first) == attempt:
-            del self._attempt_of[sent.first]
+        if self._attempt_by_first_request.get(sent.first) == attempt:
+            del self._attempt_by_first_request[sent.first]
         self._last_refusal = refusal
         self._queue.extend(
             number for number in range(sent.first, sent.last + 1) if number in self._pending
@@ -477,7 +486,7 @@ class SubmitQueue:
             self._fail(number, _expired(number))  # must never be resent in another session
         self._release(*self._in_flight)
         self._attempts.clear()
-        self._attempt_of.clear()
+        self._attempt_by_first_request.clear()
         self._unknown.clear()
         self._retried.clear()
         self._maybe_executed.clear()
@@ -522,7 +531,8 @@ class SubmitQueue:
         if now >= self._retransmit_at:
             self._requeue_unanswered(now)
         elif not (self._in_flight or self._queue):
-            # Nothing is in flight or queued, so any pending request would otherwise never be sent.
+            # With nothing in flight or queued, no response or retransmission would ever send the
+            # pending requests, so queue them all again.
             self._queue = list(self._pending)
         if now >= self._next_deadline:
             self._fail_overdue(now)
@@ -552,8 +562,8 @@ class SubmitQueue:
             if not any(request in pending for request in range(attempt.first, attempt.last + 1)):
                 del self._attempts[number]
                 self._release(number)
-                if self._attempt_of.get(attempt.first) == number:
-                    del self._attempt_of[attempt.first]
+                if self._attempt_by_first_request.get(attempt.first) == number:
+                    del self._attempt_by_first_request[attempt.first]
 
     def _fail_overdue(self, now: float) -> None:
         """Fail the requests that have timed out, and find the next deadline."""

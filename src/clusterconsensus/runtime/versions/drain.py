@@ -34,25 +34,27 @@ class Drain:
         """Whether accepts must pass through ``without_entries``."""
 
     async def run(self) -> None:
-        """Accept no more entries, and wait briefly until the last ones are applied.
+        """Before the member closes, accept no more entries, and wait briefly to apply the last.
 
         A master then announces the checksum of its results, and a follower checks its own against
-        it. The library's own states need neither.
+        it. Otherwise the next version of the program could compute other results unnoticed. The
+        library's own states need none of this.
         """
         host = self._host
         local = self._local
         if local.program <= LIBRARY_PROGRAM:
             return
         if host.leader is not None:
-            self.is_active = True  # the entries are now removed from incoming accepts
+            self.is_active = True  # the driver now strips the entries from incoming messages
             # A master holds back new submits.
             self._master.holding = local.leads
             await self._wait_for(self._has_last_results)
             acknowledged = local.trust.acknowledged
-            # Mark the results as those of a clean stop, unless they are an earlier master's, which
-            # may have crashed.
-            its_ballot = local.log.ballot_at(acknowledged.seq)
-            if its_ballot in (None, local.master_ballot):
+            # ``acknowledged`` has the checksum of the latest results that a master has
+            # acknowledged. Mark them as those of a clean stop, unless they are an earlier master's,
+            # which may have crashed.
+            results_ballot = local.log.ballot_at(acknowledged.seq)
+            if results_ballot in (None, local.master_ballot):
                 local.trust.acknowledged = msgspec.structs.replace(acknowledged, is_final=True)
         if local.leads:
             await self._announce()
@@ -67,19 +69,20 @@ class Drain:
             await asyncio.sleep(POLL_SECONDS)
 
     def _has_last_results(self) -> bool:
-        """Return whether the log is applied, and the results to check it against have arrived.
+        """Return whether the log is applied, and the master's checksum of its results has arrived.
 
-        The master needs no such results, nor does a follower with the same code. A quarantined
+        The master needs no such checksum, nor does a follower with the same code. A quarantined
         member applies nothing, and so has nothing to wait for.
         """
         local = self._local
         acknowledged = self._local.trust.acknowledged
         master_code = acknowledged.program, acknowledged.build.packages
         is_same_code = master_code == (local.program, local.build.packages)
-        has_record = (
+        # ``applier.changed`` is the sequence of the last applied change.
+        can_check_results = (
             local.leads or is_same_code or acknowledged.seq >= self._host.parts.applier.changed
         )
-        return local.quarantined or (local.applied >= local.log.last_seq and has_record)
+        return local.quarantined or (local.applied >= local.log.last_seq and can_check_results)
 
     async def _announce(self) -> None:
         """Send the commit and the last results, and wait briefly for the followers to respond.

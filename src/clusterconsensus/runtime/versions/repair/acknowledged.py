@@ -7,9 +7,10 @@ from clusterconsensus.runtime.host import Host
 
 
 def check_acknowledged(host: Host) -> bool:
-    """Compare the copy with the results that a master has acknowledged; return whether it passes.
+    """Return whether this member's state has the results that a master has acknowledged.
 
-    If its checksum differs there, the core is asked to quarantine it. The only voter and that
+    Members pass on the checksum of those results, with its sequence. If the local checksum there
+    differs, the core is asked to quarantine the local copy of the state. The only voter and that
     master itself always pass: there is no better copy to wait for.
     """
     local = host.parts.replica.local
@@ -30,7 +31,8 @@ def check_acknowledged(host: Host) -> bool:
         f"its results up to sequence {acknowledged.seq} differ from those that a master "
         "acknowledged"
     )
-    # Unless a snapshot covers the results, the master's program could still reproduce them.
+    # Unless a snapshot already holds the wrong results, a restart with the master's program could
+    # still compute the right ones from the log.
     is_replayable = local.snapshot is None or local.snapshot.seq < acknowledged.seq
     host.post(events.CopyFailed(reason, is_replayable))
     return False

@@ -37,9 +37,12 @@ def takes_part(local: ReplicaState, own: Summary, progress: Progress, report: Su
 def outvoters(local: ReplicaState, copies: Copies, loser: Incarnation) -> list[Incarnation]:
     """Return a majority of the voters whose equal copies differ from that of ``loser``, or [].
 
-    Their ranks must reach as far as the loser's. Otherwise they may have recomputed changes that
-    another program acknowledged. All versions of the library's own states compute the same.
+    A copy's ``trust`` is its rank: up to which sequence it is known to be right, and whether that
+    is certain. Only copies that are right at least as far as the loser's may vote. Others may have
+    recomputed changes that another program acknowledged.
     """
+    # ``uncertain`` keeps the sequence of a rank, but drops the certainty. The library's own states
+    # need no minimum, because all their versions compute the same.
     min_rank = uncertain(copies[loser].trust) if local.program > LIBRARY_PROGRAM else 0
     others = {
         name: copy.digests

@@ -28,24 +28,32 @@ def blame(applier: Applier, equal_seq: int, attributes: Collection[str]) -> str:
 
 
 def suspects(applier: Applier, equal_seq: int, attributes: Collection[str]) -> str:
-    """Name the methods that may have made two copies differ, as text, newest call first.
+    """Return a text for the log that names the methods that may have made two copies differ.
+
+    The most recently called method comes first.
 
     Arguments:
         equal_seq: The copies were equal up to this sequence; 0 if unknown.
         attributes: The attributes that are known to differ.
     """
-    kind, last = type(applier.state), applier.last_calls
-    # ``last`` has the sequence of each method's latest call, or 0. Each filter below applies only
-    # if it leaves a suspect.
-    called = [name for name in sorted(last, key=last.__getitem__, reverse=True) if last[name]]
-    called = [name for name in called if last[name] > equal_seq] or called
-    called = [name for name in called if _names_used(kind, name) & {*attributes}] or called
-    if not last:
-        called = ["apply"]  # a custom state
-    found = " or ".join(f"{kind.__name__}.{name}" for name in called[:MAX_SUSPECTS])
-    if not found or len(called) > MAX_SUSPECTS:
-        found += f"{' or another' if found else 'A'} method of {kind.__name__}"
-    return found
+    state_class, last_calls = type(applier.state), applier.last_calls
+    # ``last_calls`` has the sequence of each method's latest call, or 0 if it was never called.
+    called = [
+        name
+        for name in sorted(last_calls, key=last_calls.__getitem__, reverse=True)
+        if last_calls[name]
+    ]
+    # Keep the methods that were called since the copies were equal, and of those the ones whose
+    # code names a differing attribute. A filter that would leave no suspect is skipped.
+    called = [name for name in called if last_calls[name] > equal_seq] or called
+    called = [name for name in called if _names_used(state_class, name) & {*attributes}] or called
+    if not last_calls:
+        called = ["apply"]  # a state that is no ``Machine`` has only this method
+    text = " or ".join(f"{state_class.__name__}.{name}" for name in called[:MAX_SUSPECTS])
+    # If the list is empty or was cut short, say that it may be any method.
+    if not text or len(called) > MAX_SUSPECTS:
+        text += f"{' or another' if text else 'A'} method of {state_class.__name__}"
+    return text
 
 
 def _names_used(kind: type, method: str) -> set[str]:

@@ -51,33 +51,37 @@ class Declarations:
         return 0
 
     def _texts(self, owner: Owner, name: str) -> Iterator[bytes]:
-        """Yield the code that declares ``name`` in a class or function, and the code that it uses.
+        """Yield the source code on which the default of the field or parameter ``name`` depends.
 
-        Names are followed to the statements that bind them, also in imported modules. Raises
-        ``KeyError`` if the owner's definition is not in its module's source.
+        That is its declaration in ``owner``, a class or function. It is also, transitively, each
+        statement that binds a name used there, even in an imported module. Raises ``KeyError`` if
+        the owner's definition is not in its module's source.
         """
-        home = sys.modules[owner.__module__]
-        is_current = (  # the module may have been imported again
-            owner.__globals__ is vars(home)
+        owner_module = sys.modules[owner.__module__]
+        # If the module was imported again since, its source says nothing about this owner.
+        is_module_current = (
+            owner.__globals__ is vars(owner_module)
             if isinstance(owner, FunctionType)
-            else attrgetter(owner.__qualname__)(home) is owner
+            else attrgetter(owner.__qualname__)(owner_module) is owner
         )
-        # The scopes from the module down to the owner.
-        scopes = [self._top_level(home) if is_current else {}]
+        # Collect the scopes from the module down to the owner. Each maps a name to the syntax nodes
+        # that bind it.
+        scopes = [self._top_level(owner_module) if is_module_current else {}]
         for part in owner.__qualname__.split("."):  # fails for a local definition
             scopes.append(_inner_scope(scopes[-1][part]))
-        pending = [(home, node, name) for node in scopes[-1].get(name, ())]
+        # Start with the declaration itself, and then follow the names that each node uses.
+        pending = [(owner_module, node, name) for node in scopes[-1].get(name, ())]
         seen: set[Reference] = set()
-        for origin, node, wanted in pending:  # the list grows
-            text, references = self._describe(origin, node, wanted)
+        for node_module, node, bound_name in pending:  # the list grows
+            text, references = self._describe(node_module, node, bound_name)
             yield text
-            for module, used in references:
-                if (module, used) not in seen:
-                    seen.add((module, used))
-                    for scope in scopes if module is home else [self._top_level(module)]:
+            for module, used_name in references:
+                if (module, used_name) not in seen:
+                    seen.add((module, used_name))
+                    for scope in scopes if module is owner_module else [self._top_level(module)]:
                         # A star import may bind any name.
-                        nodes = [*scope.get(used, ()), *scope.get("*", ())]
-                        pending += [(module, each, used) for each in nodes]
+                        nodes = [*scope.get(used_name, ()), *scope.get("*", ())]
+                        pending += [(module, binding, used_name) for binding in nodes]
 
     def _read(self, module: ModuleType) -> Scope:
         """Return the statements that bind each name at the top level of a module.
@@ -99,13 +103,14 @@ def _describe(module: ModuleType, node: ast.AST, name: str) -> tuple[bytes, list
     the module in which it is looked up.
     """
     references: list[Reference] = []
+    # An import uses the name in the module that it imports from.
     if isinstance(node, ast.ImportFrom):
-        source = resolve_name("." * node.level + (node.module or ""), module.__package__)
-        imported = name if node.names[0].name == "*" else node.names[0].name
-        if type(found := sys.modules.get(source)) is ModuleType:
-            references.append((found, imported))
-    for each in ast.walk(node):
-        if (reference := _reference(module, each)) is not None:
+        source_name = resolve_name("." * node.level + (node.module or ""), module.__package__)
+        imported_name = name if node.names[0].name == "*" else node.names[0].name
+        if type(source_module := sys.modules.get(source_name)) is ModuleType:
+            references.append((source_module, imported_name))
+    for child in ast.walk(node):
+        if (reference := _reference(module, child)) is not None:
             references.append(reference)
     return ast.dump(node).encode(), references
 

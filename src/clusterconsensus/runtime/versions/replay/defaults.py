@@ -66,122 +66,158 @@ class ClassDefaults:
         An *owner* is a method, record or helper function with defaults, or the class itself with
         its initial values. A *place* is an owner's name together with the key of one of its fields.
         """
-        kind = self._kind = type(machine)
-        self._methods, attributes = methods_of(kind), attributes_of(kind)
+        machine_class = self._kind = type(machine)
+        self._methods, attributes = methods_of(machine_class), attributes_of(machine_class)
+        # Collect the owners. First come the methods, with their optional parameters.
         annotations = list(attributes.annotations.values())
         owners: dict[Owner, Iterable[Field]] = {}
         for method in self._methods.values():
             annotations += method.annotations.values()
             owners[method.function] = method.optional_parameters.values()
-        declared = record_types_in(*annotations)
-        self._classes = [kind, *declared]
-        # The records and functions that the methods' code uses, even if no annotation names them.
-        passed = omissions([getattr(kind, name) for name in self._methods], self._classes)
-        built = list(filter(is_application_code, passed))
-        records: list[Owner] = [*declared, *built]
+        annotated_records = record_types_in(*annotations)
+        self._classes = [machine_class, *annotated_records]
+        """The machine's class, followed by the records that its annotations name."""
+        # Then come the records: those in annotations, and those that the methods' code uses.
+        used_owners = omissions(
+            [getattr(machine_class, name) for name in self._methods], self._classes
+        )
+        application_owners = list(filter(is_application_code, used_owners))
+        records: list[Owner] = [*annotated_records, *application_owners]
         owners |= {each: fields for each in records if (fields := record_fields(each))}
-        names = names_of(owners) | {kind: ATTRIBUTES}
+        names = names_of(owners) | {machine_class: ATTRIBUTES}
+        # Then come the helper functions that the methods call, and last the class itself.
         helpers = {
             each: fields
-            for each in built
+            for each in application_owners
             if each not in owners
-            if (fields := _parameters(each, kind))
+            if (fields := _constant_parameters(each, machine_class))
         }
         names |= {each: name + HELPER for each, name in names_of(helpers).items()}
         owners |= helpers
-        owners[kind] = [
-            Field(name, name, attributes.annotations[name], b"", plain_default=value)
+        owners[machine_class] = [
+            Field(
+                name,
+                key=name,
+                annotation=attributes.annotations[name],
+                default=b"",
+                plain_default=value,
+            )
             for name, value in attributes.initial.items()
         ]
         self._fields = {
             (names[owner], field.key): (owner, field) for owner in owners for field in owners[owner]
         }
+        """The owner and the field at each place."""
+        # The table has the checksum of each default, by the name of its owner and then by its key.
         table = {
             names[owner]: {field.key: _checksum(owner, field, self._classes) for field in fields}
             for owner, fields in owners.items()
         }
-        # The data of a record that only a type variable names does not show which fields it has.
+        # A record that only a type variable names is stored without a description of its fields.
         described = types_in(*annotations)
-        undescribed = {names[each] for each in declared if each not in described}
+        undescribed = {names[each] for each in annotated_records if each not in described}
         self.usage = DefaultUsage(table, names, undescribed)
         track_defaults(machine, self.usage)
         self._search = cache(self._search_method)
-        self._reached = self._places_of([*passed, *record_types_in(*filter(record_fields, passed))])
-        self.is_reached_by_methods = bool(self._places_of(passed))
+        """Returns the records and functions that a method uses, with the names that it passes."""
+        self._reachable_defaults = self._places_of(
+            [*used_owners, *record_types_in(*filter(record_fields, used_owners))]
+        )
+        """The defaults that any method can reach, including those of nested records."""
+        self.is_reached_by_methods = bool(self._places_of(used_owners))
         """Whether the code of any method names a record or function that has a default."""
 
     def declarations(self) -> dict[Place, int]:
-        """Return a checksum of the source code of each default that a method reaches.
+        """Return a checksum of the source code of each default that the methods' code can reach.
 
-        A default whose source cannot be read is left out.
+        Members compare these to tell an edited default from one that merely has another value on
+        each host. A default whose source cannot be read is left out.
         """
-        reader = Declarations(self._kind.__module__.partition(".")[0])
-        found = {}
-        for place in self._reached:
+        source_reader = Declarations(self._kind.__module__.partition(".")[0])
+        checksums = {}
+        for place in self._reachable_defaults:
             owner, field = self._fields[place]
-            if checksum := reader.checksum(owner, field.name):
-                found[place] = crc32(msgspec.msgpack.encode((place, checksum)))
-        return found
+            if checksum := source_reader.checksum(owner, field.name):
+                checksums[place] = crc32(msgspec.msgpack.encode((place, checksum)))
+        return checksums
 
     def differences(self, previous: Program | None) -> tuple[set[Place], set[Place]]:
         """Return the defaults that have changed, and those that were added, since ``previous`` ran.
 
-        If that program is unknown or has recorded no defaults, the snapshot's are compared instead.
+        ``previous`` is the program that last started on this directory. If it is unknown or has
+        recorded no defaults, those in the snapshot are compared instead. A field also counts if its
+        default factory uses a changed or added default.
         """
-        saved = previous.defaults if previous is not None else {}
-        changed, added = self.differences_from(saved or self.usage.saved)
+        previous_table = previous.defaults if previous is not None else {}
+        changed, added = self.differences_from(previous_table or self.usage.saved)
         # Releases up to 0.11.0 recorded no table, but their signatures show some defaults.
-        if not saved and previous is not None and previous.machine is not None:
+        if not previous_table and previous is not None and previous.machine is not None:
             for name, method in self._methods.items():
                 for owner, key in legacy.changed_defaults(name, method, previous.machine):
                     changed.add((self.usage.names[owner], key))
-            changed |= self._with_enclosing(changed) - added
-        return changed, self._with_enclosing(added)
+            changed |= self._with_dependent_fields(changed) - added
+        return changed, self._with_dependent_fields(added)
 
-    def unconfirmed(self, changed: set[Place], master: Table) -> set[Place]:
-        """Return those of the ``changed`` defaults that a master may not have shared.
+    def unconfirmed(self, changed: set[Place], master_table: Table) -> set[Place]:
+        """Return those ``changed`` defaults for which a call's master may have used another value.
 
-        The master's table lacks them or has another value, or their factory uses such a default. A
-        checksum of 0 in that table means that the master did not use the default.
+        ``master_table`` has the checksums of defaults that the master logged with the call. A
+        default is confirmed if the checksum there equals this member's, or is 0, which means that
+        the master did not use it. A field whose factory uses an unconfirmed default is unconfirmed
+        too.
         """
-        own = self.usage.table
-        others = {
+        own_table = self.usage.table
+        differing = {
             (name, key)
             for name, key in changed
-            if counterpart(master, own, name).get(key) not in (0, own[name][key])
+            # ``counterpart`` finds the owner's checksums even if the owner was renamed.
+            if counterpart(master_table, own_table, name).get(key) not in (0, own_table[name][key])
         }
-        return changed & self._with_enclosing(others)
+        return changed & self._with_dependent_fields(differing)
 
     def differences_from(self, before: Table) -> tuple[set[Place], set[Place]]:
         """Return the changed and the added defaults since a table."""
         changed, added = differences(before, self.usage.table)
         changed = {place for place in changed if not self._has_only_grown(place, before, added)}
-        return changed | (self._with_enclosing(changed) - added), added
+        return changed | (self._with_dependent_fields(changed) - added), added
 
     def _has_only_grown(self, place: Place, saved: Table, added: set[Place]) -> bool:
         """Return whether a default differs from the saved one only by new fields of its records.
 
-        It does if it has the saved checksum once the ``added`` fields are removed from it.
+        For example, the default ``Address()`` encodes differently once ``Address`` gains a field,
+        but has not changed. That is so if it has the checksum in ``saved`` once the ``added``
+        fields are removed from its encoding.
         """
-        (name, key), (owner, field) = place, self._fields[place]
-        nested = types_in(field.annotation)
-        new_keys = {each[1] for each in added if self._fields[each][0] in nested}
+        name, key = place
+        owner, field = self._fields[place]
+        nested_types = types_in(field.annotation)
+        new_keys = set()
+        for added_place in added:
+            added_owner, _ = self._fields[added_place]
+            if added_owner in nested_types:
+                _, added_key = added_place
+                new_keys.add(added_key)
         with suppress(Exception):  # the default is computed, or has no encoding
-            plain = _without(msgspec.msgpack.decode(_encoded(owner, field)), new_keys)
-            before = counterpart(saved, self.usage.table, name)[key]
-            return crc32(msgspec.msgpack.encode(plain)) == before
+            without_new_keys = _without(msgspec.msgpack.decode(_encoded(owner, field)), new_keys)
+            saved_checksum = counterpart(saved, self.usage.table, name)[key]
+            return crc32(msgspec.msgpack.encode(without_new_keys)) == saved_checksum
         return False
 
-    def _with_enclosing(self, places: set[Place]) -> set[Place]:
-        """Return ``places`` and all fields whose default factory may use one of those defaults."""
-        found = set(places)
+    def _with_dependent_fields(self, places: set[Place]) -> set[Place]:
+        """Return ``places`` and all fields whose default factory may use one of those defaults.
+
+        A factory that builds a record changes its result whenever a default of that record changes.
+        """
+        extended = set(places)
         for place, (owner, field) in self._fields.items() if places else ():
             _, factory = declared_default(owner, field)
             if factory is not None:
-                used = self._unpassed(omissions([partial(factory)], self._classes))
-                found |= {place} if places & used else set()
+                # As a ``partial``, the factory itself counts as used, with no argument passed.
+                used_defaults = self._omitted_defaults(omissions([partial(factory)], self._classes))
+                if places & used_defaults:
+                    extended.add(place)
         # Repeat until nothing is added, because a factory may use a field that was just found.
-        return found if found == places else self._with_enclosing(found)
+        return extended if extended == places else self._with_dependent_fields(extended)
 
     def check_filled(self, changed: set[Place]) -> None:
         """Raise ``ReplayError`` if data that is older than a field has got a changed default."""
@@ -203,7 +239,9 @@ class ClassDefaults:
 
     def used_by(self, name: str, places: set[Place], *, only_direct: bool = False) -> set[Place]:
         """Return those defaults that the code of a method may use."""
-        return places and places & self._unpassed(self._search(name, only_direct=only_direct))
+        return places and places & self._omitted_defaults(
+            self._search(name, only_direct=only_direct)
+        )
 
     def reached_by(self, names: Collection[str], *, only_direct: bool = False) -> set[Place]:
         """Return all defaults of the records and functions that some methods reach."""
@@ -213,10 +251,10 @@ class ClassDefaults:
     def describe_guesses(self, called: Collection[str]) -> str:
         """List the defaults that replace values missing from the stored data, as ``A.b = value``.
 
-        They are those that loading has filled in, and the added ones that the ``called`` methods
-        use.
+        The text is for a warning, as after the restore of an older backup. It has the defaults that
+        were filled in during loading, and the newly added ones that the ``called`` methods use.
         """
-        _, added = self.differences(None)
+        _, added = self.differences(previous=None)  # compared with the snapshot
         texts = []
         used = {place for name in called for place in self.used_by(name, added)}
         for place in sorted(self.usage.filled | used):
@@ -234,7 +272,7 @@ class ClassDefaults:
         names = {self.usage.names.get(owner, ATTRIBUTES) for owner in owners} - {ATTRIBUTES}
         return {(name, key) for name in names for key, own in self.usage.table[name].items() if own}
 
-    def _unpassed(self, passed: dict[Owner, set[str]]) -> set[Place]:
+    def _omitted_defaults(self, passed: dict[Owner, set[str]]) -> set[Place]:
         """Return the defaults that the code behind a search's result may use."""
         fields = {place: self._fields[place] for place in self._places_of(passed)}
         return {each for each, (owner, field) in fields.items() if field.name not in passed[owner]}
@@ -244,25 +282,31 @@ class ClassDefaults:
         return f"{owner.__name__}.{field.name}"
 
 
-def _is_own_factory(owner: Owner, field: Field) -> bool:
+def _is_factory_its_record_type(owner: Owner, field: Field) -> bool:
     """Return whether a field is like ``payer: Payer = field(default_factory=Payer)``."""
     _, factory = declared_default(owner, field)
     return factory is field.annotation and record_fields(factory) is not None
 
 
-def _parameters(helper: Owner, machine: type) -> tuple[Field, ...]:
-    """Return a helper function's parameters that have a constant default, as fields.
+def _constant_parameters(helper: Owner, machine_class: type) -> tuple[Field, ...]:
+    """Return a helper function's parameters that have a constant default, as ``Field`` objects.
 
-    The result is empty for a class, a lambda, a special method, or code of another package.
+    A change of those defaults can then be detected like that of a record's field. The result is
+    empty for a class, a lambda, a special method, or code of another package than
+    ``machine_class``.
     """
-    is_named = type(helper) is FunctionType and not helper.__name__.startswith(("__", "<"))
-    if not is_named or is_third_party(helper, machine.__module__.partition(".")[0]):
+    is_ordinary_function = type(helper) is FunctionType and not helper.__name__.startswith(
+        ("__", "<")
+    )
+    if not is_ordinary_function or is_third_party(
+        helper, machine_class.__module__.partition(".")[0]
+    ):
         return ()
     with suppress(Exception):  # a signature evaluates annotations
         return tuple(
-            Field(name, name, Any, b"", plain_default=each.default)
-            for name, each in inspect.signature(helper).parameters.items()
-            if is_constant(each.default)
+            Field(name, key=name, annotation=Any, default=b"", plain_default=parameter.default)
+            for name, parameter in inspect.signature(helper).parameters.items()
+            if is_constant(parameter.default)
         )
     return ()
 
@@ -284,12 +328,12 @@ def _checksum(owner: Owner, field: Field, classes: list[type]) -> int:
     """Return a checksum that changes if a field's default does; 0 if it has no real default.
 
     It covers the encoded value if there is one. Otherwise it covers the code, because calling a
-    factory may have side effects.
+    factory may have side effects. ``classes`` has the machine's class, followed by its records.
     """
     value, factory = declared_default(owner, field)
     if not field.has_default or (factory is None and is_sentinel(value)):
         return 0
-    if _is_own_factory(owner, field):
+    if _is_factory_its_record_type(owner, field):
         return 1  # any constant will do: the fields of that record have their own checksums
     with suppress(Exception):  # the value has no encoding
         if data := _encoded(owner, field):

@@ -58,11 +58,13 @@ class Submission:
         self.source = source
         self.message = message
         self.since = since
+        """When the group was queued, or the voters were last asked about it."""
         self.number = 0
-        """The number of the ``CheckCalls`` request, once the voters to ask are known."""
+        """The number of the ``CheckCalls`` request to the voters; 0 until it is sent."""
         self.needed = 0
         """How many of the asked voters must accept a call."""
         self.verdicts: dict[Incarnation, Objections | None] = {}
+        """The calls that each asked voter rejects; None until its response has arrived."""
 
 
 class DeployGate:
@@ -81,25 +83,30 @@ class DeployGate:
         self._host = host
         self._receive = receive
         self._max_bytes = max(host.settings.max_batch_bytes, host.settings.max_change_bytes)
+        """The size limit of a group together with its signatures."""
         self._local = host.parts.replica.local
         self._master = host.parts.replica.master
         applier = host.parts.applier
         state, self._codec = applier.state, applier.codec
         self._machine = state if isinstance(state, Machine) and applier.guarded_apply else None
+        """The state if it is a ``Machine`` whose calls can be checked; otherwise None."""
         self.is_active = self._machine is not None
         methods = {} if self._machine is None else methods_of(type(self._machine))
         self._signatures = {name: signatures_of(name, method) for name, method in methods.items()}
-        self._logged = {name: logged_defaults_of(method) for name, method in methods.items()}
+        self._logged_defaults = {
+            name: logged_defaults_of(method) for name, method in methods.items()
+        }
         """By method, the defaults whose values must be logged with its calls."""
         self._has_attachments = type(self._codec) is MsgpackCodec and any(
-            defaults.exist for defaults in self._logged.values()
+            defaults.exist for defaults in self._logged_defaults.values()
         )
+        """Whether calls may carry such values, which are then moved into the signatures."""
         self._queue: deque[Submission] = deque()
         """On the master, the groups that wait for the verdicts of other voters, oldest first."""
         self._queued_bytes = 0
-        self._number = host.first_number
+        self._request_number = host.first_number
         """The number of the latest ``CheckCalls`` request."""
-        self._asked: tuple[list[Incarnation], int] = [], 0
+        self._voters_and_quorum: tuple[list[Incarnation], int] = [], 0
         """The voters that were asked about the queued groups, and how many must accept a call."""
 
     # -- the submitter's side
@@ -137,29 +144,32 @@ class DeployGate:
         return signatures if len(group.body) + len(signatures) <= self._max_bytes else b""
 
     def _sign_with_attachments(self, group: Group) -> tuple[Group, bytes]:
-        """Move the defaults that are attached to a group's calls into its signatures; return both.
+        """Return a group without the attachments of its calls, and signatures that hold them.
 
-        If that would make the group too large, the attachments are dropped with a warning.
+        An attachment has the values of the defaults that a caller has omitted, so that all members
+        apply the call with the same ones. If they would make the group too large, the attachments
+        are dropped with a warning.
         """
-        calls: dict[int, bytes] = {}
+        detached_calls: dict[int, bytes] = {}
         attachments: dict[bytes, bytes] = {}
-        by_method: set[tuple[str, bytes]] = set()
+        method_attachments: set[tuple[str, bytes]] = set()
         for index, data in enumerate(_calls(group.body)):
             call, attachment = detach(data)
             if attachment:
                 change = self._codec.decode_change(call)
-                calls[index] = call
+                detached_calls[index] = call
                 attachments[call_key(change)] = attachment
-                by_method.add((change[0], attachment))
-        if not calls:
+                method_name = change[0]
+                method_attachments.add((method_name, attachment))
+        if not detached_calls:
             return group, self._sign(group)
-        group = msgspec.structs.replace(group, body=_replaced(group.body, calls))
+        group = msgspec.structs.replace(group, body=_replaced(group.body, detached_calls))
         signatures = self._sign(group)
-        extended = with_attachments(signatures, attachments)
-        if len(group.body) + len(extended) <= self._max_bytes:
-            return group, extended
-        for name, attachment in sorted(by_method):
-            self._logged[name].warn_of_all(decode_attachment(attachment), TOO_LARGE)
+        extended_signatures = with_attachments(signatures, attachments)
+        if len(group.body) + len(extended_signatures) <= self._max_bytes:
+            return group, extended_signatures
+        for name, attachment in sorted(method_attachments):
+            self._logged_defaults[name].warn_of_all(decode_attachment(attachment), TOO_LARGE)
         return group, signatures
 
     # -- a voter's side
@@ -200,42 +210,52 @@ class DeployGate:
         # is dropped.
         own = self._objections(message.group.body, signatures)
         group = self._reject(
-            message.group, {index: _blame(self._local.name, why) for index, why in own.items()}
+            message.group,
+            {index: _rejection_text(self._local.name, why) for index, why in own.items()},
         )
         if group is not None:
             self._admit(source, messages.Submit(message.attempt, group, signatures), self._receive)
 
     def _admit(
-        self, source: Incarnation, message: messages.Submit, pass_on: Callable[[events.Event], None]
+        self,
+        source: Incarnation,
+        message: messages.Submit,
+        pass_to_core: Callable[[events.Event], None],
     ) -> None:
-        """Pass a group to the core through ``pass_on``, or queue it until other voters accept it.
+        """On the master, pass a group of calls to the core, or queue it until voters accept it.
 
-        The master's defaults are first added to its signatures, if they fit.
+        Voters must be asked during a deploy, while no majority runs the master's program. The
+        checksums of the master's defaults are first added to the group's signatures, if they fit.
         """
         if self._defaults is not None:
-            with contextlib.suppress(msgspec.MsgspecError, ValueError):  # its calls were rejected
+            # If the signatures are malformed, the group's calls have been rejected already.
+            with contextlib.suppress(msgspec.MsgspecError, ValueError):
                 signatures = with_master_defaults(message.signatures, self._defaults.describe)
                 if len(message.group.body) + len(signatures) <= self._max_bytes:
                     message = messages.Submit(message.attempt, message.group, signatures)
         # A group may skip the queue only if no voter must be asked, and it overtakes none (X4).
-        if not self._queue and self._local.role is Role.MASTER and not self._doubters()[0]:
-            pass_on(_event(source, message, message.group))
-            return
+        if not self._queue and self._local.role is Role.MASTER:
+            voters_to_ask, _ = self._voters_to_ask()
+            if not voters_to_ask:
+                pass_to_core(_submit_event(source, message, message.group))
+                return
         # The submitter resends a group that is dropped, here or in ``advance``.
         if self._queued_bytes < self._host.settings.max_staged_bytes:
             self._queue.append(Submission(source, message, self._host.clock()))
             self._queued_bytes += len(message.group.body)
         self.advance()
 
-    def _doubters(self) -> tuple[list[Incarnation], int]:
-        """Return the voters with another program, and how many of them must accept each call.
+    def _voters_to_ask(self) -> tuple[list[Incarnation], int]:
+        """Return the voters to ask about each call, and how many of them must accept it.
 
-        The master and the responsive voters with its program accept without being asked. If they
-        are a majority already, the result is ``([], 0)``.
+        A majority must be able to apply a call. The master and the responsive voters with its
+        program accept without being asked, so only voters with another program are asked. If the
+        former are a majority already, the result is ``([], 0)``.
         """
         local, master = self._local, self._master
         seconds = self._host.settings.election_timeout_seconds
-        needed, others = majority_size(len(local.log.voters)) - 1, []
+        needed = majority_size(len(local.log.voters)) - 1  # the master itself accepts
+        others = []
         for name, progress in master.progress.items():
             if name not in local.log.voters:
                 continue
@@ -248,13 +268,12 @@ class DeployGate:
 
     def on_checked(self, source: Incarnation, message: messages.CallsChecked) -> None:
         """Record which calls of a queued group a voter rejects, and pass on what is now decided."""
-        for waiting in self._queue:
-            if waiting.number == message.number and source in waiting.verdicts:
+        for submission in self._queue:
+            if submission.number == message.number and source in submission.verdicts:
                 # A voter sends reasons only for its first few rejections.
-                found = dict.fromkeys(message.rejected, "it rejects the call")
-                waiting.verdicts[source] = found | dict(
-                    zip(message.rejected, message.reasons, strict=False)
-                )
+                generic_reasons = dict.fromkeys(message.rejected, "it rejects the call")
+                sent_reasons = dict(zip(message.rejected, message.reasons, strict=False))
+                submission.verdicts[source] = generic_reasons | sent_reasons
                 self.advance()
                 return
 
@@ -270,45 +289,58 @@ class DeployGate:
         """
         if self._local.role is not Role.MASTER:
             return  # the programs of the voters are not known yet
-        # Ask again when more programs are known: the voters that were asked may have stopped.
-        doubters = self._doubters()
-        have_changed, self._asked = doubters != self._asked, doubters
-        # The groups without a request number are at the end of the queue.
-        unasked = takewhile(lambda each: have_changed or not each.number, reversed(self._queue))
-        for waiting in reversed(list(unasked)):
-            self._ask(waiting)
-        overdue = self._host.clock() - self._host.settings.retry_seconds
+        # If the voters to ask have changed, ask again about every group: the voters that were asked
+        # may have stopped.
+        voters_and_quorum = self._voters_to_ask()
+        have_voters_changed = voters_and_quorum != self._voters_and_quorum
+        self._voters_and_quorum = voters_and_quorum
+        # Otherwise ask only about the new groups. They have no request number yet, and are at the
+        # end of the queue.
+        unasked = takewhile(
+            lambda each: have_voters_changed or not each.number, reversed(self._queue)
+        )
+        for submission in reversed(list(unasked)):
+            self._ask(submission)
+        # Remove the decided and the overdue groups from the front of the queue.
+        oldest_in_time = self._host.clock() - self._host.settings.retry_seconds
         while self._queue:
-            waiting = self._queue[0]
-            rejected = _decide(waiting, is_complete=not self._awaits_verdict(waiting))
-            if rejected is None and waiting.since > overdue:  # undecided, and still in time
+            submission = self._queue[0]
+            rejected_calls = _decide(submission, is_complete=not self._awaits_verdict(submission))
+            if (
+                rejected_calls is None and submission.since > oldest_in_time
+            ):  # undecided, and still in time
                 return
             self._queue.popleft()
-            self._queued_bytes -= len(waiting.message.group.body)
-            group = None if rejected is None else self._reject(waiting.message.group, rejected)
+            self._queued_bytes -= len(submission.message.group.body)
+            group = (
+                None
+                if rejected_calls is None
+                else self._reject(submission.message.group, rejected_calls)
+            )
             if group is not None:
-                self._host.post(_event(waiting.source, waiting.message, group))
+                self._host.post(_submit_event(submission.source, submission.message, group))
 
-    def _awaits_verdict(self, waiting: Submission) -> bool:
+    def _awaits_verdict(self, submission: Submission) -> bool:
         """Return whether a responsive voter runs a program for which no verdict has arrived."""
         master, seconds = self._master, self._host.settings.election_timeout_seconds
-        verdicts = waiting.verdicts
+        verdicts = submission.verdicts
         heard = {master.progress[name].program for name in verdicts if verdicts[name] is not None}
         return any(
             master.progress[name].program not in heard and master.responded_within(name, seconds)
             for name in verdicts
         )
 
-    def _ask(self, waiting: Submission) -> None:
+    def _ask(self, submission: Submission) -> None:
         """Send a queued group to the voters that must check it, and forget any earlier verdicts."""
-        self._number += 1
-        names, waiting.needed = self._asked
-        waiting.number, waiting.since = self._number, self._host.clock()
-        waiting.verdicts = dict.fromkeys(names)
-        message = waiting.message
-        request = messages.CheckCalls(self._number, message.group.body, message.signatures)
-        for name in names:
-            self._host.messenger.send(name, request)
+        self._request_number += 1
+        voters, submission.needed = self._voters_and_quorum
+        submission.number = self._request_number
+        submission.since = self._host.clock()
+        submission.verdicts = dict.fromkeys(voters, None)  # None until the voter responds
+        message = submission.message
+        request = messages.CheckCalls(self._request_number, message.group.body, message.signatures)
+        for voter in voters:
+            self._host.messenger.send(voter, request)
 
     def _reject(self, group: Group, reasons: Objections) -> Group | None:
         """Return the group with each call in ``reasons`` replaced by a change that is rejected.
@@ -356,25 +388,30 @@ def _replaced(body: bytes, replacements: dict[int, bytes]) -> bytes:
     )
 
 
-def _decide(waiting: Submission, *, is_complete: bool) -> Objections | None:
-    """Return the calls that too few voters accept, with a reason for each; None if undecided.
+def _decide(submission: Submission, *, is_complete: bool) -> Objections | None:
+    """Return a group's calls that too few voters accept, with the reasons; None if undecided.
 
-    The group is undecided while too few verdicts have arrived. A rejection also waits until
-    ``is_complete``, because a missing verdict could still accept the call.
+    Each voter's verdict maps the index of each call that it rejects to a reason. The group is
+    undecided while too few verdicts have arrived. A rejection also waits until ``is_complete``,
+    which means that no more verdicts are expected, because one could still accept the call.
     """
-    verdicts = {name: each for name, each in waiting.verdicts.items() if each is not None}
+    verdicts = {
+        name: verdict for name, verdict in submission.verdicts.items() if verdict is not None
+    }
     # How many of the voters that have responded may object to a call that still passes.
-    spare = len(verdicts) - waiting.needed
-    objections = Counter(index for each in verdicts.values() for index in each)
+    tolerated_objections = len(verdicts) - submission.needed
+    objection_counts = Counter(index for verdict in verdicts.values() for index in verdict)
     rejected: Objections = {}
-    for name, each in verdicts.items():
-        for index, why in each.items():
-            if objections[index] > spare:
-                rejected.setdefault(index, _blame(name, why))
-    return rejected if spare >= 0 and (is_complete or not rejected) else None
+    for name, verdict in verdicts.items():
+        for index, why in verdict.items():
+            if objection_counts[index] > tolerated_objections:
+                rejected.setdefault(index, _rejection_text(name, why))
+    has_enough_verdicts = tolerated_objections >= 0
+    is_final = is_complete or not rejected
+    return rejected if has_enough_verdicts and is_final else None
 
 
-def _blame(name: Incarnation, why: str) -> str:
+def _rejection_text(name: Incarnation, why: str) -> str:
     return printable(
         f"member {member_id_of(name)!r} runs another version of the class, so finish or roll back "
         f"the deploy first: {why}",
@@ -382,7 +419,7 @@ def _blame(name: Incarnation, why: str) -> str:
     )
 
 
-def _event(source: Incarnation, message: messages.Submit, group: Group) -> events.Event:
+def _submit_event(source: Incarnation, message: messages.Submit, group: Group) -> events.Event:
     """Return the event that submits a group to the core, with the signatures of its submitter."""
     if message.signatures:
         fields = (group.session, group.acked_below, group.first, group.count, group.body)

@@ -16,44 +16,69 @@ from clusterconsensus.storage.identity import DEFAULTS
 
 
 def read_history(
-    files: Files, directory: str, own: Table, applied_seq: Callable[[], int], *, is_latest: bool
+    files: Files,
+    directory: str,
+    own_table: Table,
+    applied_seq: Callable[[], int],
+    *,
+    is_latest: bool,
 ) -> DefaultHistory | None:
     """Read the file in which release 0.11.0 recorded earlier defaults; None if there is none.
 
-    Only the records in ``own``, the running class's table, are kept. A corrupt file gives an empty
-    history that carries the text of the error. Blocks.
+    Only the history of the records in ``own_table``, the running class's table of defaults, is
+    kept. A corrupt file gives an empty history that carries the text of the error. The function
+    blocks.
+
+    Arguments:
+        applied_seq: Returns the sequence that the member has applied.
+        is_latest: Whether no later release has recorded its defaults in the directory.
     """
     if DEFAULTS not in files.list_directory(directory):
         return None
     path = f"{directory}/{DEFAULTS}"
     saved = records.read(files, path, dict[str, dict[str, FieldHistory]])
+    # ``counterpart`` finds the saved fields of a record even if the record was renamed.
     fields = {
         (name, key): history
-        for name in own
-        for key, history in counterpart(saved or {}, own, name).items()
+        for name in own_table
+        for key, history in counterpart(saved or {}, own_table, name).items()
     }
-    loss = f"{path} is corrupt (delete it to use today's defaults)" if saved is None else ""
-    return DefaultHistory(fields, applied_seq, is_latest, loss)
+    error_text = f"{path} is corrupt (delete it to use today's defaults)" if saved is None else ""
+    return DefaultHistory(fields, applied_seq, is_latest, error_text)
 
 
-def changed_defaults(name: str, method: Method, other: Description) -> Iterator[tuple[Owner, str]]:
-    """Yield the owner and key of each of a method's defaults that has changed since ``other``.
+def changed_defaults(
+    name: str, method: Method, previous: Description
+) -> Iterator[tuple[Owner, str]]:
+    """Yield the owner and key of each default of the method ``name`` that has changed.
 
-    ``other`` describes the previous class. The defaults are those of the method's parameters, and
-    of the records that it takes.
+    ``previous`` is the description of the previous class that a release up to 0.11.0 has recorded.
+    The defaults are those of the method's parameters, and of the fields of the records that it
+    takes.
     """
-    written, recorded = other.methods.get(name, method.signature), other.defaults.get(name, {})
+    # A new method is compared with itself, and so shows no change.
+    old_signature = previous.methods.get(name, method.signature)
+    old_defaults = previous.defaults.get(name, {})
     for key, parameter in method.optional_parameters.items():
-        is_changed = written.defaults.get(key) not in (None, method.signature.defaults.get(key))
-        if is_changed and not fields_in(parameter.annotation):  # records may have gained a field
+        is_changed = old_signature.defaults.get(key) not in (
+            None,
+            method.signature.defaults.get(key),
+        )
+        # A default that holds records may differ merely because they have gained a field.
+        if is_changed and not fields_in(parameter.annotation):
             yield method.function, key
-    for kind in record_types_in(*method.annotations.values()):
-        for field in record_fields(kind) or ():
-            named = [each for owner, each in recorded.get(field.key, ()) if owner == kind.__name__]
-            match named, written.fields.get(field.key), method.signature.fields.get(field.key):
+    for record in record_types_in(*method.annotations.values()):
+        for field in record_fields(record) or ():
+            old_in_this_record = [
+                each for owner, each in old_defaults.get(field.key, ()) if owner == record.__name__
+            ]
+            # A signature lists the encoded defaults of all fields with this key, in any record.
+            in_old_signature = old_signature.fields.get(field.key)
+            in_new_signature = method.signature.fields.get(field.key)
+            match old_in_this_record, in_old_signature, in_new_signature:
                 # The previous class has recorded the exact default under this record's name.
                 case [old], _, _ if old.is_exact and old.data and old != default_of(field):
-                    yield kind, field.key
+                    yield record, field.key
                 # Otherwise the signatures decide, if each has just one default for this key.
                 case _, [before], [now] if before and now and before != now:
-                    yield kind, field.key
+                    yield record, field.key

@@ -77,22 +77,30 @@ class MasterDefaults:
         return self._item_for(self._methods.intersection(names) if names else self._methods)
 
     def _encode(self, methods: frozenset[str]) -> bytes:
-        """Encode the checksums of the defaults that some methods reach, for the master to log.
+        """Encode the checksums of the defaults that the code of some methods can reach.
 
-        If that is too large, only the defaults that they reach by a direct call are described. The
-        result is empty if that is too large as well, or there are no defaults.
+        The master logs the result with calls of those methods, so that each member can check that
+        it has the same defaults. If it is too large, only the defaults that the methods reach by a
+        direct call are described. It is empty if that is too large as well, or there are no
+        defaults.
         """
         defaults = self._defaults
-        sources = self._declarations
+        source_checksums = self._declarations
         for only_direct in (False, True):
             reached = defaults.reached_by(methods, only_direct=only_direct)
             # The fields that the methods always pass, so that their defaults go unused.
-            passed = reached.difference(*(defaults.used_by(name, reached) for name in methods))
-            table = {name: defaults.usage.table[name] for name, _ in sorted(reached)}
-            declarations = sorted(sources[place] for place in reached & sources.keys())
-            logged = Logged(self._version, _PYTHON, table, sorted(passed), declarations)
-            if table and len(item := msgspec.msgpack.encode(logged)) <= MAX_ITEM_BYTES:
-                return item
+            always_passed = reached.difference(
+                *(defaults.used_by(name, reached) for name in methods)
+            )
+            value_checksums = {name: defaults.usage.table[name] for name, _ in sorted(reached)}
+            declarations = sorted(
+                source_checksums[place] for place in reached & source_checksums.keys()
+            )
+            logged = Logged(
+                self._version, _PYTHON, value_checksums, sorted(always_passed), declarations
+            )
+            if value_checksums and len(encoded := msgspec.msgpack.encode(logged)) <= MAX_ITEM_BYTES:
+                return encoded
         return b""
 
     def check_replayed(self, method: str, item: bytes, changed: set[Place]) -> None:
@@ -107,22 +115,27 @@ class MasterDefaults:
         if conflicts := self._conflicts_with(method, item):
             self._defaults.check_method(method, conflicts)
 
-    def _find_conflicts(self, method: str, item: bytes) -> set[Place]:
+    def _find_conflicts(self, method: str, logged_checksums: bytes) -> set[Place]:
         """Return the defaults that a method may use here, and that differ from the master's.
 
-        ``item`` holds the checksums that the master has logged with the call.
+        ``logged_checksums`` holds the checksums that the master has logged with the call.
         """
-        master = decode_logged(item)
+        master = decode_logged(logged_checksums)
         # The checksum of a factory depends on the interpreter, so nothing can be compared.
         if master.python != _PYTHON:
             return set()
-        # Ignore the fields that the master passes explicitly, unless it is older: a newer master
-        # passes the old value, but what an older one passes is unknown.
-        table = master.table if master.version < self._version else master.used
-        # A default with the same source code, such as ``time()``, may differ without a deploy.
-        declarations = set(master.declarations)
-        unedited = {place for place, each in self._declarations.items() if each in declarations}
-        changed, _ = self._defaults.differences_from(_without(table, unedited))
-        # Between equal versions, a merely possible use must not quarantine a healthy member.
+        # ``master.used`` leaves out the fields that the master's code passes explicitly. Those can
+        # be ignored unless the master is older: a newer master passes the old value, but what an
+        # older one passes is unknown.
+        master_checksums = master.table if master.version < self._version else master.used
+        # Ignore the defaults whose source code is the same on both members. One such as ``time()``
+        # has different values without any deploy.
+        master_sources = set(master.declarations)
+        unedited = {
+            place for place, source in self._declarations.items() if source in master_sources
+        }
+        changed, _ = self._defaults.differences_from(_without(master_checksums, unedited))
+        # Between equal versions only a direct call counts as a use, because a use that is merely
+        # possible must not quarantine a healthy member.
         only_direct = master.version == self._version
         return self._defaults.used_by(method, changed, only_direct=only_direct)

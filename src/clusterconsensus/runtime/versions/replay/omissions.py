@@ -60,16 +60,21 @@ def omissions(
 ) -> dict[Owner, set[str]]:
     """Return the records and functions that some code uses, with the names that it always passes.
 
+    The code may omit every other field or parameter, and so may depend on its default.
+
     Arguments:
+        roots: The functions at which the search of the bytecode starts.
         classes: The machine's class, and then the records that it declares.
         only_direct: Whether to leave out the uses that are not a direct call.
     """
     search = _Search(classes, only_direct=only_direct)
     roots = list(map(unwrapped, roots))
-    while True:  # each class or module that is found may explain attributes in the earlier code
-        known = len(search.holders)
+    # An attribute such as ``x.total`` is looked up in every class and module that is known so far.
+    # So repeat the search until it finds no more of those.
+    while True:
+        known_count = len(search.namespaces)
         search.follow(roots)
-        if len(search.holders) == known:
+        if len(search.namespaces) == known_count:
             return search.passed
 
 
@@ -77,26 +82,34 @@ class _Search:
     """The uses that have been found, and the places in which an attribute's name is looked up."""
 
     def __init__(self, classes: Sequence[type], *, only_direct: bool) -> None:
+        """Prepare a search of bytecode; ``classes`` has the machine's class, then its records."""
         self._only_direct = only_direct
+        """Whether only a direct call counts as a use."""
         machine, *self._records = classes
         self.passed: dict[Owner, set[str]] = {}
         """Each record or function that the code uses, with the parameters that every use passes."""
-        self.holders: dict[int, type | ModuleType] = {}
+        self.namespaces: dict[int, type | ModuleType] = {}
         """By id, the classes and modules in which the name of an attribute is looked up."""
         self._package = machine.__module__.partition(".")[0]
         self._pending: list[Any] = []
+        """The objects that the search has reached, in the order of their visits."""
         fields = [field for kind in self._records for field in record_fields(kind) or ()]
         annotations = [*attributes_of(machine).annotations.items()]
         annotations += [(field.name, field.annotation) for field in fields]
-        # The records that a ``defaultdict`` builds for a missing key, each with the field's name.
-        self._on_demand = [
+        self._defaultdict_records = [
             (name, kind) for name, each in annotations for kind in _built_on_demand(each)
         ]
+        """The name of each ``defaultdict`` field, with the record for its missing keys."""
         for kind in classes:
-            self._add_holder(kind)
+            self._add_namespace(kind)
 
     def follow(self, roots: list[Any]) -> None:
-        """Visit all application code that the roots lead to, and record its uses in ``passed``."""
+        """Visit all application code that the roots lead to, and record which arguments it passes.
+
+        Each function's bytecode is searched for the objects that it uses, which are visited in
+        turn. Classes and modules are remembered, so that names of attributes can be looked up in
+        them.
+        """
         self._pending = list(roots)
         seen: set[int] = set()
         for value in self._pending:  # the list grows
@@ -106,30 +119,30 @@ class _Search:
             seen.add(id(value))
             if f"{kind.__module__}.{kind.__name__}" in _DECODERS:
                 # A decoder can build any record, and omit any of its fields.
-                self._note_all((each, None) for each in self._records)
+                self._record_uses((each, None) for each in self._records)
             elif is_third_party(value, self._package):
                 continue
             elif kind is FunctionType:
-                self._note_all(self._uses(value) if is_application_code(value) else ())
+                self._record_uses(self._uses(value) if is_application_code(value) else ())
             elif kind is ModuleType:
-                self._add_holder(value)
+                self._add_namespace(value)
             elif not issubclass(kind, type):
                 # A container or an instance may hold functions and classes.
-                self._note_all((unwrapped(part), None) for part in parts_of(value))
+                self._record_uses((unwrapped(part), None) for part in parts_of(value))
             elif is_application_code(value):
-                self._add_holder(value)
-                self._pending += _hooks_of(value)
+                self._add_namespace(value)
+                self._pending += _hooks_of(value)  # such as ``__init__``, which run unnamed
 
-    def _add_holder(self, holder: type | ModuleType) -> None:
+    def _add_namespace(self, holder: type | ModuleType) -> None:
         for each in holder.__mro__ if isinstance(holder, type) else [holder]:
             if is_application_code(each):
-                self.holders[id(each)] = each
+                self.namespaces[id(each)] = each
 
-    def _note_all(self, uses: Iterable[Use]) -> None:
-        """Record uses of functions and classes in ``passed``, and queue each object for a visit.
+    def _record_uses(self, uses: Iterable[Use]) -> None:
+        """Record which parameters are passed to functions and classes, and queue each for a visit.
 
-        Each use has the parameters that it passes, or None if it is no direct call and may omit
-        all.
+        A use is an object with the names of the parameters that are passed to it. The names are
+        None if the use is no direct call, and so may omit every parameter.
         """
         for value, names in uses:
             self._pending.append(value)
@@ -137,9 +150,12 @@ class _Search:
                 continue
             if type(value) is FunctionType or issubclass(type(value), type):
                 # Keep only the parameters that every use passes.
-                self.passed[value] = self.passed.get(value, names or set()) & (names or set())
-            # pydantic builds nested records from plain data, and so does a decoder.
-            is_decoded = _is_annotation(value) and (
+                passed_here = names or set()
+                self.passed[value] = self.passed.get(value, passed_here) & passed_here
+            # A pydantic model builds its nested records from plain data, and so may a type that is
+            # handed to other code, such as a decoder. Any field of those records may then be
+            # omitted.
+            is_decoded = _is_record_or_generic(value) and (
                 names is None or hasattr(value, "__pydantic_fields__")
             )
             if is_decoded and not self._only_direct:
@@ -147,7 +163,7 @@ class _Search:
                 self.passed |= {kind: set() for kind in nested}
 
     def _uses(self, function: FunctionType) -> Iterator[Use]:
-        """Yield each object that a function names, and the parameters that it passes.
+        """Yield each object that a function's code names, and the parameters that it passes to it.
 
         The parameters are None if the object is not called directly.
         """
@@ -155,47 +171,64 @@ class _Search:
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             with suppress(ValueError):  # an empty cell
                 variables[name] = cell.cell_contents
+        # By the id of each object: the object, and the parameters that each of its uses passes.
         uses: dict[int, tuple[Any, list[set[str] | None]]] = {}
         for name, is_attribute, arguments in _loads(code):
-            yield from self._unnamed_uses(name, is_attribute, variables)
-            for target in self._members(name) if is_attribute else [variables.get(name)]:
-                given = _bound(unwrapped(target), arguments, is_method=is_attribute)
-                uses.setdefault(id(target), (unwrapped(target), []))[1].append(given)
+            yield from self._indirect_uses(name, is_attribute, variables)
+            for target in self._attribute_targets(name) if is_attribute else [variables.get(name)]:
+                passed_names = _passed_names(unwrapped(target), arguments, is_method=is_attribute)
+                _, calls = uses.setdefault(id(target), (unwrapped(target), []))
+                calls.append(passed_names)
         # A function that reads ``context.version`` is trusted to pass the old value in its branch
-        # for older versions. So a parameter counts if any of its calls passes it.
+        # for older versions. So a parameter counts as passed if any of its calls passes it.
         reads_version = {"context", "version"} <= {*names_in(code), *code.co_freevars}
         for target, calls in uses.values():
-            direct = [each for each in calls if each is not None]
-            if direct and reads_version:
-                yield target, set.union(*direct)
+            direct_calls = [names for names in calls if names is not None]
+            if direct_calls and reads_version:
+                yield target, set.union(*direct_calls)
             else:
-                yield from ((target, each) for each in calls)
+                yield from ((target, names) for names in calls)
 
-    def _members(self, name: str) -> Iterator[Any]:
-        """Yield everything that an attribute's name may refer to."""
-        # Reading a ``defaultdict`` of that name may build a record.
-        yield from (kind for field, kind in self._on_demand if field == name)
-        for holder in self.holders.values():
-            if name in vars(holder):
-                yield (member := vars(holder)[name])
-                if type(member) is classmethod:  # it can call its class
-                    yield from (each for each in self._records if holder in each.__mro__)
+    def _attribute_targets(self, name: str) -> Iterator[Any]:
+        """Yield every object that an attribute access such as ``x.name`` may refer to, or build.
 
-    def _unnamed_uses(
+        The type of ``x`` is unknown, so the name is looked up in all classes and modules found so
+        far.
+        """
+        # Reading a missing key of a ``defaultdict`` with that name builds a record.
+        yield from (
+            record_class
+            for field_name, record_class in self._defaultdict_records
+            if field_name == name
+        )
+        for namespace in self.namespaces.values():
+            if name in vars(namespace):
+                yield (member := vars(namespace)[name])
+                # A class method can build any record that inherits it, by calling ``cls``.
+                if type(member) is classmethod:
+                    yield from (record for record in self._records if namespace in record.__mro__)
+
+    def _indirect_uses(
         self, name: str, is_attribute: bool, variables: Mapping[str, Any]
     ) -> list[Use]:
-        """Return the records that code may build through a name such as ``type`` or ``replace``.
+        """Return the records that code may build without naming them, given a name that it loads.
 
-        Each comes with the fields that are then passed, or None if any may be omitted.
+        Reflection, as in ``type(order)(...)``, can build any record and omit any field, which is
+        marked by None. ``dataclasses.replace`` builds a copy, and passes all fields that are
+        parameters. Any other name gives an empty list.
         """
         if (name, is_attribute) in _REFLECTION:
-            return [(each, None) for each in self._records]
-        if name == "replace" if is_attribute else variables.get(name) is dataclasses.replace:
-            return [  # a copy gets the default of each field that is no parameter
-                (each, {field.name for field in dataclasses.fields(each) if field.init})
-                for each in self._records
-                if dataclasses.is_dataclass(each)
-                and not all(field.init for field in dataclasses.fields(each))
+            return [(record, None) for record in self._records]
+        if is_attribute:
+            may_be_replace = name == "replace"
+        else:
+            may_be_replace = variables.get(name) is dataclasses.replace
+        if may_be_replace:
+            return [  # a copy gets the default of each field that has ``init=False``
+                (record, {field.name for field in dataclasses.fields(record) if field.init})
+                for record in self._records
+                if dataclasses.is_dataclass(record)
+                and not all(field.init for field in dataclasses.fields(record))
             ]
         return []
 
@@ -217,7 +250,7 @@ def _built_on_demand(annotation: Any) -> Iterator[type]:
         yield from _built_on_demand(argument)
 
 
-def _is_annotation(value: Any) -> bool:
+def _is_record_or_generic(value: Any) -> bool:
     kind = type(value)  # isinstance would evaluate lazy proxies
     is_alias = kind.__module__ in ("types", "typing") and get_origin(value) is not None
     return is_alias or (issubclass(kind, type) and record_fields(value) is not None)
@@ -230,73 +263,103 @@ def _loads(code: CodeType) -> tuple[Load, ...]:
     Each comes with whether it is an attribute, and with its arguments if it is called. An import
     counts as ``import_module``, and an operator as all the special methods of operators.
     """
-    steps = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
-    found: list[Load] = []
-    for index, step in enumerate(steps):
-        if step.opname in _LOADS and not _is_only_inspected(steps, index):
-            is_attribute = step.opname not in ("LOAD_GLOBAL", "LOAD_DEREF")
-            found.append((step.argval, is_attribute, _arguments(code, steps, index)))
-        elif step.opname == "IMPORT_NAME" and step.argval.partition(".")[0] not in LIBRARIES:
-            found.append(("import_module", False, None))
-        elif step.opname.startswith(("BINARY_", "UNARY_")):
-            found += [(name, True, None) for name in _OPERATORS]
+    instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    loads: list[Load] = []
+    for index, instruction in enumerate(instructions):
+        if instruction.opname in _LOADS and not _is_only_inspected(instructions, index):
+            is_attribute = instruction.opname not in ("LOAD_GLOBAL", "LOAD_DEREF")
+            loads.append((instruction.argval, is_attribute, _arguments(code, instructions, index)))
+        elif (
+            instruction.opname == "IMPORT_NAME"
+            and instruction.argval.partition(".")[0] not in LIBRARIES
+        ):
+            loads.append(("import_module", False, None))
+        elif instruction.opname.startswith(("BINARY_", "UNARY_")):
+            loads += [(name, True, None) for name in _OPERATORS]
     for constant in code.co_consts:
-        found += _loads(constant) if isinstance(constant, CodeType) else ()
-    return tuple(dict.fromkeys(found))
+        loads += _loads(constant) if isinstance(constant, CodeType) else ()
+    return tuple(dict.fromkeys(loads))
 
 
-def _is_only_inspected(steps: list[dis.Instruction], index: int) -> bool:
-    """Return whether the name that ``steps[index]`` loads is used in a way that builds nothing."""
-    following = [each for each in steps[index + 1 : index + 4] if each.opname != "PRECALL"]
+def _is_only_inspected(instructions: list[dis.Instruction], index: int) -> bool:
+    """Return whether the name that ``instructions[index]`` loads is used only to inspect a type.
+
+    Such a use, as in ``isinstance`` or a class pattern, builds no record, and so needs no default.
+    """
+    following = [each for each in instructions[index + 1 : index + 4] if each.opname != "PRECALL"]
     match [each.opname for each in following[:2]]:
         case ["LOAD_CONST", "MATCH_CLASS"]:  # as in ``case Order():``
             return True
         case ["CALL", *_] if following[0].arg == 2:  # perhaps ``isinstance(value, Order)``
-            callee = _start(following[0])
-            return any(each.argval == "isinstance" and _start(each) == callee for each in steps)
-    # That leaves ``type(value) is Order``, ``type(value).__name__`` and the like. The steps of one
-    # such expression all begin at the same position in the source.
-    if steps[index].argval not in ("type", "__class__"):
+            # A call begins at the same position in the source as the name of its function.
+            call_position = _source_position(following[0])
+            return any(
+                each.argval == "isinstance" and _source_position(each) == call_position
+                for each in instructions
+            )
+    # That leaves ``type(value) is Order``, ``type(value).__name__`` and the like. The instructions
+    # of one such expression all begin at the same position in the source.
+    if instructions[index].argval not in ("type", "__class__"):
         return False
-    rest = [each for each in steps[index + 1 :] if _start(each) == _start(steps[index])]
-    return any(each.opname == "IS_OP" or each.argval in _CLASS_NAMES for each in rest)
+    same_expression = [
+        each
+        for each in instructions[index + 1 :]
+        if _source_position(each) == _source_position(instructions[index])
+    ]
+    return any(each.opname == "IS_OP" or each.argval in _CLASS_NAMES for each in same_expression)
 
 
-def _arguments(code: CodeType, steps: list[dis.Instruction], index: int) -> Arguments | None:
-    """Return how the name that ``steps[index]`` loads is called; None if not directly.
+def _arguments(code: CodeType, instructions: list[dis.Instruction], index: int) -> Arguments | None:
+    """Return the argument count and the keywords of a call of the name at ``instructions[index]``.
 
-    The result is the number of arguments, and the names of the keyword arguments. The call is found
-    by its position in the source, which begins with that of the name.
+    The result is None if the name is not called directly. The call is the later instruction that
+    begins at the same position in the source as the name.
     """
-    start = _start(steps[index])
-    for at in range(index + 1, len(steps)):
-        step = steps[at]
-        if None in start or _start(step) != start or step.opname in ("PUSH_NULL", "PRECALL"):
+    name_position = _source_position(instructions[index])
+    for later in range(index + 1, len(instructions)):
+        instruction = instructions[later]
+        # Skip the instructions that evaluate the arguments, which begin elsewhere, and those that
+        # only prepare the call. Without positions, no call can be found.
+        if (
+            None in name_position
+            or _source_position(instruction) != name_position
+            or instruction.opname in ("PUSH_NULL", "PRECALL")
+        ):
             continue
-        if step.opname in ("CALL", "CALL_KW"):
-            # The step before the call refers to the keywords. Python 3.11 has a PRECALL between.
-            before = steps[at - 2] if steps[at - 1].opname == "PRECALL" else steps[at - 1]
-            has_names = step.opname == "CALL_KW" or before.opname == "KW_NAMES"
-            return step.arg or 0, code.co_consts[before.arg or 0] if has_names else ()
-        if step.opname not in ("KW_NAMES", "LOAD_CONST"):
+        if instruction.opname in ("CALL", "CALL_KW"):
+            # The previous instruction refers to the keywords. Python 3.11 has a PRECALL between.
+            before = (
+                instructions[later - 2]
+                if instructions[later - 1].opname == "PRECALL"
+                else instructions[later - 1]
+            )
+            has_keywords = instruction.opname == "CALL_KW" or before.opname == "KW_NAMES"
+            argument_count = instruction.arg or 0
+            keywords = code.co_consts[before.arg or 0] if has_keywords else ()
+            return argument_count, keywords
+        if instruction.opname not in ("KW_NAMES", "LOAD_CONST"):
             break  # the name is used in another way
     return None
 
 
-def _start(step: dis.Instruction) -> tuple[int | None, int | None]:
+def _source_position(step: dis.Instruction) -> tuple[int | None, int | None]:
     return (step.positions.lineno, step.positions.col_offset) if step.positions else (None, None)
 
 
-def _bound(target: Any, arguments: Arguments | None, *, is_method: bool) -> set[str] | None:
+def _passed_names(target: Any, arguments: Arguments | None, *, is_method: bool) -> set[str] | None:
     """Return the names of the parameters that a call passes to a record or a function.
 
-    Returns None if that is unknown.
+    ``arguments`` has the call's number of arguments and its keywords, or is None if there is no
+    direct call. Returns None if the names are unknown.
     """
-    if arguments is None or not (type(target) is FunctionType or _is_annotation(target)):
+    if arguments is None or not (type(target) is FunctionType or _is_record_or_generic(target)):
         return None
-    count, named = arguments
-    # Count only the positional arguments, including a method's ``self``.
-    count += (is_method and type(target) is FunctionType) - len(named)
+    argument_count, keywords = arguments
+    positional_count = argument_count - len(keywords)
+    if is_method and type(target) is FunctionType:
+        positional_count += 1  # for ``self``
+    if not positional_count:
+        return set(keywords)
     with suppress(Exception):  # a signature evaluates annotations
-        return {*named, *(list(inspect.signature(target).parameters)[:count] if count else ())}
+        return {*keywords, *list(inspect.signature(target).parameters)[:positional_count]}
     return None
