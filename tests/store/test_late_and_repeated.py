@@ -119,7 +119,7 @@ async def test_older_confirmation_does_not_make_a_mirror_staler(cluster):
     before = replica.confirmed_at, replica.revision, dict(mirror)
     replica.replace({}, replica.revision - 1, replica.confirmed_at - 5)
     assert (replica.confirmed_at, replica.revision, dict(mirror)) == before
-    replica._trusted_until = store.now() + 100
+    replica._heartbeats_trusted_until = store.now() + 100
     replica._on_heartbeat(lambda: True, replica.revision, replica.confirmed_at - 5)
     assert replica.confirmed_at == before[0]
     await mirror.aclose()

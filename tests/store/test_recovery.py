@@ -250,7 +250,9 @@ async def test_claim_does_not_wait_beyond_its_timeout_for_an_imminent_tick(clust
 async def test_finish_succeeds_although_the_lease_for_the_next_entry_fails(cluster, monkeypatch):
     async def job(entry):
         with monkeypatch.context() as patch:
-            patch.setattr(Acquisition, "_keep", Mock(side_effect=NoMasterError("no renewal")))
+            patch.setattr(
+                Acquisition, "_start_renewing", Mock(side_effect=NoMasterError("no renewal"))
+            )
             results.append(await queue.finish(entry, "key", "done", revision=0))
 
     queue, results = cluster.process().queue("q"), []

@@ -80,7 +80,8 @@ class Acquisition(LeaseState):
         """Whether the lease holds an entry or a tick, whose block a closing store lets finish."""
         self.is_fulfilled = False
         """Whether ``fulfil`` has succeeded."""
-        self._store = store.internals.store  # a test store stays, also after its redirection
+        self._store = store.internals.store
+        """The store that sends the requests. It stays the same if a test's redirection ends."""
         self._in_flight: asyncio.Task[Any] | None = None
         """The latest request, unless it is known that the lease was never granted."""
         self._ending: asyncio.Task[bool | ConsensusError] | None = None
@@ -108,7 +109,7 @@ class Acquisition(LeaseState):
         sent_at = self._store.now()
         grant = GrantLease(self.requested_id, self.ttl)
         await self._send(self._store.change(grant, timeout=timeout))
-        await self._keep(sent_at, timeout)
+        await self._start_renewing(sent_at, timeout)
 
     async def request(
         self,
@@ -132,12 +133,12 @@ class Acquisition(LeaseState):
             LeaseLostError, LeaseNotFoundError: the response took longer than the TTL.
             ParticipantClosedError: the store was closed meanwhile.
         """
-        self.undo = _undo_of(change)
+        self.undo = _undo_of(change)  # ending the lease sends this, whatever the request's outcome
         sent_at = self._store.now()
         result = await self._send(self._store.internals.atomic(change, kind, timeout))
         if not self.id:  # the lease had not been granted before this request
             if grants(result):
-                await self._keep(sent_at, timeout)
+                await self._start_renewing(sent_at, timeout)
             else:
                 self._in_flight = None  # no lease exists, so there is nothing to undo
         return result
@@ -147,7 +148,8 @@ class Acquisition(LeaseState):
         context = copy_context()
         task = self._store.internals.start_task(request, context)
         self._in_flight = task
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # may go unread
+        # Retrieve the exception, or asyncio would log it if the caller has been cancelled.
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())
         try:
             await asyncio.wait([task])
         except asyncio.CancelledError:
@@ -157,7 +159,7 @@ class Acquisition(LeaseState):
             raise ParticipantClosedError(CLOSED)
         return task.result()
 
-    async def _keep(self, sent_at: float, timeout: float | None) -> None:
+    async def _start_renewing(self, sent_at: float, timeout: float | None) -> None:
         """Start to keep a lease alive whose grant was requested at ``sent_at``.
 
         If half of the TTL has passed since then, renew the lease first.
@@ -268,23 +270,26 @@ class Acquisition(LeaseState):
     async def _clean_up(
         self, request: asyncio.Task[Any] | None, undo: Undo | None
     ) -> bool | ConsensusError:
-        """Undo a request once it has ended; return whether its key was still held, or the error."""
+        """Wait for the lease's latest request, and then send ``undo``, which ends the lease.
+
+        Returns whether the lease's key was still held, or an error if that is not known.
+        """
         if request is None or undo is None:  # nothing was granted, or nothing is to be undone
             return False
         if not request.done():
             await asyncio.wait([request])  # or the revocation could overtake the grant
         outcome = await self._send_until_expiry(undo)
-        error = None if request.cancelled() else request.exception()
+        request_error = None if request.cancelled() else request.exception()
         was_released = outcome is True
-        has_key = not isinstance(undo, RevokeLease)  # a late grant without a key blocks nothing
-        # A frozen member may still forward the request, whose key would then block others for a
-        # TTL. So make the request's outcome final, and undo it again.
-        if isinstance(error, OutcomeUnknownError) and has_key and not was_released:
-            await self._resolve(error)
+        writes_key = not isinstance(undo, RevokeLease)  # else the request only grants the lease
+        # A request of unknown outcome may be applied after the undo, for example if a frozen member
+        # forwards it late. Its key would then block others for a TTL, so it must be undone again.
+        if isinstance(request_error, OutcomeUnknownError) and writes_key and not was_released:
+            await self._make_outcome_final(request_error)
             return await self._send_until_expiry(undo)
         return outcome
 
-    async def _resolve(self, unknown: OutcomeUnknownError) -> None:
+    async def _make_outcome_final(self, unknown: OutcomeUnknownError) -> None:
         """Repeat a request of unknown outcome, for at most a TTL, until its outcome is final.
 
         After that, the request can no longer be applied unnoticed.
@@ -310,8 +315,11 @@ class Acquisition(LeaseState):
         expiry = store.now() + self.ttl
         while True:
             try:
-                # After an unknown outcome, "not held" may be the effect of the earlier attempt.
-                return await self._send_undo(undo) or first_unknown or False
+                if await self._send_undo(undo):
+                    return True
+                # The key was not held. But an earlier attempt of unknown outcome may have released
+                # it, and then that attempt's error is the result.
+                return first_unknown or False
             except ConsensusError as error:
                 is_unknown = error.outcome is Outcome.UNKNOWN
                 if is_unknown:

@@ -212,7 +212,9 @@ class Fallback:
         join = Transaction((is_missing,), success=(put, read_queue), failure=(read_queue,))
         result = await self._change(join)
         waiters = sorted(result.responses[-1].kvs, key=lambda kv: kv.create_revision)
+        # A waiter's token is the revision that created its key, and gives its order in the queue.
         token = next(kv.create_revision for kv in waiters if kv.key == key)
+        # The conflicting keys ahead, nearest first. ``horizon`` is the nearest blocker's token.
         ahead = (
             kv
             for kv in reversed(waiters)
@@ -259,6 +261,7 @@ class Fallback:
         if entry is not None:
             tries = layout.tries_of(tries_record)
             failure = layout.Failure(tries, change.error, change.owner, self._clock())
+            # For a dead letter, the key that counted the tries holds the details of the failure.
             save_failure = Put(queue.tries + name, msgspec.json.encode(failure))
             writes += [Delete(entry.key), save_failure, Put(queue.dead + name, entry.value)]
         is_mine = _attached(queue.claims + name, change.lease)
@@ -280,7 +283,8 @@ class Fallback:
     async def _claim(self, change: Claim) -> ClaimResult:
         """Claim the first available entry. If there is none, join the waiters if requested."""
         queue = QueueKeys(change.queue)
-        ttl = change.ttl  # 0 once the lease exists
+        # The lease is granted at most once. A TTL of 0 tells later steps that it exists already.
+        ttl = change.ttl
         async with self._exclusive(queue.top):
             while True:
                 revision, names = await self._available(queue)

@@ -59,9 +59,10 @@ async def _holders(store: KeyStore, kind: str, prefix: bytes) -> list[KeyValue]:
     if kind == "rwlock":
         return list(takewhile(lambda kv: kv.value == READER, queue)) or queue[:1]
     if kind == "semaphore" and queue:
-        # Only the owner records have the limit, and some clients write no such record.
+        # The limit is stored only in the contenders' owner records. Some clients write no such
+        # record, so read those of as many contenders as a listing of locks examines.
         keys = [Range(owner_key(kv.lease)) for kv in queue[: 2 * SHOWN_PROCESSES]]
         records = [parse_owner(kv) for found in await store.ask_all(keys) for kv in found.kvs]
-        limit = next((each.limit for each in records if each), 1)
+        limit = next((record.limit for record in records if record), 1)
         return queue[:limit]
     return queue

@@ -72,9 +72,11 @@ class Cancellation:
         count = 0
         # This read only obtains the current revision. Keys that are created later are spared.
         before = await self._store.ask(Range(keys.top), timeout=self._deadline.request_timeout)
-        # A removal names seven keys, and a request must stay small however long they are.
+        # A request must stay small however long the queue's name is. A removal names seven keys,
+        # and ``timers`` is the longest of their prefixes, so this estimate leaves a margin.
+        bytes_per_removal = 16 * len(keys.timers)
         max_page = TASKS_PAGE if self._task_keys else MAX_OPERATIONS
-        page_size = min(max_page, MAX_VALUE_BYTES // (16 * len(keys.timers)))
+        page_size = min(max_page, MAX_VALUE_BYTES // bytes_per_removal)
         # Delayed entries go first, so that the second pass finds one whose delay ends meanwhile.
         for prefix in (keys.timers, keys.entries):
             async for page in self._pages(prefix, page_size, before.revision):
@@ -88,13 +90,14 @@ class Cancellation:
     async def _remove_page(self, page: list[bytes]) -> int:
         """Remove waiting entries, given their keys or their timers', and return their number.
 
-        In a queue of tasks, the same change frees the arguments in the tasks' records.
+        In a queue of tasks, each task also has a record with its call's arguments. The same change
+        drops those arguments, to free their space.
         """
         removals = [self._removal_by_key(key) for key in page]
         if self._task_keys is None:
             return await self._apply(removals)
         # The first condition of each removal names its entry.
-        entry_keys = [each.compare[0].key for each in removals]
+        entry_keys = [removal.compare[0].key for removal in removals]
         writes = await argument_removals(self._store, self._task_keys, entry_keys, self._deadline)
         with_writes = [
             replace(removal, success=(*removal.success, *task_writes))
@@ -102,7 +105,9 @@ class Cancellation:
         ]
         try:
             return await self._apply(with_writes)
-        except QuotaExceededError:  # a long history refuses puts; a sweep frees the arguments later
+        except QuotaExceededError:
+            # A full store refuses puts, but not deletions. The periodic cleanup drops the arguments
+            # later.
             return await self._apply(removals)
 
     async def _find_timer(self, name: bytes) -> bytes | None:
@@ -112,8 +117,8 @@ class Cancellation:
         The timer of a later backoff must be searched for among all timers.
         """
         if parsed := parse_timed_name(name):
-            # Half a millisecond earlier, so that rounding up restores the exact time.
-            due = parsed[1]
+            _, due, _ = parsed
+            # ``timer`` rounds up to milliseconds. Half a millisecond less yields the exact time.
             key = self._keys.timer(due - 0.0005, name)
             if await self._store.entry(key, timeout=self._deadline.request_timeout):
                 return key
@@ -123,10 +128,19 @@ class Cancellation:
                     return key
         return None
 
-    async def _pages(self, prefix: bytes, size: int, newest: int = 0) -> AsyncIterator[list[bytes]]:
-        """Yield the keys below a prefix; with ``newest``, only those created by that revision."""
+    async def _pages(
+        self, prefix: bytes, size: int, max_create_revision: int = 0
+    ) -> AsyncIterator[list[bytes]]:
+        """Yield the keys below a prefix, in pages of ``size``.
+
+        Keys that were created after ``max_create_revision`` are left out, unless that is 0.
+        """
         query = Range(
-            prefix, end_of_directory(prefix), size, keys_only=True, max_create_revision=newest
+            prefix,
+            end_of_directory(prefix),
+            size,
+            keys_only=True,
+            max_create_revision=max_create_revision,
         )
         while True:
             found = await self._store.ask(query, timeout=self._deadline.request_timeout)
@@ -146,13 +160,17 @@ class Cancellation:
         return replace(removal, compare=(*removal.compare, _exists(key)))
 
     def _removal(
-        self, name: bytes, target: CompareTarget, number: int, timer: bytes | None
+        self, name: bytes, claim_field: CompareTarget, expected: int, timer: bytes | None
     ) -> Transaction:
-        """Return the removal of an entry, provided that ``target`` of its claim is ``number``."""
+        """Return a transaction that deletes all keys of the entry ``name``, including ``timer``.
+
+        It applies only if the entry exists, and if ``claim_field`` of its claim key equals
+        ``expected``. The caller chooses those so that it fails if a consumer has taken the entry.
+        """
         entry = self._keys.entries + name
         claim = self._keys.claims + name
         keys = filter(None, (entry, claim, self._keys.tries + name, timer))
-        conditions = (_exists(entry), Compare(claim, target, CompareResult.EQUAL, number))
+        conditions = (_exists(entry), Compare(claim, claim_field, CompareResult.EQUAL, expected))
         return Transaction(conditions, tuple(map(Delete, keys)))
 
     async def _apply(self, removals: list[Transaction]) -> int:

@@ -37,22 +37,24 @@ class Contender(msgspec.Struct, frozen=True):
 
 
 async def describe_queue(
-    store: KeyStore, prefix: bytes, holders: int, limit: int, timeout: float | None
+    store: KeyStore, prefix: bytes, max_holders: int, limit: int, timeout: float | None
 ) -> list[Contender]:
-    """Describe the first ``limit`` keys of a wait queue that admits ``holders`` at a time."""
+    """Describe the first ``limit`` holders and waiters of the lock whose keys have ``prefix``."""
     queue, _ = await read_queue(store, prefix, positive_count("limit", limit), timeout)
-    records: list[RangeResult] = []
+    # Each contender's lease has a further key, which names its process.
+    owner_records: list[RangeResult] = []
     for start in range(0, len(queue), RECORDS_PER_READ):
         keys = [Range(owner_key(kv.lease)) for kv in queue[start : start + RECORDS_PER_READ]]
-        records += await store.ask_all(keys, timeout=timeout)
+        owner_records += await store.ask_all(keys, timeout=timeout)
     contenders: list[Contender] = []
     # In a read-write lock, all readers before the first writer hold the lock.
     is_leading_reader = prefix.startswith(b"rwlock/")
-    for kv, record in zip(queue, records, strict=True):
+    for kv, owner_record in zip(queue, owner_records, strict=True):
         is_leading_reader = is_leading_reader and kv.value == READER
-        holds = is_leading_reader or len(contenders) < holders
+        holds = is_leading_reader or len(contenders) < max_holders
+        owner, since = _parse(owner_record)
         contenders.append(
-            Contender(kv.key, kv.value, kv.create_revision, kv.lease, holds, *_parse(record))
+            Contender(kv.key, kv.value, kv.create_revision, kv.lease, holds, owner, since)
         )
     return contenders
 

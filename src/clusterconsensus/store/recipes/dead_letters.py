@@ -127,8 +127,19 @@ class DeadLetters:
         for name, kv, record in zip(names, kvs, records, strict=True):
             failure = parse_failure(record.kvs[0] if record.kvs else None) or Failure()
             time = datetime.fromtimestamp(failure.time, UTC) if failure.time else None
-            details = failure.error, time, failure.host, failure.tries, *task_of(kv.key, kv.value)
-            letters.append(DeadLetter(entry_id(name), kv.value, *details))
+            task_name, task_id = task_of(kv.key, kv.value)  # empty if the entry is not a task
+            letters.append(
+                DeadLetter(
+                    id=entry_id(name),
+                    value=kv.value,
+                    error=failure.error,
+                    time=time,
+                    host=failure.host,
+                    tries=failure.tries,
+                    task_name=task_name,
+                    task_id=task_id,
+                )
+            )
         return letters
 
     async def remove(self, id: str | None, deadline: Deadline, *, requeue: bool) -> int:
@@ -140,15 +151,17 @@ class DeadLetters:
         start = self._keys.dead if id is None else self._key(id)
         end = start + b"\0"  # the range of exactly one key
         count = 0
-        # An entry's id always has a slash, so an id without one is a task's.
+        # An entry's id always has a slash, so an id without one is a task's. ``plain_id`` brings
+        # it into the stored form.
         task_id = plain_id(id) if id and "/" not in id and self._task_keys else ""
-        if id is None or task_id:
+        if id is None or task_id:  # go through all dead letters
             start = self._keys.dead
             end = end_of_directory(self._keys.dead)
         while True:
             # The values are needed only to requeue the entries, or to identify their tasks.
             keys = Range(start, end, PAGE, keys_only=not (requeue or self._task_keys))
             found = await self._store.ask(keys, timeout=deadline.request_timeout)
+            # ``task_of`` returns the function path and the id of the task in a dead letter.
             selected = (
                 kv for kv in found.kvs if not task_id or task_of(kv.key, kv.value)[1] == task_id
             )
@@ -169,12 +182,15 @@ class DeadLetters:
         """Requeue or discard dead letters, and return how many were still there to remove."""
 
         async def remove_task(keys: TaskKeys, kv: KeyValue) -> bool:
-            id = task_of(kv.key, kv.value)[1]
+            """Remove a task's dead letter, and update the task's record in the same change."""
+            _, task_id = task_of(kv.key, kv.value)
             name = kv.key.removeprefix(self._keys.dead)
-            letter = TaskLetter(self._store, keys, id, name)
+            letter = TaskLetter(self._store, keys, task_id, name)
             return await letter.remove(self._removal(kv, requeue), deadline, requeue=requeue)
 
-        if self._task_keys:  # one change each: records are large, and can share a unique key
+        # In a queue of tasks, each letter gets a change of its own, because the tasks' records are
+        # large, and two tasks can write the same uniqueness key.
+        if self._task_keys:
             return sum(await asyncio.gather(*(remove_task(self._task_keys, kv) for kv in batch)))
         removals = [self._removal(kv, requeue) for kv in batch]
         result = await self._store.transaction([], removals, timeout=deadline.request_timeout)

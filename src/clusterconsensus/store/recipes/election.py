@@ -35,7 +35,7 @@ class Election(Named):
 
     def __init__(self, verbs: KeyStore, name: Text, ttl: Duration = 10.0) -> None:
         self._store = verbs
-        self._title = name
+        self._given_name = name
         self._name = encoded(name)
         self._ttl = lease_ttl(ttl)
         self._prefix = b"election/" + self._name + b"/"

@@ -106,7 +106,7 @@ class HeldEntry:
 
     async def remove(self) -> None:
         """Remove the entry and its ``id_key``, even if the claim was lost."""
-        self._lease.undo = self._settlement(Verdict.DONE)
+        self._lease.undo = self._settlement(Verdict.DONE)  # ending the lease will send this change
         # The claim of the next entry may have removed this one, and revoked its lease.
         if self._is_removed_by_claim is not None and await self._is_removed_by_claim:
             self._lease.stop()
@@ -114,6 +114,7 @@ class HeldEntry:
         # Ending the lease removes the entry if the claim still holds, but never an ``id_key``.
         if not self.id_key and await self._lease.end_soon() is True:
             return
+        # The entry has an ``id_key``, or its removal was not confirmed, so delete its keys.
         keys = self._keys_of(self.id)
         if self.id_key:
             keys.append(self.id_key)
@@ -141,7 +142,7 @@ class HeldEntry:
         with contextlib.suppress(ConsensusError):
             while await self._move_to_end(new_id_key) is False:
                 continue  # a key was changed after its read, so read again
-        # Without an id, this settles the lease's entry whether or not the move was applied.
+        # The empty id selects the entry that this lease claims, whether or not it was moved.
         await self._end_lease(
             Settle(self._queue, b"", self._lease.id, Verdict.FAILED, pause_seconds)
         )
@@ -153,23 +154,26 @@ class HeldEntry:
         it is gone, is no longer held, or has an id or an ``id_key`` that cannot be renamed.
         """
         old_keys = self._keys_of(self.id)
-        found = await self._store.ask_all([Range(key) for key in old_keys])
-        parts = _ENTRY_ID.fullmatch(self.id)
-        if parts is None or not all(each.kvs for each in found):
+        reads = await self._store.ask_all([Range(key) for key in old_keys])
+        id_parts = _ENTRY_ID.fullmatch(self.id)
+        if id_parts is None or not all(read.kvs for read in reads):
             return None
-        entry, claim, tries = (each.kvs[0] for each in found)
-        # An entry with a lease is from ``new_entry_key``, whose order is by time.
-        if claim.lease != self._lease.id or entry.lease:
+        entry, claim, tries = (read.kvs[0] for read in reads)
+        if claim.lease != self._lease.id:  # the entry is no longer held
+            return None
+        if entry.lease:  # an entry with a TTL has a time in its id, instead of a revision
             return None
 
-        new_id = b"%b/%016x-%b" % (parts["priority"], found[0].revision, parts["suffix"])
+        # Within a priority, ids sort by their revision, so the current one puts the entry last.
+        current_revision = reads[0].revision
+        new_id = b"%b/%016x-%b" % (id_parts["priority"], current_revision, id_parts["suffix"])
         conditions = [
             written_in(entry.key, entry.mod_revision),
             written_in(claim.key, claim.mod_revision),
             written_in(self._keys.entries + new_id, 0),  # the new id is unused
         ]
         writes: list[Delete | Put | Transaction] = [Delete(key) for key in old_keys]
-        if self.id_key:
+        if self.id_key:  # this key holds the entry's id, and the entry's value names the key
             if new_id_key == self.id_key or self.id_key not in entry.value:
                 return None
             entry = replace(entry, value=entry.value.replace(self.id_key, new_id_key))
@@ -218,18 +222,24 @@ class Claim:
         waits: bool = False,
         removing: Sequence[HeldEntry] = (),
     ) -> None:
+        """Start ``count`` tasks, each of which claims one entry under a lease of its own.
+
+        Where possible, each of those requests also removes one of the entries ``removing``.
+        """
         self.has_left_entries = False
         """Whether the queue had further available entries. ``entries`` sets it."""
         self._store = store
         self._queue = queue.encode()
-        self._consumer = Consumer.resume(store, Terms(self._queue, queue, ttl, MAX_COUNT))
+        terms = Terms(self._queue, label=queue, ttl=ttl, max_tries=MAX_COUNT)
+        self._consumer = Consumer.resume(store, terms)
         self._waits = waits
         returns = store.internals.singleton(_Returns)
         self._earlier_returns = [task for task, name in returns.items() if name == self._queue]
-        # A removal must not wait for returns, and one change cannot also delete an ``id_key``.
-        removable = (each for each in removing if not (each.id_key or self._earlier_returns))
+        """The tasks that are giving entries back to this queue. The claims wait for them."""
+        # A removal must not share that wait, and a claim cannot delete an entry's ``id_key``.
+        removable = (entry for entry in removing if not (entry.id_key or self._earlier_returns))
         leases = [Acquisition(store, ttl) for _ in range(count)]
-        self._changes = {each: self._begin(each, next(removable, None)) for each in leases}
+        self._claim_tasks = {lease: self._begin(lease, next(removable, None)) for lease in leases}
 
     async def entries(self) -> list[tuple[HeldEntry, bytes]]:
         """Return the claimed entries with their values, in the order of the queue.
@@ -237,9 +247,9 @@ class Claim:
         After an error or a **cancellation**, all claimed entries return to the queue.
         """
         try:
-            results = await asyncio.gather(*self._changes.values())
+            results = await asyncio.gather(*self._claim_tasks.values())
         except (LeaseLostError, LeaseNotFoundError, KeyNotFoundError):
-            is_closed = any(lease.loss == CLOSED for lease in self._changes)
+            is_closed = any(lease.loss == CLOSED for lease in self._claim_tasks)
             self.abandon()
             if is_closed:
                 raise ParticipantClosedError(CLOSED) from None
@@ -250,11 +260,11 @@ class Claim:
             raise
         self.has_left_entries = all(result.more for result in results)
         claimed = []
-        for lease, result in zip(self._changes, results, strict=True):
+        for lease, result in zip(self._claim_tasks, results, strict=True):
             if result.name:
                 claimed.append((HeldEntry(self._store, self._queue, lease, result), result.value))
             else:
-                lease.stop()  # it was never granted
+                lease.stop()  # this claim found no entry, so its lease was never granted
         return sorted(claimed, key=lambda pair: pair[0].id)
 
     def abandon(self) -> list[asyncio.Task[None]]:
@@ -262,21 +272,24 @@ class Claim:
 
         The caller must not have used any of the entries. Return the tasks that return them.
         """
-        changes, self._changes = self._changes, {}
-        for change in changes.values():
-            change.cancel()
-        return [_begin_return(self._store, self._queue, lease) for lease in changes]
+        claim_tasks, self._claim_tasks = self._claim_tasks, {}
+        for task in claim_tasks.values():
+            task.cancel()
+        return [_begin_return(self._store, self._queue, lease) for lease in claim_tasks]
 
-    def _begin(self, lease: Acquisition, done: HeldEntry | None) -> asyncio.Task[TakeResult]:
-        """Start the task that claims one entry, in a change that also removes ``done``."""
-        if done is None:
+    def _begin(
+        self, lease: Acquisition, finished_entry: HeldEntry | None
+    ) -> asyncio.Task[TakeResult]:
+        """Start a task that claims one entry, and removes ``finished_entry`` in the same change."""
+        if finished_entry is None:
             return self._store.spawn(self._claim_entry(lease))
-        # ``done.remove`` awaits this future. If the task fails, False makes it remove the entry.
-        is_removed = done._is_removed_by_claim = asyncio.get_running_loop().create_future()
+        # ``HeldEntry.remove`` awaits this future, and removes the entry itself if it is False.
+        is_removed = asyncio.get_running_loop().create_future()
+        finished_entry._is_removed_by_claim = is_removed
         task = self._store.spawn(
-            self._claim_entry(lease, done._settlement(Verdict.DONE), is_removed)
+            self._claim_entry(lease, finished_entry._settlement(Verdict.DONE), is_removed)
         )
-        task.add_done_callback(lambda _: _resolve(is_removed, False))
+        task.add_done_callback(lambda _: _set_if_pending(is_removed, False))  # after a failure
         return task
 
     async def _claim_entry(
@@ -287,9 +300,10 @@ class Claim:
     ) -> TakeResult:
         """Claim one entry under a new lease. If this claim ``waits``, repeat until it gets one.
 
-        The first change also settles ``done``, and ``is_removed`` receives whether it did.
+        The first request also removes the finished entry that ``done`` names, and ``is_removed``
+        receives whether it did. The result has an empty ``name`` if no entry was claimed.
         """
-        await self._until_returned()  # or this claim could overtake a returning entry
+        await self._until_returned()  # entries that are being given back must be claimed first
         await lease.begin()
         consumer = self._consumer
         with LeaseGuard(lease, "the claim"):
@@ -298,7 +312,7 @@ class Claim:
             except UnsupportedOperationError:  # the members are too old to settle in a claim
                 result = await consumer.claim_once(lease, wait=self._waits)
             if is_removed is not None:
-                _resolve(is_removed, result.acknowledged)
+                _set_if_pending(is_removed, result.acknowledged)
             while self._waits and not result.name:
                 await consumer.until_claimable(lease, result)
                 result = await consumer.claim_once(lease, wait=True)
@@ -311,7 +325,7 @@ class Claim:
                 raise NotAppliedError("timed out while earlier messages were returned to the queue")
 
 
-def _resolve(future: asyncio.Future[bool], value: bool) -> None:
+def _set_if_pending(future: asyncio.Future[bool], value: bool) -> None:
     if not future.done():
         future.set_result(value)
 
@@ -339,7 +353,7 @@ async def _confirm_return(
         if store.internals.keeper.is_closing:
             return
         await asyncio.sleep(OUTAGE_RETRY_SECONDS)
-        assert isinstance(lease.undo, Settle)
+        assert isinstance(lease.undo, Settle)  # the change that puts the entry back
         try:
             outcome = await store.internals.atomic(lease.undo, Applied)
         except ConsensusError as error:

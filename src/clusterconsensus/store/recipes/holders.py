@@ -52,20 +52,25 @@ class Hold:
     token: int
 
     def __init__(self, holders: Holders) -> None:
+        """Begin the record of one ``acquire`` call, which decides who may use and release it."""
         self.holders = holders
+        """All holds of the same lock object."""
         self.owners: list[asyncio.Task[Any]] = []
         """The task that called ``acquire``, and the task that ran it."""
         self.heirs: list[asyncio.Task[Any]] = []
-        """The tasks that were awaiting the first owner when ``acquire`` succeeded."""
+        """The tasks that were awaiting the first owner when ``acquire`` succeeded. They get the
+        hold when its owners have ended."""
         self.has_failed = False
+        """Whether ``acquire`` has timed out, failed or was cancelled."""
         self.is_over = False
         """Whether it has failed or was released."""
         self.was_interrupted = False
         """Whether it was lost, cancelled or timed out, so that its work may still be running."""
         self.made_through: list[object] = []
-        """The identities of the lock object and of the views that have acquired it."""
+        """Identifies the lock object, and any copy that ``async with`` has yielded, through which
+        ``acquire`` was called."""
         self.outer_error = sys.exception()
-        """An exception that was being handled before, and so cannot have interrupted it."""
+        """The exception that was being handled at ``acquire``, and so is no interruption."""
         self.failures_before = holders.failures
         """The number of failed ``acquire`` calls of the lock object when this one began."""
 
@@ -87,6 +92,7 @@ class Holders:
     """The holds of one lock object. Other threads may call ``visible``."""
 
     def __init__(self) -> None:
+        """Begin to track which task holds the lock. A *hold* is one call of ``acquire``."""
         self.failures = 0
         """The number of ``acquire`` calls that have failed."""
         self._was_interrupted = False
@@ -95,11 +101,11 @@ class Holders:
         """The current holds, oldest first."""
         self._owned: dict[asyncio.Task[Any] | None, list[Hold]] = {}
         """The current holds of each owner."""
-        self._outsiders: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._past_owners: WeakSet[asyncio.Task[Any]] = WeakSet()
         """Tasks that have finished an ``acquire`` of their own. They inherit no hold."""
-        self._failed: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._failed_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
         """Tasks whose ``acquire`` failed, and the tasks that were awaiting them."""
-        self._suspects: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._possibly_failed_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
         """Tasks that existed when an ``acquire`` failed. Any of them may have started it."""
 
     def add(self, hold: Hold) -> None:
@@ -112,19 +118,19 @@ class Holders:
     def fail(self, hold: Hold) -> None:
         """Record an ``acquire`` that timed out, failed or was cancelled.
 
-        Also note the tasks that may act for its caller, so that they do not adopt another caller's
-        hold, whose owners have ended, and release it by mistake.
+        A hold whose own tasks have ended can be adopted, and then released, by another task. A task
+        that acts for the failed caller must not do that, so this also notes all such tasks.
         """
         self.failures += 1
         hold.has_failed = True
         for task in hold.owners:
-            self._failed.update([task, *awaiting(task)])
+            self._failed_tasks.update([task, *awaiting(task)])
             # Any existing task may have started this call. That matters only if a current hold can
             # be adopted, which one with a running ``async with`` block never is.
-            has_blocks = (each.lease.running_blocks() for each in self._holds)
-            if task not in self._suspects and not all(has_blocks):
-                self._suspects.update(asyncio.all_tasks(task.get_loop()))
-        self._outsiders.update(hold.owners)
+            blocks_of_each_hold = (current.lease.running_blocks() for current in self._holds)
+            if task not in self._possibly_failed_tasks and not all(blocks_of_each_hold):
+                self._possibly_failed_tasks.update(asyncio.all_tasks(task.get_loop()))
+        self._past_owners.update(hold.owners)  # they no longer see the hold of a parent task
         hold.is_over = True
         hold.owners = []
         hold.outer_error = None
@@ -137,7 +143,7 @@ class Holders:
             hold.was_interrupted = True
             self._was_interrupted = True
         del self._holds[hold]
-        self._outsiders.update(hold.owners)
+        self._past_owners.update(hold.owners)  # they no longer see the hold of a parent task
         for task in hold.owners:
             self._owned[task].remove(hold)
             if not self._owned[task]:
@@ -154,14 +160,16 @@ class Holders:
     def known(self, task: asyncio.Task[Any] | None) -> list[Hold]:
         """Return the holds that certainly are the caller's, with the most relevant last.
 
-        Those are the current and failed holds in its context, the holds of ended tasks that it was
-        awaiting, and its own.
+        A *hold* is one call of ``acquire``. The result has, in this order: the current and the
+        failed holds that the caller has inherited through its context variables; the holds of ended
+        tasks that ``task`` was awaiting; and the holds that ``task`` has acquired itself.
         """
         inherited = [
             hold
             for hold in _inherited.get()
             if hold in self._holds or (hold.holders is self and hold.has_failed)
         ]
+        # Iterate over a copy, because the caller may be another thread.
         orphans = [hold for hold in self._holds.copy() if task in hold.heirs and hold.is_orphaned]
         return [*inherited, *orphans, *self.owned(task)]
 
@@ -174,7 +182,7 @@ class Holders:
         if owned := self.owned(task):
             return owned[-1]
         inherited = [hold for hold in _inherited.get() if hold.holders is self]
-        if task not in self._outsiders:  # a task that has acquired by itself inherits none
+        if task not in self._past_owners:  # a task that has acquired by itself inherits none
             for hold in reversed(inherited):
                 if hold in self._holds:
                     return hold
@@ -186,34 +194,41 @@ class Holders:
         orphans = [hold for hold in holds if hold.is_orphaned]
         if not orphans:
             return None
-        has_failed = bool(inherited) and (inherited[-1].has_failed or inherited[-1].was_interrupted)
-        return self._adoptable(task, orphans, has_failed)
+        # A caller that works for a failed or interrupted ``acquire`` must not see another's hold.
+        follows_failure = bool(inherited) and (
+            inherited[-1].has_failed or inherited[-1].was_interrupted
+        )
+        return self._adoptable(task, orphans, follows_failure)
 
     def _adoptable(
-        self, task: asyncio.Task[Any] | None, orphans: list[Hold], has_failed: bool
+        self, task: asyncio.Task[Any] | None, orphans: list[Hold], follows_failure: bool
     ) -> Hold | None:
         """Return the hold among ``orphans``, whose owners have ended, that a task may adopt.
 
-        A hold's *heirs* are the tasks that were awaiting its ``acquire``. ``has_failed`` means that
-        the latest hold in the task's context has failed or was interrupted; such a task adopts only
-        as an heir.
+        This lets a task use a lock that a helper task has acquired for it. A task whose own attempt
+        has failed must not get another caller's hold instead.
+
+        A hold's *heirs* are the tasks that were awaiting its ``acquire``. ``follows_failure`` means
+        that the latest hold in the task's context has failed or was interrupted; such a task adopts
+        only as an heir.
         """
         # Go from the task up through the tasks that await it. The nearest heir gets its hold.
         for caller in [task, *awaiting(task)] if task else []:
             for hold in orphans:
                 if caller in hold.heirs:
                     return hold
-            if caller in self._failed:  # it must not take another's hold for its own
+            if caller in self._failed_tasks:  # its own ``acquire`` has failed
                 return None
             # This caller may have started a failed ``acquire``: keep only holds begun after that.
-            if caller in self._suspects:
+            if caller in self._possibly_failed_tasks:
                 orphans = [hold for hold in orphans if hold.failures_before == self.failures]
-        if has_failed:
+        if follows_failure:
             return None
         for hold in orphans:
             # No caller is an heir. Adopt a hold that has no living heir, or that began after the
             # latest failure and so cannot be mistaken for a failed one.
-            is_unclaimed = task is not None and all(heir.done() for heir in hold.heirs)
-            if is_unclaimed or hold.failures_before == self.failures:
+            has_no_living_heir = task is not None and all(heir.done() for heir in hold.heirs)
+            began_after_last_failure = hold.failures_before == self.failures
+            if has_no_living_heir or began_after_last_failure:
                 return hold
         return None

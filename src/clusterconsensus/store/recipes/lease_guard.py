@@ -139,22 +139,23 @@ def close_notice(store: KeyStore) -> Acquisition:
     return lease
 
 
-def monitor_key(store: KeyStore, lease: Acquisition, key: bytes, written: int) -> None:
-    """Treat a lease as lost as soon as a key that was put in revision ``written`` is deleted."""
+def monitor_key(store: KeyStore, lease: Acquisition, key: bytes, put_revision: int) -> None:
+    """Treat a lease as lost as soon as its key, which was put in ``put_revision``, is deleted."""
 
     async def monitor() -> None:
         """Wait until the key is deleted, and then report the loss of the lease."""
-        revision = written
+        revision = put_revision
         try:
             while not await next_change_or_lag(store, key, b"", revision, any_deletion):
                 # The watch was interrupted or lags, so check whether it has missed a deletion.
-                [found] = await read_at_least(store, [Range(key, keys_only=True)], 0)
-                if not found.kvs or found.kvs[0].create_revision > written:
-                    break
+                [found] = await read_at_least(store, [Range(key, keys_only=True)], revision=0)
+                if not found.kvs or found.kvs[0].create_revision > put_revision:
+                    break  # it was deleted, and perhaps created again
                 revision = found.revision
         except ConsensusError as error:  # for example without the permission to read
             logger.debug("failed to watch %r; only renewals will detect a loss: %s", key, error)
         else:
             lease.on_revoked(DELETED)
 
+    # Start after a short delay, so that holding a key only briefly costs no watch.
     lease.while_alive(watch_delay(), monitor)

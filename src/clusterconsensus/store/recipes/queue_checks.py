@@ -77,15 +77,17 @@ class QueueChecks:
             self._consumers -= 1
 
     async def next_summary(self, store: KeyStore, keys: QueueKeys) -> QueueSummary:
-        """Wait for the next check, and return what it has read of a queue."""
+        """Wait for the consumers' next shared, periodic read, and return one queue's summary."""
         if self._batch is None or not self._batch.has_room:
             elapsed = asyncio.get_running_loop().time() - self._began
-            pause = max(LEAST_SECONDS, CHECK_SECONDS - elapsed % CHECK_SECONDS)
-            self._batch = _Batch(store, pause)
+            until_next_check = CHECK_SECONDS - elapsed % CHECK_SECONDS
+            self._batch = _Batch(store, pause=max(LEAST_SECONDS, until_next_check))
         summary = await self._batch.summary_of(keys)
         # None means that the shared read failed, perhaps because of its size or of another queue.
         # This queue is then read alone.
-        return summary or QueueSummary(*await read_at_least(store, summary_ranges(keys), 0))
+        return summary or QueueSummary(
+            *await read_at_least(store, summary_ranges(keys), revision=0)
+        )
 
 
 class _Batch:
@@ -135,14 +137,14 @@ class _Batch:
         ranges = [
             Range(keys.entries, end_of_directory(keys.entries), count_only=True) for keys in queues
         ]
-        found = await read_at_least(self._store, ranges, 0)
-        for keys, entries in zip(queues, found, strict=True):
+        entry_counts = await read_at_least(self._store, ranges, revision=0)
+        for keys, entries in zip(queues, entry_counts, strict=True):
             if not entries.count:
                 self._summaries[keys] = QueueSummary(*[entries] * RANGES_PER_SUMMARY)
 
     async def _summarize(self, queues: list[QueueKeys]) -> None:
         ranges = [each for keys in queues for each in summary_ranges(keys)]
-        found = await read_at_least(self._store, ranges, 0)
+        found = await read_at_least(self._store, ranges, revision=0)
         for index, keys in enumerate(queues):
             start = index * RANGES_PER_SUMMARY
             self._summaries[keys] = QueueSummary(*found[start : start + RANGES_PER_SUMMARY])

@@ -43,6 +43,7 @@ class Resumable(AsyncGenerator[ItemT, None], AsyncClosing):
         runs in a task that briefly survives a cancellation, so that the next call can take it over.
         """
         while self._is_polled:
+            # A *lingering* read is one whose caller was cancelled, but which still runs.
             task = self._take_lingering_read() or self._start_read(value)
             try:
                 if not task.done():
@@ -50,7 +51,7 @@ class Resumable(AsyncGenerator[ItemT, None], AsyncClosing):
             except asyncio.CancelledError:
                 self._lingering = task, task.get_loop().call_later(LINGER_SECONDS, task.cancel)
                 raise
-            if not task.cancelled():  # otherwise it was left for too long, so read again
+            if not task.cancelled():  # otherwise its timer has cancelled it, so read again
                 return task.result()
         return await self._read(value)
 

@@ -42,12 +42,15 @@ class TaskLetter:
         self._entry = entry
 
     async def remove(self, removal: Transaction, deadline: Deadline, *, requeue: bool) -> bool:
-        """Apply the letter's removal with the task's writes, and return whether it succeeded.
+        """Remove a task's dead letter, and return whether it was still there.
 
-        A store that refuses those writes still removes the letter. Readers then infer the rest.
+        ``removal`` requeues or discards the letter. The same change updates the task's record. If
+        the store is too full for that, only the letter is removed, and readers of the record must
+        infer the task's state.
         """
         # A requeued record is padded for its later updates. A full store may accept it unpadded.
-        for room_bytes in (ROOM_BYTES, 0) if requeue else (0,):
+        paddings_to_try = (ROOM_BYTES, 0) if requeue else (0,)
+        for room_bytes in paddings_to_try:
             with contextlib.suppress(QuotaExceededError):
                 return await self._apply(removal, deadline, requeue=requeue, room_bytes=room_bytes)
         result = await self._store.transaction(
@@ -76,31 +79,34 @@ class TaskLetter:
                 [inner] = result.responses
                 return isinstance(inner, TransactionResult) and inner.succeeded
 
-    def _writes(self, found: KeyValue, *, requeue: bool, room_bytes: int) -> list[Operation]:
+    def _writes(self, stored: KeyValue, *, requeue: bool, room_bytes: int) -> list[Operation]:
         """Return the writes to a task's keys that go with requeuing or discarding its letter.
 
-        ``found`` is the task's stored record.
+        ``stored`` is the task's record, and ``room_bytes`` the padding for a requeued record.
         """
         keys = self._keys
-        pointer = keys.pointers + self._id
+        pointer_key = keys.pointers + self._id  # holds the name of an unfinished task's entry
         try:
-            record = task_record.decode(found.value)
-        except (ValueError, msgspec.ValidationError):  # its letter must be removable too
+            record = task_record.decode(stored.value)
+        except (ValueError, msgspec.ValidationError):  # a corrupt record must not block removal
             record = None
         if record is None or record.dead_letter != self._entry.decode(errors="replace"):
             # The record does not name this letter, but a reader may be about to save the failure.
             # Rewriting it unchanged makes that reader look again. That happens only if the task
             # still points to this entry: after a rerun, another worker relies on the revision.
-            touch = Put(found.key, ignore_value=True, ignore_lease=True)
-            return [Transaction((_has_value(pointer, self._entry),), (touch,))]
+            touch = Put(stored.key, ignore_value=True, ignore_lease=True)
+            return [Transaction((_has_value(pointer_key, self._entry),), (touch,))]
+        # The key under ``kept`` marks the record of a failure, which is retained for longer.
         writes: list[Operation] = [Delete(keys.kept + self._id)]
         if requeue:  # the task is unfinished again, so none of its keys may expire
-            requeued = task_record.as_requeued(found.value, room_bytes=room_bytes)
-            writes += [Put(found.key, requeued), Put(pointer, self._entry)]
-            if record.unique:
+            requeued = task_record.as_requeued(stored.value, room_bytes=room_bytes)
+            writes += [Put(stored.key, requeued), Put(pointer_key, self._entry)]
+            if record.unique:  # the key that prevents a duplicate of this task
                 writes.append(take_if_free(keys.unique + record.unique.encode(), self._id))
         elif not record.is_from_framework:  # Django's command can still run a discarded task
-            writes.append(Put(found.key, task_record.as_discarded(found.value), ignore_lease=True))
+            writes.append(
+                Put(stored.key, task_record.as_discarded(stored.value), ignore_lease=True)
+            )
         return writes
 
 
@@ -111,13 +117,14 @@ async def argument_removals(
 
     The periodic cleanup would do that too, but it needs a worker, and room in the store.
     """
-    tickets = await store.ask_all([Range(key) for key in entries], timeout=deadline.request_timeout)
-    task_ids = [
-        task_of(each.kvs[0].key, each.kvs[0].value)[1] if each.kvs else "" for each in tickets
+    reads = await store.ask_all([Range(key) for key in entries], timeout=deadline.request_timeout)
+    # An entry that is gone gets the empty id, which has no record, and so yields no writes.
+    tasks = [
+        task_of(read.kvs[0].key, read.kvs[0].value) if read.kvs else ("", "") for read in reads
     ]
-    ranges = [Range(keys.records + id.encode()) for id in task_ids]
+    ranges = [Range(keys.records + task_id.encode()) for _path, task_id in tasks]
     records = await store.ask_all(ranges, timeout=deadline.request_timeout)
-    return [[_without_arguments(kv) for kv in each.kvs] for each in records]
+    return [[_without_arguments(kv) for kv in record.kvs] for record in records]
 
 
 def _without_arguments(found: KeyValue) -> Transaction:
