@@ -35,12 +35,16 @@ _OR = " or "
 def resolved_addresses(listed: str, found: Addresses) -> list[str]:
     """Return an address like ``name:port (ip:port)`` for each host that a lookup has found.
 
-    They are in the order of the lookup. A name with only one host is returned unchanged.
+    ``listed`` is the name with its port, and ``found`` holds ``(family, socket address)`` pairs.
+    DNS does not show which IPv4 and IPv6 addresses belong to one host, so they are paired in sorted
+    order. The result is in the order of the lookup. A name with only one host is returned
+    unchanged.
     """
-    # Sorted, so that a name server that rotates its records does not change the pairs.
-    families = [sorted(each for each in found if each[0] == family) for family in dict(found)]
+    # One list for each address family. They are sorted, so that a name server that rotates its
+    # records does not change the pairs.
+    by_family = [sorted(each for each in found if each[0] == family) for family in dict(found)]
     # Each host has up to one address of each family.
-    hosts = [sorted(filter(None, pair), key=found.index) for pair in zip_longest(*families)]
+    hosts = [sorted(filter(None, pair), key=found.index) for pair in zip_longest(*by_family)]
     if len(hosts) == 1:
         return [listed]
     hosts.sort(key=lambda host: found.index(host[0]))
@@ -92,14 +96,14 @@ class Names:
         self._connector = connector
         self._addresses = addresses
         self._on_changed = on_changed
-        # How many of the addresses belong to each name. A single resolved address means one
-        # particular member, and so its name is not looked up.
+        # An address is either ``name:port``, or already resolved, as ``name:port (ip:port)``. A
+        # single resolved address means one particular member, so its name is not looked up.
         counts = Counter(split_resolved(each)[0] for each in addresses)
         self._names = [
             name
             for name, count in counts.items()
             if isinstance(connector, NetworkConnector)
-            and (name in addresses or count > 1)
+            and (name in addresses or count > 1)  # not resolved yet, or resolved to several hosts
             and connector.has_name(name)
         ]
         """The listed addresses that have a host name to look up."""
@@ -107,20 +111,25 @@ class Names:
         """The latest lookup of each name."""
         self._retry_at = -math.inf
         """From when a failure may cause another lookup."""
-        self.due_at = -math.inf if self._names else math.inf
-        """When a call must next await ``prepare``."""
+        self.lookup_due_at = -math.inf if self._names else math.inf
+        """When a call must next await ``prepare``: at once for the first, and never without
+        names."""
 
     async def prepare(self, deadline: float) -> None:
-        """Look up the names before a call. Only the first calls wait for the result."""
+        """Start the DNS lookups that are due before a call.
+
+        Only the client's first calls wait for the result. Later ones use the known addresses while
+        those are refreshed in the background.
+        """
         clock = asyncio.get_running_loop().time
-        if self.due_at == -math.inf:  # no lookup was awaited yet
+        if self.lookup_due_at == -math.inf:  # no lookup was awaited yet
             self._start(self._names)
             # A slow lookup must not keep a call from the other listed addresses.
             await self._wait(deadline, math.inf if len(self._addresses) == 1 else REFRESH_SECONDS)
         else:
             # Only the names that were replaced by the addresses of several hosts need a refresh.
             self._start(name for name in self._names if name not in self._addresses)
-        self.due_at = clock() + MAX_AGE_SECONDS
+        self.lookup_due_at = clock() + MAX_AGE_SECONDS
 
     def on_failure(self) -> None:
         """Look up the names in the background, because a member may have been replaced."""

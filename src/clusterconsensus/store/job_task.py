@@ -25,7 +25,8 @@ class JobTask(asyncio.Task[None]):
         """The task that has created this one, and awaits it."""
         self.context: Context | None = context
         self.owner: asyncio.Task[Any] = caller.owner if isinstance(caller, JobTask) else caller
-        """The task of the loop, which owns the job's locks."""
+        """The job loop's task, which is the caller unless jobs are nested. It owns the job's
+        locks."""
 
 
 def acts_for(task: asyncio.Task[Any] | None, other: asyncio.Task[Any] | None) -> bool:

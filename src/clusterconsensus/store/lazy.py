@@ -67,8 +67,8 @@ class LazyStore(BaseStore):
         if self._starting is not None and self._starting.cancel():
             await asyncio.wait([self._starting])
         try:
-            # Recipes can have jobs and leases before the real store has started. ``settle`` ends
-            # them.
+            # Without a real store, locks, queues and other recipes may still have jobs and leases
+            # on this object. ``settle`` ends them.
             await (self.started.aclose() if self.started else self.settle())
         finally:
             self.started = None

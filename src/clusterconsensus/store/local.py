@@ -87,26 +87,28 @@ class StoreOnParticipant(BaseStore):
         self.participant = participant
         self.state = state
         self._reads = ReadPacer(participant, state)
+        # These two serve the admin listener's listings and the requests of external clients.
         participant.client_access.listings = Inspector(
             state, self.lease_seconds_left, lambda: self.internals.wall_clock()
         )
         participant.client_access.service = StoreService(participant, state, self._reads)
         self._clock = clock
-        # A test store that redirects this one replaces ``internals``; keep these waits.
+        # Tests can skip time, which the leases' clock must include. A test store replaces
+        # ``internals`` later, so keep the original object that counts the skipped seconds.
         clock_waits = self.internals.clock_waits
         self._housekeeping = Housekeeping(
             state,
-            self.change,
-            lambda: participant.is_master,
-            lambda: clock() + clock_waits.skipped,
-            window or HistoryRetention(),
-            quota_bytes,
+            propose=self.change,
+            leads=lambda: participant.is_master,
+            clock=lambda: clock() + clock_waits.skipped,
+            window=window or HistoryRetention(),
+            quota_bytes=quota_bytes,
         )
         self._running: list[asyncio.Task[None]] = []
         """The background tasks that ``start`` has created."""
         self._affinity: LoopAffinity | None = None
-        self._quarantine: DivergedError | None = None
-        """The error of the member's latest quarantine, if it has had one."""
+        self._divergence_error: DivergedError | None = None
+        """The error with which the member's copy was last found to differ from the others'."""
         self._has_formed = True
         """Whether the cluster is known to exist. Until then, calls without a timeout wait for
         it."""
@@ -143,7 +145,7 @@ class StoreOnParticipant(BaseStore):
         """
         self._check_loop()
         try:
-            await self.settle()
+            await self.settle()  # lets jobs finish, and releases the leases
         finally:
             # Even if releasing was cancelled or has failed, refuse new leases and stop the tasks.
             self.internals.keeper.is_closing = True
@@ -169,8 +171,9 @@ class StoreOnParticipant(BaseStore):
                         with contextlib.suppress(ReadFailedError):
                             await self.participant.read(lambda _: None, consistency="local")
                     except DivergedError as error:
-                        self._quarantine = error
-                        self.state.watches.fail_all(error)  # new ones work after the repair
+                        # The open watches fail, and so do new ones until the member is repaired.
+                        self._divergence_error = error
+                        self.state.watches.fail_all(error)
                     await anext(events, None)
         except ConsensusError as error:
             self.state.watches.close(error)
@@ -251,12 +254,15 @@ class StoreOnParticipant(BaseStore):
         if not self._has_formed and timeout is None:
             await self._until_formed()
         started = self._clock()
-        # A port can delay the change until its client has read the earlier results.
+        # The etcd front end sets this hook, to delay a change until its client has read the earlier
+        # results.
         if (wait_until_read := wait_for_reader.get()) is not None:
             await wait_until_read(change)
         try:
             return self._acknowledged(await self.participant.submit(change, timeout=timeout))
         except ApplyError as error:
+            # ``refusal`` returns the store's own error. Only a batch over its cost limit is
+            # retried.
             if not isinstance(refusal(error), BatchLimitError):
                 # The error is not kept in a variable: its reference cycle would retain the change.
                 raise refusal(error) from None
@@ -271,7 +277,8 @@ class StoreOnParticipant(BaseStore):
         if timeout is None:
             timeout = self.participant.settings.submit_timeout_seconds
         while True:
-            # A port can delay the change until its client has read the earlier results.
+            # The etcd front end sets this hook, to delay a change until its client has read the
+            # earlier results.
             if (wait_until_read := wait_for_reader.get()) is not None:
                 await wait_until_read(change)
             if (seconds_left := started + timeout - self._clock()) <= 0:
@@ -319,6 +326,7 @@ class StoreOnParticipant(BaseStore):
         for query in questions:
             check_question(query)
         timeout = request_timeout(timeout)
+        # In a new cluster, a call without a timeout waits until all members have started.
         if not self._has_formed and timeout is None:
             await self._until_formed()
         return await self._reads.read(
@@ -342,8 +350,8 @@ class StoreOnParticipant(BaseStore):
         first_revision = question.revision or self.known_revision + 1
         watch = self.state.watches.open(*end_of(question), first_revision)
         # A member whose copy has diverged must not report its events.
-        if self._quarantine is not None and self.participant.status().diverged:
-            watch.fail(self._quarantine)
+        if self._divergence_error is not None and self.participant.status().diverged:
+            watch.fail(self._divergence_error)
         return watch
 
     def watch(
@@ -423,7 +431,7 @@ class LocalStore(StoreOnParticipant):
             directory_timeout=directory_timeout,
         )
         super().__init__(participant, state, window, quota_bytes=quota_bytes)
-        self._has_formed = False
+        self._has_formed = False  # ``start`` finds out whether the cluster exists already
 
     async def start(self) -> None:
         """Start this member. Returns when it takes part, which may be before there is a master."""

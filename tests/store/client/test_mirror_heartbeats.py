@@ -53,7 +53,7 @@ def test_delayed_heartbeats_do_not_confirm_a_mirror_that_lacks_a_change(client_r
     async def main(rig):
         [store], client = await rig.cluster("a"), await rig.client()
         client.now = lambda: 1000 + rig.world.now * client_rate
-        client._attach()
+        client._create_components()
         client.delay = lambda exchange: 0
         values = store.map("m", int)
         mirror = await client.map("m", int).mirror()

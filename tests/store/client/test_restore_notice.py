@@ -55,7 +55,7 @@ def test_background_work_does_not_consume_the_error(replace_cluster, work):
         task = await started(BACKGROUND[work](client))
         replace_cluster()
         await asyncio.sleep(5)
-        assert client._channel.failover.moves == 1
+        assert client._channel.failover.restores_followed == 1
         await expect_one_error(client, store)
         await stop(task)
 

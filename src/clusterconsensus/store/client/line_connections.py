@@ -43,7 +43,7 @@ class LineConnection(ABC):
         self.waited_seconds = 0.0
         """How long the ``ask`` that has just returned took."""
         self.is_at_follower = False
-        """Whether that ``ask`` sent a change to a member that is not the master."""
+        """Whether the latest ``ask`` sent a change to a member that is not the master."""
         self._cipher = cipher
         self._idle_seconds = math.inf if self.is_local else IDLE_SECONDS
         """How long the connection stays usable without a response."""
@@ -113,6 +113,7 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         self._last_id = id
         transport = self._transport
         began = self._loop.time()
+        # The caller reads these two after the call: its duration, and whether a follower responded.
         self.waited_seconds = 0.0
         self.is_at_follower = False
         if transport.is_closing() or not (data := line.frame(id, request)):
@@ -124,9 +125,11 @@ class LoopConnection(LineConnection, asyncio.Protocol):
             return line.REFUSED
         response: asyncio.Future[tuple[bool, bytes]] = self._loop.create_future()
         self._waiting[id] = response
+        # The timeout gets the time of the latest data, to see whether any has arrived since.
         timer = self._loop.call_later(seconds, self._on_timeout, id, self._received_at)
         try:
-            if transport.get_write_buffer_size() > line.MAX_RESPONSE_BYTES:  # a frozen member
+            # A member that leaves this much unread is frozen. Aborting ends the wait below.
+            if transport.get_write_buffer_size() > line.MAX_RESPONSE_BYTES:
                 transport.abort()
             self.is_at_follower, body = await response
             self.waited_seconds = self._loop.time() - began
@@ -216,14 +219,16 @@ class ThreadConnection(LineConnection):
         sock = self._socket
         cipher = self._cipher
         began = time.monotonic()
+        # The caller reads these two after the call: its duration, and whether a follower responded.
         self.waited_seconds = 0.0
         self.is_at_follower = False
-        # A negative time means that an earlier request was interrupted, or got no response.
-        if sock is None or self._usable_until < 0 or not (data := line.frame(0, request)):
+        has_unanswered_request = self._usable_until < 0  # set below, and reset by the response
+        # Only one request is in flight at a time, so its id is always 0.
+        if sock is None or has_unanswered_request or not (data := line.frame(0, request)):
             return line.REFUSED
         # Unusable until a response arrives, so that an interrupt leaves nothing to undo.
         self._usable_until = -math.inf
-        failure = line.REFUSED
+        failure = line.REFUSED  # what to return if no response arrives
         deadline = began + seconds
         buffer = bytearray()
         try:

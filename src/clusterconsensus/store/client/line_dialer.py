@@ -44,14 +44,15 @@ class Dialer:
         self._failover = failover
         connector = failover.connector
         self._upgrader = connector if isinstance(connector, Upgrader) else None
-        """The connector, or None if it cannot open lines."""
+        """The connector, or None if it cannot open lines, the connections that bypass HTTP."""
         self._tasks: dict[object, asyncio.Task[None]] = {}
         """The running task of each owner; see ``spawn``."""
         self._pauses: dict[str, tuple[float, float]] = {}
         """The end and the length of the pause, for each address whose latest attempt has failed."""
         self._misses = 0
-        """The number of requests without a line, since the last long gap between two of them."""
+        """How many recent requests have found no open line. One is opened only after several."""
         self._missed_at = -math.inf
+        """When the latest of them was made. A long gap restarts the count."""
 
     def is_paused(self, address: str) -> bool:
         """Return whether an attempt at an address has failed recently."""
@@ -87,7 +88,10 @@ class Dialer:
             task.add_done_callback(lambda _: self._tasks.pop(owner))
 
     async def open(self, address: str) -> Upgraded | None:
-        """Return a new line, or None if the address gives none now."""
+        """Open a line, a connection that bypasses HTTP; return None if that is impossible now.
+
+        After a failure, the address is not tried again for a while.
+        """
         if self._upgrader is None or self.is_paused(address):
             return None
         cluster_id = self._failover.cluster_id
@@ -106,14 +110,16 @@ class Dialer:
         The pause is long if the server has declined. After other failures it is short, and doubles
         with each one unless the address is a Unix socket.
         """
-        if self.is_paused(address):  # several lanes have tried at once
+        if self.is_paused(address):  # a concurrent attempt has failed already
             return
         seconds = RECONNECT_SECONDS
         if isinstance(error, NoUpgradeError):
             seconds = max(NO_LINE_SECONDS, error.retry_seconds)
         elif address in self._pauses and not address.startswith(paths.UNIX_PREFIX):
-            seconds = min(2 * self._pauses[address][1], NO_LINE_SECONDS)
-        current_addresses = self._failover.addresses  # those of a name can change
+            _, previous_seconds = self._pauses[address]
+            seconds = min(2 * previous_seconds, NO_LINE_SECONDS)
+        # Forget the addresses that DNS no longer returns, so that the table stays small.
+        current_addresses = self._failover.addresses
         self._pauses = {
             each: pause for each, pause in self._pauses.items() if each in current_addresses
         }
@@ -134,9 +140,9 @@ class Slot(Generic[ConnectionT]):
 
     def __init__(self, dialer: Dialer, kind: type[ConnectionT]) -> None:
         self._dialer = dialer
-        self._kind = kind
+        self._connection_type = kind
         self._connection: ConnectionT | None = None
-        self._connect_at = -math.inf
+        self._next_connect_at = -math.inf
         """From when another connection may be opened."""
 
     def connection_to(self, address: str) -> ConnectionT | None:
@@ -144,24 +150,27 @@ class Slot(Generic[ConnectionT]):
         connection = self._connection
         if connection is not None and connection.address == address and connection.is_usable():
             return connection
-        if self._dialer.note_miss(address) and self._dialer.now() >= self._connect_at:
+        if self._dialer.note_miss(address) and self._dialer.now() >= self._next_connect_at:
             self._dialer.spawn(self, partial(self._connect, address, connection))
         return None
 
     async def _connect(self, address: str, previous: ConnectionT | None) -> None:
-        """Open a line to an address, and let it replace the connection ``previous``."""
-        if previous is not self._connection:  # an earlier task has finished since the request
+        """Open a new connection to an address in place of ``previous``; do nothing on failure.
+
+        This runs in the background. ``previous`` is what the slot held when it was requested.
+        """
+        if previous is not self._connection:  # another task has replaced it meanwhile
             return
         if (upgraded := await self._dialer.open(address)) is None:
             return
-        self._connect_at = self._dialer.now() + RECONNECT_SECONDS
+        self._next_connect_at = self._dialer.now() + RECONNECT_SECONDS
         try:
-            self._connection = await self._kind.adopt(address, upgraded)
+            self._connection = await self._connection_type.adopt(address, upgraded)
         except OSError:
             upgraded.close()
             return
         if previous is not None:
-            previous.retire()
+            previous.retire()  # it closes once its requests have ended
 
     def close(self) -> None:
         """Close the connection. The dialer must have been closed."""

@@ -41,6 +41,8 @@ async def poll(
     cursors = dict(subscriptions.active)
     if not cursors:
         return
+    # One request covers the smallest range that contains all watches, from the oldest revision that
+    # any needs. A watch's bounds are its first key and its end, which is None if it is open.
     bounds = {id: end_of(cursor.keys) for id, cursor in cursors.items()}
     starts, ends = zip(*bounds.values(), strict=True)
     oldest_revision = min(cursor.next for cursor in cursors.values())
@@ -49,7 +51,12 @@ async def poll(
     request = msgspec.json.encode(calls.Read(question=follow))
     try:
         answer = await failover.post(
-            address, "read", {}, request, seconds + patience_seconds, math.inf
+            address,
+            "read",
+            headers={},
+            body=request,
+            seconds=seconds + patience_seconds,
+            deadline=math.inf,
         )
     except CompactedError as error:
         # Only the watches at the oldest revision are known to have lost their history.
@@ -74,5 +81,6 @@ async def poll(
         matches = indexes_by_key[low:high]
         for revision, indexes in groupby(sorted(matches), lambda index: events[index][0]):
             subscriptions.deliver(id, revision, tuple(events[index][1] for index in indexes))
-    # The watches of this poll, whose ids reach up to the maximum, have now missed nothing.
-    subscriptions.advance(result.next - 1, max(cursors))
+    # The watches of this poll now have all events before ``result.next``. Ids only grow, so a watch
+    # that was added during the poll has a higher one.
+    subscriptions.advance(revision=result.next - 1, last_id=max(cursors))

@@ -89,12 +89,13 @@ class WatchFeed:
         """The number of failed attempts since a member was last current."""
         self._current_at = 0.0
         """When a member last showed that it is up to date."""
-        self._report_at = 0.0
+        self._report_outage_at = 0.0
         """When the readers get an outage error, unless a member is current before."""
-        self._has_reported = False
+        self._has_reported_outage = False
         """Whether the readers have been given an outage error since a member was last current."""
         self._poll_until: dict[str, float] = {}
-        """The addresses whose last stream did not start; each gets at least one poll."""
+        """For each address whose last stream did not start, until when it is long-polled instead.
+        Each gets at least one poll."""
         self._polled_address: str | None = None
         """The address that answered a poll just before the current attempt."""
         self._restart = asyncio.Event()
@@ -117,14 +118,14 @@ class WatchFeed:
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(), name="store watch stream")
 
-    def _on_current(self) -> None:
+    def _reset_outage(self) -> None:
         """Note that a member is up to date: forget the failures, and withdraw an outage error."""
         self._failures.clear()
         self._failure_count = 0
         self._current_at = asyncio.get_running_loop().time()
-        self._report_at = self._current_at + self._outage_seconds
-        if self._has_reported:
-            self._has_reported = False
+        self._report_outage_at = self._current_at + self._outage_seconds
+        if self._has_reported_outage:
+            self._has_reported_outage = False
             self.subscriptions.report_outage(None)
 
     @property
@@ -137,14 +138,15 @@ class WatchFeed:
 
     async def _run(self) -> None:
         """Follow one member after another, for as long as there are watches."""
-        # Start the time until an outage is reported from now.
-        self._on_current()
+        # The time without watches was no outage, so start counting from now.
+        self._reset_outage()
         try:
             while self.subscriptions.active:
-                await self._failover.find_members(self._report_at)
+                await self._failover.find_members(deadline=self._report_outage_at)
                 address = self._failover.address
                 try:
                     self._restart.clear()
+                    # This ends early if a restore of the cluster makes the stream useless.
                     await _race(self._follow(address), self._restart.wait())
                 except TimeoutError:
                     await self._on_failure(address, ResponseLostError(TIMED_OUT))
@@ -161,27 +163,30 @@ class WatchFeed:
         self._failures[address] = failure
         self._failure_count += 1
         if failover.are_all_foreign(self._failures):  # the addresses may be out of date
-            await failover.names.refresh(self._report_at)
+            await failover.names.refresh(self._report_outage_at)
         failover.note_failure(address, failure)
-        failover.leave(address)
+        failover.move_on_from(address)
         failover.follow_restore(self._failures)
-        # A permanent error ends all watches. A bare ConsensusError does not: it comes from an old
-        # member that got an update.
+        # A permanent error ends all watches. The exception is a plain ``ConsensusError``, with
+        # which an old member refuses a request to update a stream.
         if isinstance(failure, ConsensusError) and type(failure) is not ConsensusError:
             is_temporary = failure.retryable or isinstance(failure, MEMBER_ERRORS)
             if not is_temporary or failover.are_all_foreign(self._failures):
                 self.subscriptions.end_all(failure)
                 return
         # All members may just be slow. A ping moves the client to the one that responds first.
-        if is_timeout(failure) and clock() < self._report_at:
+        if is_timeout(failure) and clock() < self._report_outage_at:
             with suppress(ConsensusError):  # the next stream reports what is wrong
-                await failover.ask(calls.Ping(), self._report_at, patience=PATIENCE)
-        if (now := clock()) >= self._report_at:
+                await failover.ask(calls.Ping(), self._report_outage_at, patience=PATIENCE)
+        if (now := clock()) >= self._report_outage_at:
+            # No member has served the watches for too long. Tell the readers, and keep trying.
             seconds = now - self._current_at
-            error = failover.summarize(WATCH_ENDPOINT, self._failures, False, seconds)
+            error = failover.summarize(
+                WATCH_ENDPOINT, self._failures, was_lost=False, seconds=seconds
+            )
             self.subscriptions.report_outage(error)
-            self._report_at = now + self._outage_seconds
-            self._has_reported = True
+            self._report_outage_at = now + self._outage_seconds
+            self._has_reported_outage = True
         # Pause each time that all addresses have failed, and longer with each such round.
         rounds, tried_in_round = divmod(self._failure_count, len(failover.addresses))
         if not tried_in_round:
@@ -190,12 +195,14 @@ class WatchFeed:
     async def _follow(self, address: str) -> None:
         """Receive events from one member, by a stream or else by long polls.
 
-        Returns if that ends through no fault of the member. A stream that does not start, although
-        a poll has just succeeded, shows a proxy that buffers responses.
+        Raises if the member fails, and returns if the caller should simply connect again. A stream
+        that does not start means a frozen member, or a proxy that buffers responses. One poll tells
+        them apart: if it succeeds and the next stream fails again, the address is polled for a long
+        time.
         """
         subscriptions = self.subscriptions
         failover = self._failover
-        just_polled = self._polled_address
+        just_polled_address = self._polled_address
         self._polled_address = None
         if address in self._poll_until:
             # An earlier stream to this address did not start.
@@ -216,10 +223,11 @@ class WatchFeed:
                 async with asyncio.timeout(seconds + len(request) / UPLOAD_BYTES_PER_SECOND):
                     chunk = await _first_chunk(response)
             except TimeoutError:
-                if just_polled != address:  # it may just be frozen
+                if just_polled_address != address:  # the member may be frozen
                     # Poll once next time: a response then shows that the member is alive.
                     self._poll_until[address] = 0.0
                     raise
+                # The member has just answered a poll, so a proxy is holding the stream back.
                 self._poll_until[address] = clock() + POLL_SECONDS
                 return
             # A member of an earlier version has no streams, and refuses the request as bad.
@@ -242,6 +250,7 @@ class WatchFeed:
         additions = []
         size = 0
         for id, cursor in subscriptions.added.items():
+            # Keep the first revision within the range that a member accepts.
             revision = min(max(1, cursor.next), MAX_INTEGER)
             additions.append((id, cursor.keys.key, cursor.keys.range_end, revision))
             # An estimate, with an allowance for the id and the revision.
@@ -281,13 +290,12 @@ class WatchFeed:
             request = self._take_request(name)
             seconds = self._patience_seconds + len(request) / UPLOAD_BYTES_PER_SECOND
             answer = await self._failover.post(
-                # No extra headers, and no deadline other than ``seconds`` of silence.
                 address,
                 WATCH_ENDPOINT,
-                {},
-                request,
-                seconds,
-                math.inf,
+                headers={},
+                body=request,
+                seconds=seconds,
+                deadline=math.inf,
             )
             if answer.body != b"true":  # the member does not have the stream
                 return
@@ -312,7 +320,10 @@ class WatchFeed:
                     if frame.watch not in subscriptions.active:
                         unwanted_frames += 1
                         if frame.more or unwanted_frames % MAX_UNWANTED_FRAMES == 0:
-                            self._has_updates.set()  # its removal should not wait for a heartbeat
+                            # Much data is being wasted, so send the removal before the next
+                            # heartbeat.
+                            self._has_updates.set()
+                    # The member reports who is now first in a wait queue, which saves a read.
                     if frame.first_waiter is not None:
                         self.first_waiters.appendleft(frame.first_waiter)
                     # A large revision spans several frames, and is delivered whole.
@@ -320,14 +331,17 @@ class WatchFeed:
                         subscriptions.deliver(frame.watch, frame.revision, tuple(events))
                         events.clear()
                 elif isinstance(frame, wire.Progress):  # a heartbeat
+                    # The watches with ids up to ``last_watch`` have all events up to the revision,
+                    # so they can resume from there.
                     position = frame.revision, frame.last_watch
                     if position != last_position:
                         subscriptions.advance(*position)
+                    # The member also reports when it was last known to be up to date.
                     if frame.current_at is not None:
                         subscriptions.confirm(*position, min(frame.current_at, self._now()))
-                    self._on_current()
+                    self._reset_outage()
                     # This cluster still runs, so the client must not move to a restored one.
-                    self._failover.forget_successor()
+                    self._failover.cancel_pending_move()
                     subscriptions.remove_abandoned()
                     if was_idle and not subscriptions.active:
                         return
@@ -346,24 +360,28 @@ class WatchFeed:
             raise ResponseLostError("the response is not a watch stream")
 
     async def _poll(self, address: str) -> None:
-        """Long-poll a member, until a stream is worth another attempt."""
+        """Long-poll a member in place of a stream, until a stream is worth another attempt.
+
+        Also returns once no watch is left.
+        """
         subscriptions = self.subscriptions
         failover = self._failover
 
         async def poll_once(seconds: float) -> None:
             await poll(failover, address, subscriptions, seconds, self._patience_seconds)
-            self._on_current()
+            self._reset_outage()
 
         while subscriptions.active:
-            # New watches interrupt a poll that waits. This one does not wait and is never
-            # interrupted, so that a flow of new watches cannot starve the others.
+            # Each pass polls twice. The first poll returns at once and is never interrupted, so
+            # that a flow of new watches cannot starve the others. The second waits for events,
+            # unless a new watch interrupts it.
             self._has_updates.clear()
-            await poll_once(0.0)
+            await poll_once(seconds=0.0)
             if not self._has_updates.is_set():
                 await _race(poll_once(failover.election_seconds / 2), self._has_updates.wait())
-            is_due = asyncio.get_running_loop().time() >= self._poll_until.get(address, 0.0)
+            is_stream_due = asyncio.get_running_loop().time() >= self._poll_until.get(address, 0.0)
             # A member that reports no cluster id is too old for streams.
-            if is_due and failover.info is not None and failover.info.cluster_id:
+            if is_stream_due and failover.info is not None and failover.info.cluster_id:
                 self._poll_until.pop(address, None)
                 self._polled_address = address
                 return

@@ -60,7 +60,8 @@ class Cursor:
         self.changed = asyncio.Event()
         """Set to wake the reader."""
         self.on_current: Callable[[int, float], None] | None = None
-        """See ``RemoteWatch.report_currency``."""
+        """Called at heartbeats with a revision up to which the reader has all events, and a time at
+        which that revision was still the latest."""
 
 
 class Subscriptions:
@@ -78,9 +79,9 @@ class Subscriptions:
         self.removed: list[int] = []
         """The ids of the unsubscribed watches that the member still has."""
         self.reporting: dict[int, Cursor] = {}
-        """The active ones that have ``on_current``."""
+        """The active watches that want to be told of heartbeats."""
         self.abandoned: deque[Cursor] = deque()
-        """Those of garbage-collected watches. Any thread may append."""
+        """The watches that were garbage-collected without a close. Any thread may append."""
         self._on_added = on_added
         self._last_id = 0
 
@@ -180,17 +181,18 @@ class RemoteWatch(AsyncClosing):
         self._subscriptions = subscriptions
         self._cursor = Cursor(keys)
         self._find_start = find_start
-        self._check = check
-        self._start: asyncio.Task[int] | None = None
+        """Returns a task that reads the store's next revision."""
+        self._check_client_usable = check
+        self._start_read: asyncio.Task[int] | None = None
         """The task that finds the first revision; None once that is known."""
-        if not keys.revision:
+        if not keys.revision:  # 0 means that the watch starts at the store's next revision
             self._request_start()
 
     def _request_start(self) -> None:
         """Begin to find the first revision, and wake the reader when that has ended."""
         changed = self._cursor.changed
-        self._start = self._find_start()
-        self._start.add_done_callback(lambda _: changed.set())
+        self._start_read = self._find_start()
+        self._start_read.add_done_callback(lambda _: changed.set())
 
     def report_currency(self, on_current: Callable[[int, float], None]) -> None:
         """See ``HeartbeatWatch``."""
@@ -205,9 +207,9 @@ class RemoteWatch(AsyncClosing):
 
         A failure or a timeout is not raised here, but by the first read.
         """
-        if self._start is not None:
-            self._check()
-            done, _ = await asyncio.wait([self._start], timeout=self.entry_timeout)
+        if self._start_read is not None:
+            self._check_client_usable()
+            done, _ = await asyncio.wait([self._start_read], timeout=self.entry_timeout)
             if not done:
                 self._cursor.outage = ReadFailedError(
                     f"the watch did not start within {self.entry_timeout:g} s; it may miss writes"
@@ -226,17 +228,18 @@ class RemoteWatch(AsyncClosing):
             cursor.outage = None
             if error is not None:
                 raise copy(error)
-            self._check()
-            # The request for the watch's first revision has ended.
-            if self._start is not None and self._start.done():
-                start = self._start
-                self._start = None
+            self._check_client_usable()
+            # A watch without a given revision reads the store's next one first. Use that result
+            # once it has arrived.
+            if self._start_read is not None and self._start_read.done():
+                start = self._start_read
+                self._start_read = None
                 if (failure := start.exception()) is not None:
                     self._request_start()  # for the next read
                     raise copy(failure)
                 cursor.next = start.result()
             # The watch is not subscribed before its first read, or after its reader fell behind.
-            if self._start is None and not cursor.id:
+            if self._start_read is None and not cursor.id:
                 self._subscriptions.add(cursor)
             cursor.changed.clear()
             await cursor.changed.wait()

@@ -49,10 +49,14 @@ class Charges:
         self, store: KeyStore, keys: QueueKeys, name: bytes, lease: Acquisition, token: int
     ) -> None:
         self.lease = lease
+        """The lease under which the queue entry ``name`` is claimed."""
         self._store = store
         self._token = token
+        """The revision of that claim."""
         self._record_key = keys.tries + name
+        """The key of the entry's record, which counts its deliveries or holds its failure."""
         self._claim_key = keys.claims + name
+        """The key that exists while the entry is claimed."""
 
     async def write(self, deliveries: Deliveries) -> bool:
         """Replace the entry's record if it is still claimed under this lease.
@@ -68,15 +72,20 @@ class Charges:
         return False
 
     async def refund_outage(self, tries: int) -> None:
-        """Uncount the entry's delivery number ``tries``, which an outage of the store has ended."""
+        """Take back the entry's delivery number ``tries``, because a store outage has ended it.
+
+        An outage is not the entry's fault, so it must not use up one of its tries.
+        """
 
         def refund(record: KeyValue) -> bytes | None:
             """Return the record's value with one try less, or None if it holds a ``Failure``."""
             if (deliveries := layout.parse_deliveries(record)) is not None:
-                # The entry may have another consumer by now, whose blame must stay.
-                alone = deliveries.alone if deliveries.tries > tries else 0
+                # ``alone`` is 1 if a consumer's death would be blamed on the entry. Clear it,
+                # unless a later delivery has set it.
+                blame_flag = deliveries.alone if deliveries.tries > tries else 0
+                # The count never falls below the tries that consumers have reported as failed.
                 fewer_tries = max(deliveries.tries - 1, deliveries.failed)
-                return replace(deliveries, tries=fewer_tries, alone=alone).encode()
+                return replace(deliveries, tries=fewer_tries, alone=blame_flag).encode()
             # The record is either a dead letter's failure, or a plain count of tries.
             is_dead = layout.parse_failure(record) is not None
             return None if is_dead else layout.refunded(record, layout.tries_of(record))
@@ -84,16 +93,18 @@ class Charges:
         await self._correct(refund)
 
     async def explain(self, tries: int, max_tries: int, error: str) -> None:
-        """Record ``error`` as the reason, if losing try ``tries`` makes the entry a dead letter.
+        """Make ``error`` the reason of the dead letter, if the entry becomes one through this try.
 
-        Without this, the dead letter would only say that its consumer was lost.
+        The consumer has lost its lease during try number ``tries``, and knows why. Without this,
+        the dead letter would only say that its consumer was lost.
         """
 
         def explained(record: KeyValue) -> bytes | None:
             """Return the record's value with ``error``, or None if this try is not the last."""
             failure = layout.parse_failure(record)
             deliveries = layout.parse_deliveries(record)
-            # The entry is to blame and has no try left, so the next claim will dead-letter it.
+            # The entry is not a dead letter yet. If it is to blame for the loss (``alone``) and has
+            # no try left, the next claim would make it one, so write that failure now.
             if deliveries is not None and deliveries.alone and deliveries.tries >= max_tries:
                 failure = Failure(deliveries.tries, CONSUMER_LOST, deliveries.host)
             # Replace only the generic error, and only that of this try.
@@ -109,11 +120,12 @@ class Charges:
         ``change`` returns the record's new value, or None to keep it. The read outlasts an outage.
         """
         await asyncio.wait([self.lease.end_soon()])
-        with contextlib.suppress(ConsensusError):  # the loss then counts as a death
+        with contextlib.suppress(ConsensusError):  # the try then counts as a consumer's death
             while True:
+                # With revision 0, any state will do. This function is used because it retries.
                 [found] = await read_at_least(self._store, [Range(self._record_key)], revision=0)
                 if not found.kvs or (record := found.kvs[0]).create_revision > self._token:
-                    return  # the entry is done, or was requeued
+                    return  # the entry is done, or its record is newer than this claim
                 if (value := change(record)) is None:
                     return
                 is_unchanged = Compare(
@@ -127,15 +139,17 @@ class Charges:
 async def excused_losses(
     store: KeyStore, record: KeyValue, queues: Iterable[bytes], timeout: float | None
 ) -> int:
-    """Return how many of an entry's lost consumers other entries may have killed.
+    """Return how many deaths of an entry's consumers may be the fault of other entries.
 
-    ``record`` is the entry's key under ``tries``. The count covers the deaths of the entries that
-    were dead-lettered for killing consumers since its first delivery, and the first deaths of later
-    suspects that are still in their queues.
+    A process that dies interrupts all its entries, so an innocent one collects losses too.
+    ``record`` is the key that counts the entry's tries. Two kinds of other entries in ``queues``
+    excuse its losses: those that were dead-lettered for killing consumers since its first delivery,
+    and later ones that have lost enough consumers to be suspected.
     """
     first_delivery_revision = record.create_revision
     excused = 0
-    # The timers are below ``tries`` too, but sort after all records, and so end the range.
+    # Read the records that have changed since then. A queue's timers have the same prefix, but sort
+    # after all records, and so end the range.
     ranges = [
         Range(keys.tries, keys.timers, MAX_EXAMINED, min_mod_revision=first_delivery_revision)
         for keys in map(QueueKeys, queues)
@@ -144,9 +158,11 @@ async def excused_losses(
         for other in found.kvs:
             is_newer = other.create_revision > first_delivery_revision
             if (dead := layout.parse_failure(other)) and dead.error == CONSUMER_LOST:
-                # With fewer tries, it never ran alone, and so is not known to be a culprit.
+                # An entry runs alone only after ``SUSPECT_LOSSES`` losses. With no more tries than
+                # that, it is not known to be a culprit.
                 excused += dead.tries if dead.tries > SUSPECT_LOSSES else 0
             elif (live := layout.parse_deliveries(other)) and is_newer:
-                losses = live.tries - live.failed - bool(live.host)  # a host may still run it
+                # A try was lost unless it was reported as failed, or a host may still run it.
+                losses = live.tries - live.failed - bool(live.host)
                 excused += SUSPECT_LOSSES if losses >= SUSPECT_LOSSES else 0
     return min(excused, MAX_EXCUSED)

@@ -34,7 +34,8 @@ def new_job_context() -> Context:
     Django creates a cache backend at its first use, in a context variable. So the backends are
     created here, before the copy; each connects when a job first uses it.
     """
-    _idle_threads.set(_idle_threads.get({}))  # creates the table, so that all copies share it
+    # Create the table of idle database threads before the copy too, so that all jobs share it.
+    _idle_threads.set(_idle_threads.get({}))
     with contextlib.suppress(Exception):  # Django is not in use, or not configured
         caches = sys.modules["django.core.cache"].caches
         for alias in caches:
@@ -48,7 +49,7 @@ def reporting_scope() -> contextlib.AbstractContextManager[object]:
     return getattr(sys.modules.get("sentry_sdk"), "isolation_scope", contextlib.nullcontext)()
 
 
-def between_jobs() -> None:
+def close_stale_connections() -> None:
     """Close this thread's stale connections, and clear the query log of ``DEBUG=True``."""
     if _is_django_in_use():
         for connection in sys.modules["django.db"].connections.all(initialized_only=True):
@@ -109,6 +110,8 @@ def around_async_job() -> Iterator[None]:
     # would wait for a query that hangs, in some versions by blocking the event loop.
     asgiref = sys.modules["asgiref.sync"]
     sync_to_async = asgiref.SyncToAsync
+    # asgiref runs all queries of one such context in one thread, which is in ``executors`` from the
+    # first query on. Take the context of an earlier job if one is idle.
     idle_contexts = _idle_threads.get({}).setdefault(os.getpid(), [])
     thread_context = idle_contexts.pop() if idle_contexts else asgiref.ThreadSensitiveContext()
     executors = sync_to_async.context_to_thread_executor
@@ -120,7 +123,7 @@ def around_async_job() -> Iterator[None]:
         """
         connections = sys.modules["django.db"].connections
         with contextlib.suppress(Exception):
-            between_jobs()
+            close_stale_connections()
             open_connections = [
                 each for each in connections.all(initialized_only=True) if each.connection
             ]
@@ -131,10 +134,11 @@ def around_async_job() -> Iterator[None]:
         connections.close_all()
 
     with contextlib.suppress(Exception):
-        between_jobs()  # those of the event loop itself, with DJANGO_ALLOW_ASYNC_UNSAFE
+        # With DJANGO_ALLOW_ASYNC_UNSAFE, the event loop's own thread has connections too.
+        close_stale_connections()
     if thread_context in executors:
         # A reused thread's connections may have become stale while it was idle.
-        executors[thread_context].submit(between_jobs)
+        executors[thread_context].submit(close_stale_connections)
     token = sync_to_async.thread_sensitive_context.set(thread_context)
     try:
         yield

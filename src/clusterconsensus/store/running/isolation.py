@@ -73,9 +73,9 @@ class Suspect:
         """The lease of its claim."""
         return self.charges.lease
 
-    async def blame(self, counts: bool) -> bool:
+    async def record_blame(self, *, is_blamed: bool) -> bool:
         """Record whether a death counts against the entry; return False if the request failed."""
-        return await self.charges.write(replace(self.past, alone=int(counts)))
+        return await self.charges.write(replace(self.past, alone=int(is_blamed)))
 
     async def refund(self) -> bool:
         """Decrement the entry's tries, but keep the claim; return False if the request failed."""
@@ -87,11 +87,13 @@ class Window:
 
     def __init__(self, suspect: Suspect) -> None:
         self.suspect = suspect
+        """The entry that may be killing its consumers. No other work starts during its window."""
         self.began = _now()
-        self.has_delayed = False
+        self.has_delayed_work = False
         """Whether other work, apart from suspects, has waited for it."""
-        self.wanted = asyncio.Event()
-        """Set when other work or another suspect waits. Until then, a suspect can stay alone."""
+        self.has_waiter = asyncio.Event()
+        """Set when other work or another suspect waits. Until then, the window may outlast its
+        time."""
         self.ended = asyncio.Event()
 
 
@@ -100,7 +102,8 @@ class Isolation:
 
     def __init__(self) -> None:
         self._window: Window | None = None
-        """The period in which one suspect runs and no other work starts, if there is one now."""
+        """The current period in which no other work starts, so that one suspect can run alone. A
+        suspect is an entry that may be what kills its consumers."""
         self._running: set[int] = set()
         """The lease ids of the entries and ticks that are running."""
         self._suspects: dict[Suspect, float] = {}
@@ -133,16 +136,17 @@ class Isolation:
         lease.on_stop(remove)
 
     def admits(self) -> bool:
-        """Return whether work may start. If a suspect is running alone, note that work waits.
+        """Return whether an ordinary entry or tick may start now; if not, note that it waits.
 
-        Work that a running job claims is part of that job, and so may always start.
+        Nothing starts during a *window*, in which an entry that may be killing its consumers runs
+        alone. The exception is work that a running job claims, because it is part of that job.
         """
         window = self._window
-        enclosing = enclosing_work.get()
+        enclosing = enclosing_work.get()  # the lease ids of the jobs that this task is part of
         if window is None or window.suspect.lease.id in enclosing or enclosing & self._running:
             return True
-        window.has_delayed = True  # the next window must then leave time for other work
-        window.wanted.set()  # the suspect's window now ends when its time is over
+        window.has_delayed_work = True  # the next window must then leave time for other work
+        window.has_waiter.set()  # the suspect's window now ends when its time is over
         return False
 
     async def until_admitted(self) -> None:
@@ -153,10 +157,11 @@ class Isolation:
     def admits_suspect(self, suspect: Suspect) -> bool:
         """Return whether a suspect may begin to run alone now.
 
-        A suspect is an entry that has lost several consumers. If another one's window is open, note
-        that this one waits, so that the window ends on time.
+        A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
+        It gets a *window*, a period in which no other work starts. If another suspect's window is
+        open, note that this one waits, so that the window ends on time.
         """
-        if self._is_kept_apart(suspect):
+        if self._is_excluded_by_other(suspect):
             return False
         if self._window is None:
             # Other work gets time between two windows.
@@ -164,10 +169,10 @@ class Isolation:
         is_claimed_by_running_suspect = self._window.suspect.lease.id in enclosing_work.get()
         if is_claimed_by_running_suspect:  # a job must not wait for its own window
             return True
-        self._window.wanted.set()
+        self._window.has_waiter.set()
         return False
 
-    def _is_kept_apart(self, suspect: Suspect) -> bool:
+    def _is_excluded_by_other(self, suspect: Suspect) -> bool:
         """Return whether another suspect is running beside which this one must not run."""
         return any(
             max(suspect.losses, other.losses) >= APART_LOSSES and _now() < began + APART_SECONDS
@@ -178,82 +183,105 @@ class Isolation:
     async def set_aside(self, suspect: Suspect) -> None:
         """Hold a suspect entry until it could run alone, and then return it to its queue.
 
-        The wait lasts at most ``WAIT_SECONDS``. The delivery is uncounted first, so that a death of
-        this process meanwhile does not count against the entry.
+        A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
+        The wait lasts at most ``WAIT_SECONDS``. The delivery is taken back from the entry's tries
+        first, so that a death of this process meanwhile does not count against the entry.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS):
                 if await suspect.refund():
-                    suspect.lease.undo = RevokeLease(suspect.lease.id)  # no second refund
-                while self._is_kept_apart(suspect):  # noqa: ASYNC110 - time also ends that
+                    # Ending the claim would take the try back again, so only revoke the lease.
+                    suspect.lease.undo = RevokeLease(suspect.lease.id)
+                # The exclusion also ends with time, which sets no event, so poll.
+                while self._is_excluded_by_other(suspect):  # noqa: ASYNC110
                     await asyncio.sleep(RECORD_SECONDS)
+                # Only one suspect can start, so they return to their queues one by one, with a
+                # pause.
                 async with self._suspects_in_line:
                     await asyncio.sleep(TURN_SECONDS)
-                    # Stop waiting if a long-running suspect excludes this one, to free the line.
-                    while not (self.admits_suspect(suspect) or self._is_kept_apart(suspect)):
+                    # Wait for the current window and the rest after it. Give up if a running
+                    # suspect excludes this one, so that it does not hold up the others.
+                    while not (self.admits_suspect(suspect) or self._is_excluded_by_other(suspect)):
                         if self._window is not None:
                             await self._window.ended.wait()
                         await asyncio.sleep(max(self._next_window_at - _now(), LEAST_SECONDS))
-        suspect.lease.end_soon()
+        suspect.lease.end_soon()  # returns the entry to its queue
 
     async def isolate(self, suspect: Suspect, deadline: Deadline) -> None:
-        """Admit no other work for a suspect's window, and wait until the suspect may start.
+        """Open a window for a suspect, and wait until its job may start.
 
-        It may start when the running jobs have ended, after ``WAIT_SECONDS``, or at the deadline.
+        A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
+        It gets a *window*, a period in which no other work starts. Its job may start when the
+        running jobs have ended, after ``WAIT_SECONDS``, or at the deadline.
         """
         window = await self._begin(suspect)
         is_alone = await self._wait_for_running(window, deadline)
         # Record in advance that a death now counts against the entry: it runs alone, or has lost so
         # many consumers that it is blamed even beside other jobs.
         if is_alone or suspect.losses >= WINDOW_BLAME_LOSSES:
-            await suspect.blame(True)
+            await suspect.record_blame(is_blamed=True)
+        # When the window's time is over, let other work in again, even if the job still runs.
         remaining = window.began + WINDOW_SECONDS - _now()
         suspect.lease.while_alive(remaining, lambda: self._give_way(window, is_alone))
 
     async def _begin(self, suspect: Suspect) -> Window:
-        """Open and return the window in which a suspect runs and no other work starts."""
+        """Open and return the window in which a suspect runs and no other work starts.
+
+        A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
+        A window can be open already only if its own job has claimed this entry. The new window then
+        replaces it.
+        """
         outer_window = self._window
         window = Window(suspect)
         self._window = window
         self._suspects[suspect] = window.began
         suspect.lease.on_stop(lambda: self._end_after_lease(window))
         if outer_window is not None:
-            # Another suspect's job has claimed this entry, and cedes its window.
-            if outer_window.has_delayed:  # waiting work must not wait any longer for that
+            # If work is already waiting, continue the old window's time, so that it waits no
+            # longer.
+            if outer_window.has_delayed_work:
                 window.began = outer_window.began
-                window.has_delayed = True
-                window.wanted.set()
+                window.has_delayed_work = True
+                window.has_waiter.set()
             self._end(outer_window)
-            await outer_window.suspect.blame(False)
+            # The outer suspect is no longer alone, so a death must not count against it.
+            await outer_window.suspect.record_blame(is_blamed=False)
         return window
 
     async def _wait_for_running(self, window: Window, deadline: Deadline) -> bool:
-        """Give the running jobs time to end, and return whether the suspect is alone."""
+        """Give the running jobs time to end, and return whether the suspect is alone.
+
+        A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
+        Only if it runs alone does another death prove that.
+        """
         # The running jobs that have claimed the suspect. They do not count as other work.
         enclosing = enclosing_work.get() & self._running
         may_wait = self._may_wait and not enclosing  # a job must not wait for its own end
-        # If this wait is cancelled, the next suspect skips it. Otherwise a consumer that cancels
-        # every wait would block its queue.
+        # The flag stays False if this wait is cancelled, and the next suspect then skips its wait.
+        # Otherwise a consumer that cancels every wait would block its queue.
         self._may_wait = False
         if may_wait and self._running and window.suspect.lease.alive and not deadline.has_passed:
             self._idle.clear()
             await _wait(self._idle, window.began + WAIT_SECONDS - _now(), deadline)
-            window.has_delayed = True  # the entries after the suspect have waited too
+            window.has_delayed_work = True  # the entries after the suspect have waited too
         self._may_wait = True
         return self._running <= enclosing
 
     async def _give_way(self, window: Window, is_alone: bool) -> None:
-        """End a window whose time is over, and stop blaming its suspect, which is still running.
+        """Let other work start again when a suspect's time alone is over but its job still runs.
 
-        A suspect that runs alone keeps its window until other work waits.
+        A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
+        From now on a death could be another job's fault, so the store is told to stop blaming the
+        suspect, unless that has lost too many consumers. A suspect that runs alone keeps its window
+        until other work waits.
         """
         if is_alone:
-            await window.wanted.wait()
-        # Other work waits only briefly for the write below, which an outage could delay.
+            await window.has_waiter.wait()
+        # An outage could delay the write below, so the window ends soon even without it.
         asyncio.get_running_loop().call_later(RECORD_SECONDS, self._end, window)
         if not window.suspect.is_always_blamed:
-            # The lease's end cancels this task, and so ends the retries.
-            while not await window.suspect.blame(False):  # noqa: ASYNC110
+            # Retry until the write succeeds. The lease's end cancels this task.
+            while not await window.suspect.record_blame(is_blamed=False):  # noqa: ASYNC110
                 await asyncio.sleep(OUTAGE_RETRY_SECONDS)
         self._end(window)
 
@@ -267,7 +295,7 @@ class Isolation:
 
     def _end(self, window: Window) -> None:
         """End a window. If it has delayed other work, give that work time before the next one."""
-        if window.has_delayed and not window.ended.is_set():
+        if window.has_delayed_work and not window.ended.is_set():
             self._next_window_at = _now() + REST_FACTOR * min(_now() - window.began, WINDOW_SECONDS)
         window.ended.set()
         if self._window is window:

@@ -42,7 +42,7 @@ class Supervision:
 
     Arguments:
         run: The task's function. It calls its argument after the first attempt. It raises only if
-            further attempts are useless, and only while ``is_awaited``.
+            further attempts are useless, and only while ``is_start_waiting``.
         name: The task's name.
     """
 
@@ -50,12 +50,13 @@ class Supervision:
         self, run: Callable[[Callable[[], None]], Coroutine[Any, Any, None]], name: str
     ) -> None:
         self._run = run
+        """The task's function. It calls its argument after its first attempt to start its work."""
         self._name = name
         self._task: asyncio.Task[None] | None = None
         self._affinity: LoopAffinity | None = None
         self._pid = 0
         """The process that started the task."""
-        self.is_awaited = False
+        self.is_start_waiting = False
         """Whether ``start`` still waits, and would raise the task's error."""
 
     @property
@@ -81,19 +82,19 @@ class Supervision:
         attempted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def on_attempted() -> None:
-            self.is_awaited = False
+            self.is_start_waiting = False
             if not attempted.done():
                 attempted.set_result(None)
 
         task = asyncio.create_task(self._run(on_attempted), name=self._name)
         self._task = task
-        self.is_awaited = True
+        self.is_start_waiting = True
         try:
             done, _ = await asyncio.wait(
                 [attempted, task], timeout=timeout, return_when=asyncio.FIRST_COMPLETED
             )
         finally:
-            self.is_awaited = False
+            self.is_start_waiting = False
         if task.done() and not task.cancelled():
             task.result()  # raises the error of the first attempt
         return bool(done)

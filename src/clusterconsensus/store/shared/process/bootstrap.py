@@ -24,11 +24,16 @@ MAX_DESCRIPTORS = 1 << 20
 
 
 def main(directory: str) -> None:
-    """Detach from the worker, claim the directory and run the member."""
+    """Detach from the worker that has spawned this process, and run the directory's member.
+
+    Several workers may spawn a process at once. The one that locks the file ``CLAIM`` runs the
+    member, and listens for further workers. The others tell their worker that they have lost.
+    """
     if os.fork():
         os._exit(0)  # the member is no child of the worker, which need not wait for it
     os.setsid()  # out of reach of the terminal's Ctrl-C and Ctrl-Z
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    # Close all descriptors that were inherited from the worker, except the three standard ones.
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     os.closerange(3, limit if 0 < limit < MAX_DESCRIPTORS else MAX_DESCRIPTORS)
     os.chdir(os.path.join(directory, FOLDER))  # the path may be too long for a socket address
@@ -38,7 +43,7 @@ def main(directory: str) -> None:
     except BlockingIOError:
         os.write(0, LOST)  # standard input is the connection to the worker
         return
-    if os.path.lexists(ATTACH_SOCKET):
+    if os.path.lexists(ATTACH_SOCKET):  # left by an earlier process
         os.unlink(ATTACH_SOCKET)
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(ATTACH_SOCKET)

@@ -137,7 +137,9 @@ def decode(line: bytes, kind: Any) -> Any:
 
 
 def generation_of(config: MemberConfig) -> Generation:
-    """Return this process's generation.
+    """Return this process's *generation*: its installation and its member's arguments.
+
+    Workers with equal generations can share one member's process.
 
     Raises:
         SettingsError: an argument is not plain data.
@@ -150,7 +152,7 @@ def generation_of(config: MemberConfig) -> Generation:
         files = zip(("certificate", "key", "authority"), config.tls.paths, strict=True)
         fields["tls"] = dict(files, member_name=config.tls.member_name)
     generation = Generation(_library(), json.dumps(fields, sort_keys=True))
-    generation.decode_config()
+    generation.decode_config()  # raises here, rather than in the member's process
     return generation
 
 

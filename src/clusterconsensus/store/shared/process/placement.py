@@ -48,7 +48,10 @@ class Search:
         """Whether no peer's message arrives here, while a worker is in another network."""
 
     def check(self) -> None:
-        """Look for problems of this process, and ask the workers whether they could do better."""
+        """Check whether the member's process still has its installation, and hears its peers.
+
+        If it has a problem, each worker that may not have it is asked to start a replacement.
+        """
         was_installed = self._is_installed
         self._is_installed = is_installed()
         if was_installed and not self._is_installed:
@@ -58,7 +61,9 @@ class Search:
                 os.getpid(),
             )
         workers = self._roster.workers
-        has_other_network = not all(map(self._roster.is_local, workers.values()))
+        # If no peer is heard, the member's address may lead to another network, such as a new
+        # container's. That is worth testing only if a worker is in another network.
+        has_other_network = not all(map(self._roster.is_in_same_network, workers.values()))
         self._is_unreached = has_other_network and self._misses_peers()
         for writer, hello in workers.items():
             problem = self._problem_for(hello)
@@ -76,7 +81,7 @@ class Search:
         """Return the problem of this process that a worker may not have, if there is one."""
         if isinstance(self._candidate.start_error, TransportError):
             return Problem.CANNOT_LISTEN  # a worker in this network may see other certificates
-        if self._roster.is_local(hello):
+        if self._roster.is_in_same_network(hello):
             return None if self._is_installed else Problem.UNINSTALLED
         return Problem.UNREACHED if self._is_unreached else None
 
@@ -110,11 +115,12 @@ async def answer(problem: Problem, config: MemberConfig, writer: asyncio.StreamW
 async def _listen(problem: Problem, config: MemberConfig) -> bool:
     """Return whether this worker can listen at the member's address.
 
-    For ``UNREACHED``, a peer's message must also arrive there.
+    For the problem ``UNREACHED``, where the peers' messages do not reach the running member, such a
+    message must also arrive here.
     """
     with contextlib.suppress(TransportError, TimeoutError):
         transport = config.make_transport()
-        arrival = _Arrival()
+        arrival = _Arrival()  # an event that the first message sets
         own = Member(config.member, config.members[config.member])
         try:
             await transport.attach(config.cluster, own, arrival)

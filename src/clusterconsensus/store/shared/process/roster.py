@@ -38,17 +38,19 @@ class Roster:
 
     def __init__(self, generation: Generation) -> None:
         self._generation = generation
+        """The installation and settings with which the member's process was started."""
         self._network = messages.network()
         self.workers: dict[asyncio.StreamWriter, Hello] = {}
         """The first message of each worker, by its connection, oldest first."""
-        self.expected = 0
-        """The connections without a ``Hello``. A parent keeps one while it replaces its worker."""
+        self.awaited_hellos = 0
+        """The number of connections that have not sent a ``Hello``, and keep the process alive. A
+        worker's parent holds one open while it replaces that worker."""
         self._chosen_successor: Hello | None = None
         """The worker in whose favour the process ends, after ``make_way``."""
         self._changed = asyncio.Event()
         """Set when a worker arrives, leaves or is chosen."""
         self.offered = asyncio.Event()
-        """Set when a worker shows that it can start a successor, as with an ``Offer``."""
+        """Set when a worker has shown that it could start the next member process."""
         self._reminder: asyncio.TimerHandle | None = None
         """The timer of the warning about old workers that delay a restart."""
 
@@ -56,11 +58,12 @@ class Roster:
         """Register a worker. If it has other settings or code, log that a restart is pending."""
         self.workers[writer] = hello
         self._changed.set()
+        # If the process can now make way, it need not wait for an offer to start the next one.
         if self.is_superseded:
             self.offered.set()
-        if self._reminder is None and self._newcomer is not None:
+        if self._reminder is None and self._new_generation_worker is not None:
             self._reminder = asyncio.get_running_loop().call_later(REMINDER_SECONDS, self._remind)
-            if self._own_generation_pids:
+            if self._own_generation_pids:  # workers with the old settings or code remain
                 _log.info(
                     "process %d has another installation or other settings; the shared member "
                     "restarts when the processes with the old ones have exited",
@@ -72,7 +75,7 @@ class Roster:
         del self.workers[writer]
         self._changed.set()
 
-    def is_local(self, hello: Hello) -> bool:
+    def is_in_same_network(self, hello: Hello) -> bool:
         """Return whether a worker is in this process's network, as far as that is known."""
         return hello.network in ("", self._network) or not self._network
 
@@ -89,23 +92,27 @@ class Roster:
         return [each.pid for each in self.workers.values() if each.generation == self._generation]
 
     @property
-    def _newcomer(self) -> Hello | None:
+    def _new_generation_worker(self) -> Hello | None:
         """The latest worker of another generation that has started since this process did.
 
         Those in this process's network come first.
         """
         workers = reversed(self.workers.values())
         found = (each for each in workers if each.is_new and each.generation != self._generation)
-        return max(found, key=self.is_local, default=None)
+        return max(found, key=self.is_in_same_network, default=None)
 
     @property
     def is_superseded(self) -> bool:
-        """Whether the process is about to make way for another one."""
+        """Whether the member's process is about to make way for another one.
+
+        That is so if a worker was chosen to start the next one. It is also so if a worker with
+        other code or settings has started in this network, and none with the old ones remains.
+        """
         if self._chosen_successor is not None:
             return True
         return (
-            self._newcomer is not None
-            and self.is_local(self._newcomer)
+            self._new_generation_worker is not None
+            and self.is_in_same_network(self._new_generation_worker)
             and not self._own_generation_pids
         )
 
@@ -116,17 +123,17 @@ class Roster:
             return self._chosen_successor.generation
         if self._own_generation_pids or not self.workers:
             return self._generation
-        latest = max(reversed(self.workers.values()), key=self.is_local)
-        return (self._newcomer or latest).generation
+        latest = max(reversed(self.workers.values()), key=self.is_in_same_network)
+        return (self._new_generation_worker or latest).generation
 
     def _remind(self) -> None:
         """Warn about the old workers that still keep the member from restarting."""
         self._reminder = None
-        if self._newcomer is not None and self._own_generation_pids:
+        if self._new_generation_worker is not None and self._own_generation_pids:
             _log.warning(
                 "the shared member does not use the installation or settings of process %d, "
                 "because these processes still have the old ones: %s",
-                self._newcomer.pid,
+                self._new_generation_worker.pid,
                 ", ".join(map(str, self._own_generation_pids)),
             )
 
@@ -142,9 +149,11 @@ class Roster:
         The workers in this process's network are asked, or all workers if none is there. Workers of
         older versions cannot respond, and are assumed to be able.
         """
-        if self.expected:  # a worker has connected, but has not introduced itself yet
+        if self.awaited_hellos:  # a worker has connected, but has not introduced itself yet
             return False
-        local = {writer: each for writer, each in self.workers.items() if self.is_local(each)}
+        local = {
+            writer: each for writer, each in self.workers.items() if self.is_in_same_network(each)
+        }
         asked = local or self.workers
         if not asked or not all(each.can_offer for each in asked.values()):
             return True
@@ -154,10 +163,15 @@ class Roster:
             tell(writer, messages.Wanted(messages.Problem.UNINSTALLED))
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.offered.wait(), OFFER_SECONDS)
+        # A worker with this process's own code and settings may have arrived during the wait.
         return self.offered.is_set() and not self._own_generation_pids
 
     async def _linger(self) -> None:
-        """Wait until the process is superseded, or its generation's workers have long been gone."""
+        """Wait until the member's process is to be replaced, or has been unneeded for a while.
+
+        It is unneeded while no worker of its own generation, with the same code and settings, is
+        connected. The timer of ``LINGER_SECONDS`` runs only during that time.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(None) as linger:
                 while not self.is_superseded:
@@ -174,17 +188,21 @@ class Roster:
             tell(writer, notice)
 
     def tell_stopping(self) -> None:
-        """Announce the end of the process, and which workers should start the next one."""
+        """Announce the end of the process, and which workers should start the next one.
+
+        That is the chosen worker if there is one, and otherwise any worker in this network. The
+        others are told to yield, which means to wait a moment before they try.
+        """
         successor = self._successor
         for writer, hello in self.workers.items():
             is_preferred = (
-                self.is_local(hello)
+                self.is_in_same_network(hello)
                 if self._chosen_successor is None
                 else hello is self._chosen_successor
             )
             tell(writer, messages.Stopping(successor, must_yield=not is_preferred))
 
-    def tell_own(self, notice: messages.Notice) -> None:
+    def tell_own_generation(self, notice: messages.Notice) -> None:
         """Send a message to the workers of this process's generation."""
         for writer, hello in self.workers.items():
             if hello.generation == self._generation:
