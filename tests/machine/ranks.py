@@ -29,7 +29,7 @@ class RankChecker:
         if local.quarantined or applier.installing or applier.failure:
             return
         audit = applier.state.audit
-        if local.leads and local.log.ballot_at(applier.changed) == local.promised:
+        if local.leads and local.log.ballot_at(applier.last_change_seq) == local.promised:
             self._acknowledged.update(audit[self._recorded.get(local.promised, 0) :])
             self._recorded[local.promised] = len(audit)
         seq, is_certain = divmod(local.trust.rank, 2)

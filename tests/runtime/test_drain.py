@@ -22,7 +22,7 @@ def test_master_waits_for_each_connected_follower_up_to_a_limit(third, seconds):
         one.lead()
         one.local.program, progress = 7, one.replica.master.progress
         host = MagicMock(clock=now, **{"parts.replica": one.replica})
-        host.parts.applier.changed = 0
+        host.parts.applier.last_change_seq = 0
         for name in (B, C):
             progress[name].contact_at = -1
             progress[name].probing = name == C and third == "disconnected"

@@ -54,7 +54,7 @@ def test_live_and_replayed_call_is_named_with_its_place_and_stack(tmp_path, repo
         async with cluster(tmp_path, settings=LOG_ONLY) as members:
             await members.form("a", state=Printer())
             await members["a"].submit_all([["count", [], {}], ["paginate", [], {}]])
-            seq = members["a"]._serving().parts.applier.changed
+            seq = members["a"]._serving().parts.applier.last_change_seq
         reports.arrived = threading.Semaphore(0)
         live = len(reports.texts)
         await reopen(tmp_path, Printer(), vars)

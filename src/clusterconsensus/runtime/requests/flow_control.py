@@ -76,7 +76,7 @@ class SendWindow:
 
     def _deliver_directly(self, leader: Incarnation, attempt: int, group: messages.Group) -> None:
         if leader == ITSELF:
-            self._host.enter(events.SubmitLocal(attempt, group))
+            self._host.enqueue_event(events.SubmitLocal(attempt, group))
         else:
             self._host.messenger.send(leader, messages.Submit(attempt, group))
 

@@ -82,7 +82,7 @@ class MembershipRequests(PendingRequests[MembershipRequest]):
         if request.first_master is None:
             request.first_master = leader
         if leader == ITSELF:
-            self._host.enter(
+            self._host.enqueue_event(
                 events.ChangeMemberLocal(number, action, member, change.priority, change.force)
             )
         elif leader is not None:

@@ -337,7 +337,7 @@ class SubmitQueue:
         if leader is not None and now - self._session_requested_at >= self._settings.retry_seconds:
             self._session_requested_at = now
             if leader == ITSELF:
-                self._host.enter(events.OpenSessionLocal(self.nonce))
+                self._host.enqueue_event(events.OpenSessionLocal(self.nonce))
             else:
                 self._host.messenger.send(leader, messages.OpenSession(self.nonce))
         return False

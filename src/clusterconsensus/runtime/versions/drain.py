@@ -78,9 +78,10 @@ class Drain:
         acknowledged = self._local.trust.acknowledged
         master_code = acknowledged.program, acknowledged.build.packages
         is_same_code = master_code == (local.program, local.build.packages)
-        # ``applier.changed`` is the sequence of the last applied change.
         can_check_results = (
-            local.leads or is_same_code or acknowledged.seq >= self._host.parts.applier.changed
+            local.leads
+            or is_same_code
+            or acknowledged.seq >= self._host.parts.applier.last_change_seq
         )
         return local.quarantined or (local.applied >= local.log.last_seq and can_check_results)
 

@@ -59,11 +59,11 @@ class FakeHost:
 
     # -- Host
 
-    def enter(self, event: events.Event, /) -> None:
+    def enqueue_event(self, event: events.Event, /) -> None:
         self.asked.append((NO_MEMBER, event))
 
     def post(self, event: events.Event) -> None:
-        self.enter(event)
+        self.enqueue_event(event)
 
     def wake(self) -> None:
         self.wakes += 1

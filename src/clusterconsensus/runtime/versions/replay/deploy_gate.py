@@ -122,7 +122,7 @@ class DeployGate:
             signatures = self._sign(group)
         message = messages.Submit(attempt, group, signatures)
         if master == ITSELF:
-            self._admit(ITSELF, message, self._host.enter)
+            self._admit(ITSELF, message, self._host.enqueue_event)
         else:
             self._host.messenger.send(master, message)
 
