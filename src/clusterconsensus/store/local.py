@@ -99,9 +99,9 @@ class StoreOnParticipant(BaseStore):
         self._housekeeping = Housekeeping(
             state,
             propose=self.change,
-            leads=lambda: participant.is_master,
+            is_master=lambda: participant.is_master,
             clock=lambda: clock() + clock_waits.skipped,
-            window=window or HistoryRetention(),
+            retention=window or HistoryRetention(),
             quota_bytes=quota_bytes,
         )
         self._running: list[asyncio.Task[None]] = []
