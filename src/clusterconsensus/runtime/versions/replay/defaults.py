@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from functools import cache, partial
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -55,6 +55,13 @@ from clusterconsensus.util.checksum import crc32
 from clusterconsensus.util.printable import printable
 
 MAX_VALUE_CHARACTERS = 80
+
+
+class _MethodDefaults(NamedTuple):
+    """The defaults that the code of one method reaches, and those of them that it may use."""
+
+    reached: set[Place]
+    omitted: set[Place]
 
 
 class ClassDefaults:
@@ -118,11 +125,10 @@ class ClassDefaults:
         undescribed = {names[each] for each in annotated_records if each not in described}
         self.usage = DefaultUsage(table, names, undescribed)
         track_defaults(machine, self.usage)
-        self._search = cache(self._search_method)
-        """Returns the records and functions that a method uses, with the names that it passes."""
-        self._reachable_defaults = self._places_of(
-            [*used_owners, *record_types_in(*filter(record_fields, used_owners))]
-        )
+        # The event loop needs these for each group of calls, so each is computed only once.
+        self._defaults_of_method = cache(self._search_method)
+        self._defaults_of_factory = cache(self._search_factory)
+        self._reachable_defaults = self._reached_defaults(used_owners)
         """The defaults that any method can reach, including those of nested records."""
         self.is_reached_by_methods = bool(self._places_of(used_owners))
         """Whether the code of any method names a record or function that has a default."""
@@ -209,13 +215,9 @@ class ClassDefaults:
         A factory that builds a record changes its result whenever a default of that record changes.
         """
         extended = set(places)
-        for place, (owner, field) in self._fields.items() if places else ():
-            _, factory = declared_default(owner, field)
-            if factory is not None:
-                # As a ``partial``, the factory itself counts as used, with no argument passed.
-                used_defaults = self._omitted_defaults(omissions([partial(factory)], self._classes))
-                if places & used_defaults:
-                    extended.add(place)
+        for place in self._fields if places else ():
+            if places & self._defaults_of_factory(place):
+                extended.add(place)
         # Repeat until nothing is added, because a factory may use a field that was just found.
         return extended if extended == places else self._with_dependent_fields(extended)
 
@@ -239,14 +241,12 @@ class ClassDefaults:
 
     def used_by(self, name: str, places: set[Place], *, only_direct: bool = False) -> set[Place]:
         """Return those defaults that the code of a method may use."""
-        return places and places & self._omitted_defaults(
-            self._search(name, only_direct=only_direct)
-        )
+        return places and places & self._defaults_of_method(name, only_direct=only_direct).omitted
 
     def reached_by(self, names: Collection[str], *, only_direct: bool = False) -> set[Place]:
         """Return all defaults of the records and functions that some methods reach."""
-        owners = [each for name in names for each in self._search(name, only_direct=only_direct)]
-        return self._places_of([*owners, *record_types_in(*filter(record_fields, owners))])
+        searches = [self._defaults_of_method(name, only_direct=only_direct) for name in names]
+        return set().union(*(each.reached for each in searches))
 
     def describe_guesses(self, called: Collection[str]) -> str:
         """List the defaults that replace values missing from the stored data, as ``A.b = value``.
@@ -264,8 +264,21 @@ class ClassDefaults:
             texts.append(f"{self._label(place)} = {value}")
         return ", ".join(texts)
 
-    def _search_method(self, name: str, *, only_direct: bool) -> dict[Owner, set[str]]:
-        return omissions([getattr(self._kind, name)], self._classes, only_direct=only_direct)
+    def _search_method(self, name: str, *, only_direct: bool) -> _MethodDefaults:
+        passed = omissions([getattr(self._kind, name)], self._classes, only_direct=only_direct)
+        return _MethodDefaults(self._reached_defaults(passed), self._omitted_defaults(passed))
+
+    def _search_factory(self, place: Place) -> set[Place]:
+        """Return the defaults that a field's factory may use; none if it has no factory."""
+        _, factory = declared_default(*self._fields[place])
+        if factory is None:
+            return set()
+        # As a ``partial``, the factory itself counts as used, with no argument passed.
+        return self._omitted_defaults(omissions([partial(factory)], self._classes))
+
+    def _reached_defaults(self, owners: Collection[Owner]) -> set[Place]:
+        """Return the defaults of some records and functions, and of the records nested in them."""
+        return self._places_of([*owners, *record_types_in(*filter(record_fields, owners))])
 
     def _places_of(self, owners: Collection[Owner]) -> set[Place]:
         """Return the defaults of some records and functions."""

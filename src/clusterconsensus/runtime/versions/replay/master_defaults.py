@@ -70,7 +70,8 @@ class MasterDefaults:
         self._methods = frozenset(methods)
         self._declarations = defaults.declarations()  # now, before a deploy replaces the files
         self._item_for = lru_cache(maxsize=256)(self._encode)
-        self._conflicts_with = lru_cache(maxsize=1024)(self._find_conflicts)
+        # By item and not by call, because each mix of methods in a group has its own item.
+        self._differences_from = lru_cache(maxsize=1024)(self._compare)
 
     def describe(self, names: Collection[str]) -> bytes:
         """Return the item for calls of the methods among some names, or without names of any."""
@@ -112,18 +113,22 @@ class MasterDefaults:
 
     def check(self, method: str, item: bytes) -> None:
         """Raise ``ReplayError`` if a method may use a default that differs from a master's."""
-        if conflicts := self._conflicts_with(method, item):
+        changed, only_direct = self._differences_from(item)
+        if changed:
+            conflicts = self._defaults.used_by(method, changed, only_direct=only_direct)
             self._defaults.check_method(method, conflicts)
 
-    def _find_conflicts(self, method: str, logged_checksums: bytes) -> set[Place]:
-        """Return the defaults that a method may use here, and that differ from the master's.
+    def _compare(self, logged_checksums: bytes) -> tuple[set[Place], bool]:
+        """Return the defaults that differ from the master's, and whether only direct calls count.
 
-        ``logged_checksums`` holds the checksums that the master has logged with the call.
+        ``logged_checksums`` holds the checksums that the master has logged with a group of calls.
         """
         master = decode_logged(logged_checksums)
         # The checksum of a factory depends on the interpreter, so nothing can be compared.
         if master.python != _PYTHON:
-            return set()
+            return set(), False
+        if master.table.items() <= self._defaults.usage.table.items():  # as outside a deploy
+            return set(), False
         # ``master.used`` leaves out the fields that the master's code passes explicitly. Those can
         # be ignored unless the master is older: a newer master passes the old value, but what an
         # older one passes is unknown.
@@ -137,5 +142,4 @@ class MasterDefaults:
         changed, _ = self._defaults.differences_from(_without(master_checksums, unedited))
         # Between equal versions only a direct call counts as a use, because a use that is merely
         # possible must not quarantine a healthy member.
-        only_direct = master.version == self._version
-        return self._defaults.used_by(method, changed, only_direct=only_direct)
+        return changed, master.version == self._version

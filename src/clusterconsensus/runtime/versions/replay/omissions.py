@@ -68,14 +68,8 @@ def omissions(
         only_direct: Whether to leave out the uses that are not a direct call.
     """
     search = _Search(classes, only_direct=only_direct)
-    roots = list(map(unwrapped, roots))
-    # An attribute such as ``x.total`` is looked up in every class and module that is known so far.
-    # So repeat the search until it finds no more of those.
-    while True:
-        known_count = len(search.namespaces)
-        search.follow(roots)
-        if len(search.namespaces) == known_count:
-            return search.passed
+    search.follow(map(unwrapped, roots))
+    return search.passed
 
 
 class _Search:
@@ -88,8 +82,14 @@ class _Search:
         machine, *self._records = classes
         self.passed: dict[Owner, set[str]] = {}
         """Each record or function that the code uses, with the parameters that every use passes."""
-        self.namespaces: dict[int, type | ModuleType] = {}
-        """By id, the classes and modules in which the name of an attribute is looked up."""
+        self._namespace_ids: set[int] = set()
+        """The classes and modules in which the name of an attribute is looked up."""
+        self._members: defaultdict[str, list[tuple[type | ModuleType, Any]]] = defaultdict(list)
+        """For each name, those classes and modules that have it, each with its value."""
+        self._readers: defaultdict[str, list[FunctionType]] = defaultdict(list)
+        """For each name, the functions that have looked it up since it last gained a value."""
+        self._visited_ids: set[int] = set()
+        """The objects that need no further visit."""
         self._package = machine.__module__.partition(".")[0]
         self._pending: list[Any] = []
         """The objects that the search has reached, in the order of their visits."""
@@ -103,7 +103,7 @@ class _Search:
         for kind in classes:
             self._add_namespace(kind)
 
-    def follow(self, roots: list[Any]) -> None:
+    def follow(self, roots: Iterable[Any]) -> None:
         """Visit all application code that the roots lead to, and record which arguments it passes.
 
         Each function's bytecode is searched for the objects that it uses, which are visited in
@@ -111,12 +111,12 @@ class _Search:
         them.
         """
         self._pending = list(roots)
-        seen: set[int] = set()
+        visited_ids = self._visited_ids
         for value in self._pending:  # the list grows
             kind = type(value)
-            if id(value) in seen or len(seen) > MAX_OBJECTS:
+            if id(value) in visited_ids or len(visited_ids) > MAX_OBJECTS:
                 continue
-            seen.add(id(value))
+            visited_ids.add(id(value))
             if f"{kind.__module__}.{kind.__name__}" in _DECODERS:
                 # A decoder can build any record, and omit any of its fields.
                 self._record_uses((each, None) for each in self._records)
@@ -134,9 +134,19 @@ class _Search:
                 self._pending += _hooks_of(value)  # such as ``__init__``, which run unnamed
 
     def _add_namespace(self, holder: type | ModuleType) -> None:
+        """Look up attributes also in a module, or in a class and its bases, from now on.
+
+        Functions that have already looked up one of its names are queued for another visit.
+        """
         for each in holder.__mro__ if isinstance(holder, type) else [holder]:
-            if is_application_code(each):
-                self.namespaces[id(each)] = each
+            if id(each) in self._namespace_ids or not is_application_code(each):
+                continue
+            self._namespace_ids.add(id(each))
+            for name, member in list(vars(each).items()):
+                self._members[name].append((each, member))
+                for function in self._readers.pop(name, ()):
+                    self._visited_ids.discard(id(function))
+                    self._pending.append(function)
 
     def _record_uses(self, uses: Iterable[Use]) -> None:
         """Record which parameters are passed to functions and classes, and queue each for a visit.
@@ -175,6 +185,8 @@ class _Search:
         uses: dict[int, tuple[Any, list[set[str] | None]]] = {}
         for name, is_attribute, arguments in _loads(code):
             yield from self._indirect_uses(name, is_attribute, variables)
+            if is_attribute:
+                self._readers[name].append(function)
             for target in self._attribute_targets(name) if is_attribute else [variables.get(name)]:
                 passed_names = _passed_names(unwrapped(target), arguments, is_method=is_attribute)
                 _, calls = uses.setdefault(id(target), (unwrapped(target), []))
@@ -201,12 +213,11 @@ class _Search:
             for field_name, record_class in self._defaultdict_records
             if field_name == name
         )
-        for namespace in self.namespaces.values():
-            if name in vars(namespace):
-                yield (member := vars(namespace)[name])
-                # A class method can build any record that inherits it, by calling ``cls``.
-                if type(member) is classmethod:
-                    yield from (record for record in self._records if namespace in record.__mro__)
+        for namespace, member in self._members.get(name, ()):
+            yield member
+            # A class method can build any record that inherits it, by calling ``cls``.
+            if type(member) is classmethod:
+                yield from (record for record in self._records if namespace in record.__mro__)
 
     def _indirect_uses(
         self, name: str, is_attribute: bool, variables: Mapping[str, Any]
@@ -361,5 +372,10 @@ def _passed_names(target: Any, arguments: Arguments | None, *, is_method: bool) 
     if not positional_count:
         return set(keywords)
     with suppress(Exception):  # a signature evaluates annotations
-        return {*keywords, *list(inspect.signature(target).parameters)[:positional_count]}
+        return {*keywords, *_parameter_names(target)[:positional_count]}
     return None
+
+
+@lru_cache(maxsize=4096)
+def _parameter_names(target: Owner) -> tuple[str, ...]:
+    return tuple(inspect.signature(target).parameters)
