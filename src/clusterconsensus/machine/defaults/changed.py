@@ -36,11 +36,11 @@ from clusterconsensus.machine.defaults.recorded import (
     rebuild_default,
 )
 from clusterconsensus.machine.defaults.sameness import (
-    attributes,
+    attribute_values,
     encode_value,
+    inner_values,
     is_loosely_equal,
     is_strictly_equal,
-    parts,
 )
 from clusterconsensus.machine.defaults.usage import DefaultUsage
 from clusterconsensus.machine.fields import Field
@@ -184,7 +184,7 @@ class CallAdapter(Adapter):
                 continue
             seen.add(id(value))
             if not is_model(type(value)):
-                pending += parts(value)
+                pending += inner_values(value)
                 continue
             record = Record(type(value), scope={})
             for key in record.fields:
@@ -207,12 +207,11 @@ class CallAdapter(Adapter):
         return _build(record, data, changed | exact)
 
     def _as_plain_dict(self, record: Record, data: Data, changed: dict[str, bytes]) -> Data:
-        """Return a record's data for a trial in which it is passed to validators as a dict.
+        """Return a record's data for a trial in which validators receive it as a dict.
 
-        The result of this trial is compared with that of another, in which the record is built in
-        advance. Both must use the same values for the omitted fields whose defaults have changed.
-        ``changed`` has their encoded old defaults by key. A field normally stays omitted here, and
-        so gets this version's default.
+        ``is_unnoticed`` compares this trial with one in which they receive the built record, so
+        both must use the same defaults. ``changed`` has the encoded old defaults of the omitted
+        fields, by key. These fields normally stay omitted, and so get this version's defaults.
         """
         for key, default in changed.items():
             if not default_of(record.fields[key]).is_exact:
@@ -232,8 +231,8 @@ class CallAdapter(Adapter):
         if (record.name, key) in self._attached_fields:
             return None  # the field's value was logged with the call
         # Without a description of the record, assume that the other version had the field.
-        old_keys = self._writer.defaults_by_record.get(record.name, [key])
-        if key not in old_keys:
+        old_keys = self._writer.defaults_by_record.get(record.name)
+        if old_keys is not None and key not in old_keys:
             return None  # the field was added later
         if (record.kind, key) not in self._old_defaults:
             # A default is logged separately if the signature cannot describe it fully.
@@ -262,14 +261,14 @@ class CallAdapter(Adapter):
         records_in_both = {name for name, _ in old_by_record if name in own_record_names}
 
         def candidates(defaults: list[tuple[str, Default]]) -> list[Default]:
-            """Return those defaults of the field's name that may belong to this record."""
+            """Return the defaults that may be this record's. Each comes with a record's name."""
             if record.name in records_in_both:
                 return [each for name, each in defaults if name == record.name]
             return [each for name, each in defaults if name not in records_in_both]
 
         old_candidates = candidates(old_by_record)
         if old_candidates == candidates(own_by_record):
-            return None
+            return None  # whichever of them belongs to this record, none has changed
         # ``ABSENT`` marks a key of a ``TypedDict``, which had no default to preserve.
         if all(each == ABSENT or self._equals_own_default(each, field) for each in old_candidates):
             return None
@@ -292,18 +291,19 @@ class CallAdapter(Adapter):
         # A default with options comes from a factory. Treat that as constant, so that it is called
         # and its result can be compared.
         own = default_of(field, is_constant=bool(old.options))
-        data = old.data
-        if old.options and data != own.data:
+        old_data = old.data
+        if old.options and old_data != own.data:
+            # Remove two differences that are not changes: other record fields, and another order.
             with suppress(Exception):  # validators may raise anything
                 adapter = Adapter(self._writer, field.annotation)
-                adapted = adapter.adapt(_decode(data), field.annotation)
-                data = encode_value(convert(adapted, field.annotation))
+                adapted = adapter.adapt(_decode(old_data), field.annotation)
+                old_data = encode_value(convert(adapted, field.annotation))
             with suppress(msgspec.DecodeError):  # the order of keys may come from a set
-                data = own.data if _decode(data) == _decode(own.data) else data
+                old_data = own.data if _decode(old_data) == _decode(own.data) else old_data
         # Options are compared only in the fields that both versions have. The empty key stands for
         # the default itself, and the others for fields within it.
         common_keys = {"", *self._writer.defaults_by_key} & {"", *self._own_defaults}
-        return are_same_options(old.options, own.options, common_keys) and data == own.data
+        return are_same_options(old.options, own.options, common_keys) and old_data == own.data
 
     def _old_default_from_signature(self, record: Record, field: Field) -> Default | None:
         """Return a field's changed default, from the signature with which the call was logged.
@@ -319,7 +319,7 @@ class CallAdapter(Adapter):
         # Only one of the logged records has this key, and this version still has it.
         has_one_owner = (
             len(writer.defaults_by_key.get(field.key, ())) == 1
-            and writer.net_removals(field.key) == 0
+            and writer.net_records_that_lost(field.key) == 0
         )
         may_be_moved = may_have_moved(
             record.name, field.key, writer.defaults_by_key, self._own_defaults
@@ -346,7 +346,7 @@ def _build(record: Record, data: Data, defaults: dict[str, bytes]) -> object:
     for key, default in defaults.items():
         field = record.fields[key]
         if is_model(record.kind):
-            as_received = attributes(built)[field.name]
+            as_received = attribute_values(built)[field.name]
             built.model_fields_set.discard(field.name)  # the caller has not set it
         else:
             as_received = convert(_decode(default), field.annotation)  # as ``__post_init__`` got it

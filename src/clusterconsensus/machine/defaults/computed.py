@@ -43,7 +43,7 @@ from clusterconsensus.machine.defaults.recorded import (
     must_log,
 )
 from clusterconsensus.machine.defaults.sameness import (
-    attributes,
+    attribute_values,
     deviates,
     encode_value,
     has_option,
@@ -135,7 +135,7 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
         cannot_compare = not complete_form
         if cannot_compare or encode(first) == encode(second) or is_loosely_equal(first, second):
             return codec.encode_change([name, *filled_form])
-    elif not varies(convert_as_sent, method) and not trial.reproduces(
+    elif not varies(convert_as_sent, subject=method) and not trial.reproduces(
         complete_form, is_strictly_equal
     ):
         # Both other forms would alter the arguments, and the call is deterministic as it was sent.
@@ -313,6 +313,7 @@ class _Filler(Adapter):
         except Exception:
             return data  # it may be valid only within its parent
         omitted_values = _omitted_values(record, data, built)
+        # They can all be added if passing them explicitly changes no field of the built record.
         can_add_all = not omitted_values or not _changed_keys(
             record, data | omitted_values, built, is_strictly_equal
         )
@@ -320,9 +321,10 @@ class _Filler(Adapter):
             if self._has_only_constants(record, data, built):
                 self._constants_by_type_and_keys[type_and_keys] = omitted_values
             return data | omitted_values
+        # Otherwise add the results of varying factories, and then whatever else does no harm.
         self._add_varying(record, data, [record.fields[key] for key in omitted_values])
         # If the record's own code uses a clock or random numbers, compare it leniently.
-        has_varying_hook = varies(partial(_build, record, data), record.kind)
+        has_varying_hook = varies(partial(_build, record, data), subject=record.kind)
         return _with_unchanged_values(
             record, data, is_loosely_equal if has_varying_hook else is_strictly_equal
         )
@@ -337,7 +339,9 @@ class _Filler(Adapter):
                 continue
             factory = _factory_of(record, data, field)
             if (record, field.key) not in self._factory_varies:
-                self._factory_varies[record, field.key] = varies(factory, (record.kind, field.key))
+                self._factory_varies[record, field.key] = varies(
+                    factory, subject=(record.kind, field.key)
+                )
             if self._factory_varies[record, field.key]:
                 data[field.key] = self._checked_factory_result(record, data, field, factory())
 
@@ -351,7 +355,7 @@ class _Filler(Adapter):
         hook_may_derive_values = not self._hooks_change_nothing and has_hook(record.kind)
         if hook_may_derive_values:
             return False
-        held = attributes(built)
+        held = attribute_values(built)
         with suppress(*CODEC_ERRORS):  # not encodable
             return all(
                 constant_of(field) == encode_value(held[field.name])
@@ -375,7 +379,7 @@ class _Filler(Adapter):
         """
         plain = _plain_value(field, value)
         try:
-            rebuilt_value = attributes(_build(record, data | {field.key: plain}))[field.name]
+            rebuilt_value = attribute_values(_build(record, data | {field.key: plain}))[field.name]
             for difference in differences(value, rebuilt_value):
                 # Other differences are the work of the record's own hooks, which is allowed.
                 if difference.is_in_record or difference.is_other_class:
@@ -417,7 +421,7 @@ def _with_unchanged_values(record: Record, data: Data, is_equal: Comparison) -> 
     for key in keys_changed_by(values_to_add):
         field = record.fields[key]
         with suppress(*CODEC_ERRORS):
-            values_to_add[field.key] = _plain_value(field, attributes(built)[field.name])
+            values_to_add[field.key] = _plain_value(field, attribute_values(built)[field.name])
     return data if keys_changed_by(values_to_add) else data | values_to_add
 
 
@@ -453,7 +457,7 @@ def _omitted_values(record: Record, data: Data, built: object) -> Data:
     ``built`` is the record that was built from ``data``. The result is plain data, by field key.
     """
     values = {}
-    held = attributes(built)
+    held = attribute_values(built)
     for key, field in record.fields.items():
         if key not in data:
             with suppress(*CODEC_ERRORS):  # not encodable
@@ -468,8 +472,8 @@ def _changed_keys(record: Record, data: Data, built: object, is_equal: Compariso
     All keys count as changed if ``data`` is invalid.
     """
     with suppress(Exception):  # validators may raise anything
-        before = attributes(built)
-        after = attributes(_build(record, data))
+        before = attribute_values(built)
+        after = attribute_values(_build(record, data))
         changed_names = {
             name for name in before | after if not is_equal(before.get(name), after.get(name))
         }

@@ -81,20 +81,19 @@ def must_log(kind: type, field: Field, value: object) -> bool:
         return True  # it is not the declared constant
     if is_model(kind) and type(value) in SIMPLE:
         return False  # the model would mark the field as set, which breaks partial updates
-    # A value such as 0.0 was not computed. The others are logged if their annotation has their
-    # type, so that they are decoded as that type again.
+    # What remains is a constant that may be a time or an id. A zero or empty value is neither.
     is_time_or_id = type(value) in TIMES_AND_IDS and bool(value)
+    # It is decoded as the same type again only if the annotation names that type.
     return is_time_or_id and type(value) in types_in(field.annotation)
 
 
 def default_of(field: Field, *, is_constant: bool = False) -> Default:
     """Return a field's encoded default, with which another version can replay calls that omit it.
 
-    The result is an empty ``Default`` if the field has no default, or none that is known to be
-    constant. This may call the field's factory.
-
-    Arguments:
-        is_constant: Whether to assume that its factory always returns the same value.
+    The result is an empty ``Default`` if the field has no default, or none that counts as constant.
+    A default counts as constant in three cases: it is declared as one; the caller says so with
+    ``is_constant``; or it cannot be passed in a call's data, and two results of its factory are
+    equal. This may call the field's factory.
     """
     has_constant_default = not callable(field.factory) or bool(constant_of(field))
     is_constant |= has_constant_default
@@ -106,8 +105,8 @@ def default_of(field: Field, *, is_constant: bool = False) -> Default:
         value = field.factory() if callable(field.factory) else field.plain_default
         data = encode_value(value)
         options = tuple(options_in(value))
-        # A factory's result is normally added to each call's data, so nothing is returned for it.
-        # If passing it would change it, it counts as a constant if a second result is equal.
+        # A factory's result is normally added to each call's data, and is not needed here. This is
+        # the exception, in which passing the value would change it.
         if not is_constant and cannot_be_given(field, value):
             is_constant = data == encode_value(field.factory())
         if is_constant:
@@ -163,8 +162,9 @@ def may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
     """Return whether the field ``key`` of record ``name`` may have been in another record before.
 
     ``written`` holds the fields in another version's signature, and ``own`` this version's. A
-    signature may not name its records, but it lists their fields record by record. So the key that
-    precedes a field hints at the record that the field belonged to.
+    signature may not name its records, but it lists their fields record by record. So this guesses
+    from the field that is listed just before ``key``. The result is False if either version lacks
+    the key.
     """
 
     def preceding_record(keys: list[str]) -> str:
@@ -172,17 +172,19 @@ def may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
 
         If there is no such key, return the first record.
         """
-        common = [each for each in keys[: keys.index(key)] if each in written and each in own]
-        preceding_key = common[-1] if common else next(iter(own))
+        shared_earlier_keys = [
+            each for each in keys[: keys.index(key)] if each in written and each in own
+        ]
+        preceding_key = shared_earlier_keys[-1] if shared_earlier_keys else next(iter(own))
         record_name, _ = own[preceding_key][0]  # the first record type with that key
         return record_name
 
     if key not in written or key not in own:
         return False
-    neighbour_before = preceding_record([*written])
-    neighbour_now = preceding_record([*own])
+    preceding_record_then = preceding_record([*written])
+    preceding_record_now = preceding_record([*own])
     # The field has stayed if it followed a field of its own record, or follows the same record now.
-    return neighbour_before not in (name, neighbour_now)
+    return preceding_record_then not in (name, preceding_record_now)
 
 
 def _may_be_omitted(kind: type, field: Field) -> bool:

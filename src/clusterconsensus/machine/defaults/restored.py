@@ -235,9 +235,8 @@ class AttachedCall:
         if not any(converted.has_hook_for(logged) for logged, _ in changes):
             return converted.bound
         with_values_passed = self._convert_with(changes)
-        if is_strictly_equal(
-            with_values_passed.values, converted.values
-        ) or self._hooks_treat_given_like_default(changes):
+        is_same_result = is_strictly_equal(with_values_passed.values, converted.values)
+        if is_same_result or self._hooks_treat_given_like_default(changes):
             return with_values_passed.bound
         raise TypeError("a hook treats a given value unlike a default")
 
@@ -294,13 +293,18 @@ class AttachedCall:
         return converted
 
     def _find_changes(self, converted: _Converted) -> Changes:
-        """Return the logged values that differ from those in the converted records."""
+        """Return the omitted fields whose defaults have changed since the call was logged.
+
+        ``converted`` holds the call's records, built with this version's defaults. Each result
+        pairs a logged value with this version's description of its field.
+        """
         changes = []
         for logged in self._logged_fields:
             field = converted.field(logged)
-            if field and not self._equals_own_default(
-                logged.saved, field, converted.value(logged, field)
-            ):
+            if not field:
+                continue  # this version no longer has the field
+            own_value = converted.value(logged, field)
+            if not self._equals_own_default(logged.saved, field, own_value):
                 changes.append((logged, field))
         return changes
 

@@ -34,8 +34,11 @@ OBSERVATION_GROWTH = 1.01
 """Of 100 uses of a function, all are observed; of a million, 1,000; and of a billion, 1,700."""
 
 
-def attributes(record: Any) -> dict[str, Any]:
-    """Return the fields of a record by name, and its other attributes that hold simple values."""
+def attribute_values(record: Any) -> dict[str, Any]:
+    """Return the values by which two records are compared, by attribute name.
+
+    These are the fields, and those other attributes that hold simple values such as numbers.
+    """
     if is_model(type(record)):  # reading a deprecated field would warn
         fields: dict[str, Any] = vars(record) | (record.model_extra or {})
         others = record.__pydantic_private__ or {}
@@ -45,17 +48,17 @@ def attributes(record: Any) -> dict[str, Any]:
     return fields | {name: value for name, value in others.items() if type(value) in SIMPLE}
 
 
-def parts(value: object) -> list[Any]:
+def inner_values(value: object) -> list[Any]:
     """Return the attributes of a record, the keys and values of a dict, or a sequence's items."""
     kind: type = type(value)
     if is_record(kind):
-        return list(attributes(value).values())
+        return list(attribute_values(value).values())
     return [part for _, part in children(value)]
 
 
 def has_option(value: object) -> bool:
     """Return whether a value holds a ``maxlen`` or a dict's factory, which plain data loses."""
-    return option_of(value) is not None or any(map(has_option, parts(value)))
+    return option_of(value) is not None or any(map(has_option, inner_values(value)))
 
 
 def stays_omitted(value: object) -> bool:
@@ -99,16 +102,14 @@ def _comparable_form(value: Any) -> tuple[object, ...]:
         return kind, None if is_nan else value
     if isinstance(value, SETS):
         return kind, sorted(repr(_comparable_form(part)) for part in value)
-    if inner := parts(value):
+    if contents := inner_values(value):
         # A method can see which fields of a model were given, and a partial update relies on that.
         # Fields with a factory are exempt, because their values may be added to the call.
         fields = kind.model_fields if is_model(kind) else {}
         without_factory = [name for name, each in fields.items() if each.default_factory is None]
-        return (
-            kind,
-            [*map(_comparable_form, inner)],
-            [name in value.model_fields_set for name in without_factory],
-        )
+        content_forms = [*map(_comparable_form, contents)]
+        was_given = [name in value.model_fields_set for name in without_factory]
+        return kind, content_forms, was_given
     if hasattr(value, "get_secret_value"):  # the ``repr`` of a pydantic secret hides its value
         return kind, value.get_secret_value()
     # The default ``repr`` holds an address, which differs between equivalent objects.
@@ -176,8 +177,8 @@ def _differing_paths(one: object, other: object, path: Path = ()) -> Iterator[Pa
     """
     if type(one) in SIMPLE and type(other) in SIMPLE and one == other:
         return
-    first = parts(one)
-    second = parts(other)
+    first = inner_values(one)
+    second = inner_values(other)
     if first and len(first) == len(second):
         for index, part in enumerate(first):
             yield from _differing_paths(part, second[index], (*path, index))

@@ -72,16 +72,17 @@ def differences(saved: Table, own: Table) -> tuple[set[Place], set[Place]]:
     """
     changed, added = set(), set()
     for name, fields in own.items():
-        before = counterpart(saved, own, name)  # also if the owner has been renamed
+        old_checksums = counterpart(saved, own, name)  # also if the owner has been renamed
         # A table of an earlier release, which lacks ``ATTRIBUTES``, does not list all owners. If
         # one is missing there, that does not show that its fields are new.
-        are_old_keys_known = before or ATTRIBUTES in saved
+        are_old_keys_known = old_checksums or ATTRIBUTES in saved
         for key, checksum in fields.items():
             if checksum == _NO_CHECKSUM:
                 continue
-            if before.get(key, _NO_CHECKSUM) not in (_NO_CHECKSUM, checksum):
+            old_checksum = old_checksums.get(key, _NO_CHECKSUM)
+            if old_checksum not in (_NO_CHECKSUM, checksum):  # known, and different
                 changed.add((name, key))
-            elif key not in before and are_old_keys_known:
+            elif key not in old_checksums and are_old_keys_known:
                 added.add((name, key))
     # Helper functions have no saved calls, so no data is older than their parameters.
     return changed, {(name, key) for name, key in added if not name.endswith(HELPER)}

@@ -28,7 +28,7 @@ class DefaultUsage:
 
     table: Table = field(default_factory=dict)
     names: dict[Owner, str] = field(default_factory=dict)
-    undescribed: Collection[str] = ()
+    records_with_hidden_fields: Collection[str] = ()
     """The records that only a type variable names. Their data does not show which fields it has."""
     position: Callable[[], int] = int
     """Returns the sequence that the member has applied, or whose snapshot it is installing."""
@@ -51,9 +51,10 @@ class DefaultUsage:
     def on_snapshot(self, saved: Table, attributes: Collection[str]) -> None:
         """Compare the class's defaults with those of a snapshot that is about to be decoded.
 
-        ``saved`` has the checksums of the snapshot's defaults, and ``attributes`` are the names in
-        it. If anything differs, the state depends on this class until a new snapshot is taken.
-        ``filled`` is reset to the defaults that the snapshot's data is already known to get.
+        ``saved`` has the checksums of the snapshot's defaults, ``table`` those of this class, and
+        ``attributes`` are the names in the snapshot. If anything differs, the state depends on this
+        class until a new snapshot is taken. ``filled``, the set of defaults that older data has
+        got, starts again with those that the snapshot's data is already known to get.
         """
         self.saved = saved
         # The defaults that release 0.11.0 has recorded matter only until a snapshot has the values.
@@ -64,7 +65,9 @@ class DefaultUsage:
         missing_attributes = {(ATTRIBUTES, key) for key in own_attributes - attributes}
         # A missing attribute gets its initial value. Missing fields are noted during decoding,
         # except in records whose data does not show its fields. Their new fields are noted here.
-        undetectable = {(name, key) for name, key in added if name in self.undescribed}
+        undetectable = {
+            (name, key) for name, key in added if name in self.records_with_hidden_fields
+        }
         self.filled = missing_attributes | undetectable
         self.added |= added
         if changed or added or missing_attributes:
@@ -83,16 +86,16 @@ class DefaultUsage:
         results: Records = {}
         # These fields were missing from an installed snapshot, or from other older data.
         added_fields = self.added | self.filled
-        for owner, name in self.names.items():
-            for each in record_fields(owner) or ():
-                # A constant default (``full_default``) is stored with the record's description.
-                if (name, each.key) in added_fields and not each.full_default:
+        for owner, owner_name in self.names.items():
+            for record_field in record_fields(owner) or ():
+                # Skip a constant default (``full_default``), which snapshots store anyway.
+                if (owner_name, record_field.key) in added_fields and not record_field.full_default:
                     with suppress(Exception):  # a factory may need the other fields
-                        value = encode_default(default_value(owner, each))
-                        results.setdefault(owner.__name__, {})[each.key] = value
+                        value = encode_default(default_value(owner, record_field))
+                        results.setdefault(owner.__name__, {})[record_field.key] = value
         return results
 
-    def fill(self, owner: Owner, missing: Field) -> SavedValue | None:
+    def note_missing(self, owner: Owner, missing: Field) -> SavedValue | None:
         """Note that older data lacks a field or parameter, and therefore gets a default.
 
         The state then depends on that default until the next snapshot. ``owner`` is the record type

@@ -87,11 +87,12 @@ class Column:
         return child
 
     def layout_dependent_child(self) -> Column:
-        """Return the column for the contents of dicts and sets, and for fields without their own.
+        """Return the child column for values whose hashes may differ between versions of a class.
 
-        The sum of such contents may depend on which fields a record type has (its *layout*), which
-        differs between versions. In a separate column, it does not affect this column's sum. The
-        two have the same key until the separate one gets a layout.
+        These are the contents of dicts and sets, and the fields that get no column of their own.
+        Their hashes may depend on which fields a record type has (its *layout*). Keeping them apart
+        lets all versions still compare this column's sum. If no layout turns out to be involved,
+        the child has this column's key, and their sums are added.
         """
         if self._is_layout_dependent:
             return self
@@ -147,7 +148,7 @@ def field_sources(kind: Any) -> tuple[Source, ...]:
 
     A class without fields gets one nameless entry, so that the class still has a key.
     """
-    description, names = record_layout(kind) or ("", ())
+    layout_text, names = record_layout(kind) or ("", ())  # the text is like ``Order(count,item)``
     annotations = {field.name: field.annotation for field in record_fields(kind) or ()}
     prefix = f"/{class_name(kind)}"
     sources = [
@@ -163,7 +164,7 @@ def field_sources(kind: Any) -> tuple[Source, ...]:
     if is_model(kind) and kind.model_config.get("extra") == "allow":
         # An extra of one version may be a field of another, so the sum of the extras is comparable
         # only between versions with the same fields.
-        layouts = frozenset([description])
+        layouts = frozenset([layout_text])
         sources.append(Source("model_extra", f"{prefix}.model_extra", layouts, is_exact=False))
     return tuple(sources) or (Source(name="", label=prefix),)
 
@@ -174,16 +175,19 @@ def _typed_dicts(annotation: Any) -> frozenset[str]:
     A TypedDict is summed like any dict, so its digest is comparable only between versions with the
     same keys. The fields of other records are not searched, as they have their own digests.
     """
-    found = set()
+    key_lists = set()
     pending = [annotation]
-    for each in pending:  # the list grows
-        kind = get_origin(each) or each
-        inner: Iterable[Any] = [
+    for current in pending:  # the list grows
+        kind = get_origin(current) or current
+        # These attributes hold the target of a NewType, and of the type statement.
+        inner_annotations: Iterable[Any] = [
             getattr(kind, name) for name in ("__supertype__", "__value__") if hasattr(kind, name)
-        ]  # NewType, and the type statement
+        ]
         if hasattr(kind, "__required_keys__"):  # a TypedDict
-            found.add(",".join(sorted(kind.__annotations__)))
-            resolved = [field.annotation for field in record_fields(kind) or ()]
-            inner = resolved or kind.__annotations__.values()
-        pending += [part for part in (*inner, *get_args(each)) if part not in pending]
-    return frozenset(found)
+            key_lists.add(",".join(sorted(kind.__annotations__)))
+            resolved_annotations = [field.annotation for field in record_fields(kind) or ()]
+            inner_annotations = resolved_annotations or kind.__annotations__.values()
+        pending += [
+            part for part in (*inner_annotations, *get_args(current)) if part not in pending
+        ]
+    return frozenset(key_lists)

@@ -168,7 +168,7 @@ def encode_key(value: Any, layouts: set[str], *, is_exact: bool) -> bytes:
         value = representative(value)
     kind: Any = type(value)
     if (layout := record_layout(kind)) is not None:
-        tag, field_names = layout
+        tag, field_names = layout  # the tag is a description like ``Order(count,item)``
         layouts.add(tag)
         parts = [getattr(value, name, None) for name in field_names]
     elif issubclass(kind, (tuple, list, *SETS)) and not issubclass(kind, Enum):
@@ -177,4 +177,5 @@ def encode_key(value: Any, layouts: set[str], *, is_exact: bool) -> bytes:
     else:
         return scalar_encoder(kind)(value)
     encoded = [encode_key(part, layouts, is_exact=is_exact) for part in parts]
+    # The tag keeps different types apart. A set is sorted, because its order varies by process.
     return tagged(tag, sorted(encoded) if tag == "set" else encoded)

@@ -24,8 +24,8 @@ from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import is_record, values_of
 from clusterconsensus.machine.defaults.sameness import (
     encode_value,
+    inner_values,
     is_strictly_equal,
-    parts,
     stays_omitted,
 )
 from clusterconsensus.machine.fields import NO_DEFAULT, Field
@@ -57,7 +57,9 @@ def is_safe_to_call(factory: object) -> bool:
     if may_assign or may_hide_code:
         return False
     scope = vars(builtins) | factory.__globals__
-    used = [scope.get(name, ...) for name in code.co_names]  # ``...`` fails the test below
+    # Each name must stand for a plain type, or for an instance of one. An unknown name gives
+    # ``...``, which is neither.
+    used = [scope.get(name, ...) for name in code.co_names]
     return all((each if type(each) is type else type(each)) in _PLAIN_TYPES for each in used)
 
 
@@ -89,27 +91,28 @@ def options_in(value: object, key: str = "") -> Iterator[Option]:
         for name, part in values_of(value).items():
             yield from options_in(part, name)
     else:
-        for part in parts(value):
+        for part in inner_values(value):
             yield from options_in(part, key)
 
 
 def are_same_options(old: Collection[Option], new: Collection[Option], keys: set[str]) -> bool:
-    """Return whether two versions of a default have the same options in the fields of ``keys``.
+    """Return whether two versions of a default agree in their ``maxlen`` values and factories.
 
-    An *option* is a field's key with a deque's ``maxlen``, or with the encoded result of a
-    defaultdict's factory. Factories are compared in order. A result that is missing or unknown
-    (empty) in either version counts as unchanged.
+    Each *option* is a pair: a field's key, and either a deque's ``maxlen`` (an int) or the encoded
+    result of a defaultdict's factory (bytes). Only the fields in ``keys`` are compared. Factories
+    are compared in order, and a result that is missing or unknown (empty) in either version counts
+    as unchanged.
     """
 
-    def results(options: Collection[Option]) -> list[bytes]:
+    def factory_results(options: Collection[Option]) -> list[bytes]:
         """Return the encoded results of the dicts' factories."""
         return [each for key, each in options if key in keys and isinstance(each, bytes)]
 
-    def lengths(options: Collection[Option]) -> list[int]:
+    def max_lengths(options: Collection[Option]) -> list[int]:
         """Return the ``maxlen`` of each deque that has one."""
         return [each for key, each in options if key in keys and isinstance(each, int)]
 
-    for before, now in zip(results(old), results(new), strict=False):
+    for before, now in zip(factory_results(old), factory_results(new), strict=False):
         if before and now and _decode(before) != _decode(now):
             return False
-    return lengths(old) == lengths(new)
+    return max_lengths(old) == max_lengths(new)

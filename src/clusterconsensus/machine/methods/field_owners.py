@@ -32,15 +32,15 @@ def encode_owners(*annotations: Any) -> bytes:
 
 
 def records_of(fields: Fields, owners: bytes) -> Records:
-    """Return the encoded defaults of a signature by record name and key.
+    """Regroup the encoded defaults of a signature by record name and key.
 
-    ``owners`` is a result of ``encode_owners``. For each key, ``fields`` has one default per record
-    type, in the same order as ``owners``.
-
-    Record types that share a name are left out, because they cannot be told apart.
+    ``fields`` lists for each key the defaults of all record types that have it. ``owners`` is an
+    encoded list of those record types in the same order, each with the indexes of its keys in
+    ``fields``. Record types that share a name are left out, because they cannot be told apart.
     """
     keys = list(fields)
     unassigned = {key: list(defaults) for key, defaults in fields.items()}
+    # Each record type takes the next unassigned default of each of its keys.
     records = [
         (name, {keys[index]: unassigned[keys[index]].pop(0) for index in indexes})
         for name, indexes in _decode_owners(owners)

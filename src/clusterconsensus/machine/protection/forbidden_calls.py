@@ -272,13 +272,14 @@ class CallDetector:
 
         ``frame`` has called the function named ``called``, which is a method of ``owner``, if any.
         """
-        frames = self._frames_unless_exempt(frame)
+        frames = self._frames_unless_exempt(frame)  # the stack, innermost frame first
         if not frames or (self.allows_files and "tempfile" in map(_module, frames)):
             return None  # an exempt library such as logging, or the random name of a temporary file
         # Use the innermost frame of the user's code, or else of a third-party library.
         user_frame = min(frames, key=self._distance_from_user)
         # Name the call after the library function that this frame has called, if there is one.
-        for inner in reversed(frames[: frames.index(user_frame)]):
+        library_frames = frames[: frames.index(user_frame)]
+        for inner in reversed(library_frames):
             if not (_is_generated(inner) or _module(inner).startswith("pydantic.")):
                 called = _public_name(inner, called, owner)
                 break

@@ -30,32 +30,33 @@ class AddedFields:
         if (record.kind, key) not in self._defaults:
             default = None
             if self._is_added(record, key):
-                default = self._usage.fill(record.kind, record.fields[key])
+                default = self._usage.note_missing(record.kind, record.fields[key])
             self._defaults[record.kind, key] = default
         return self._defaults[record.kind, key]
 
     def _is_added(self, record: Record, key: str) -> bool:
-        """Return whether a record has got a field only after the version that wrote the data.
+        """Return whether the field ``key`` was added to a record after the data was written.
 
-        ``writer`` describes that version. If it does not show which record types had the key,
-        ``history`` decides: it has the order in which deploys have added fields.
+        ``writer`` describes the version that wrote it. If that does not show which record types had
+        the key, ``history`` decides, which has the order in which deploys have added fields.
         """
         writer, history, names = self._writer, self._usage.history, self._usage.names
         if record.name in writer.defaults_by_record:  # that version has listed this record's fields
             return key not in writer.defaults_by_record[record.name]
-        if writer.net_removals(key) >= 0:  # no more records have this key now than had it then
-            return False
+        if writer.net_records_that_lost(key) >= 0:
+            return False  # no more records have this key now than had it then
         if key not in writer.defaults_by_key or history is None:
             return True  # no record had it, or nothing shows which ones did
         # Some records had this key, but which ones is not stored. They are those that got it first,
         # so the field is new here if enough other records got it earlier.
-        other_kinds = set(filter(self._may_be_known, types_in(*self._annotations))) - {record.kind}
+        old_kinds = set(filter(self._may_have_existed, types_in(*self._annotations)))
+        other_kinds = old_kinds - {record.kind}
         other_names = [names.get(kind, "") for kind in other_kinds]
         earlier_owner_count = history.count_older(names.get(record.kind, ""), other_names, key)
         former_owner_count = len(writer.defaults_by_key[key])
         return earlier_owner_count >= former_owner_count
 
-    def _may_be_known(self, kind: object) -> bool:
+    def _may_have_existed(self, kind: object) -> bool:
         """Return whether a type is a record that the writer may have had."""
         fields = record_fields(kind) or ()
         required = {field.key for field in fields if field.is_required}

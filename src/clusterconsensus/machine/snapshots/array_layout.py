@@ -46,29 +46,32 @@ def name_items(
 class _FieldOrderInference:
     """The derivation of the writer's order of the fields of one record type."""
 
-    def __init__(self, record: Record, writer: WriterSchema, earlier: set[str]) -> None:
+    def __init__(
+        self, record: Record, writer: WriterSchema, keys_of_earlier_records: set[str]
+    ) -> None:
         """Prepare to infer the order that a record's fields had in the version ``writer``.
 
         That version's signature lists the keys of all its record types together, each key only
-        where it first occurs. ``earlier`` has the keys of the record types that come before this
-        one.
+        where it first occurs. So it does not show where this record had a key that an earlier
+        record type also has.
         """
         self._record = record
         self._writer = writer
-        self._keys_of_earlier_records = earlier
-        """The keys whose place in the signature says nothing about this record."""
+        self._keys_of_earlier_records = keys_of_earlier_records
         self._signature_keys = list(writer.defaults_by_key)
         """All keys in the signature, in its order."""
         self._removed_keys = [
             key
             for key in self._signature_keys
-            if writer.net_removals(key) > 0 and key not in record.fields
+            if writer.net_records_that_lost(key) > 0 and key not in record.fields
         ]
         """The keys that some record type has lost since, and that this one may thus have had."""
-        self._anchors = [
+        self._keys_of_known_order = [
             key
             for key in self._signature_keys
-            if key in record.fields and key not in earlier and writer.net_removals(key) == 0
+            if key in record.fields
+            and key not in keys_of_earlier_records
+            and writer.net_records_that_lost(key) == 0
         ]
         """The fields of this record whose order in the signature is certainly their own."""
 
@@ -79,47 +82,51 @@ class _FieldOrderInference:
         removed. Raises ``TypeError`` if the order has changed or is ambiguous.
         """
         layout = [key for key in self._record.fields if key in self._writer.defaults_by_key]
-        # Anchors are the fields whose relative order in the writing version is certain.
-        if [key for key in layout if key in self._anchors] != self._anchors:
+        if [key for key in layout if key in self._keys_of_known_order] != self._keys_of_known_order:
             raise TypeError(f"the order of the fields of {self._record.name} has changed")
         self._remove_added_keys(layout, len(items))
         for key in self._removed_keys:
-            # A removed field belongs to this record if it lies between two anchors, or if this
-            # record has retired it.
-            is_between_anchors = key not in self._keys_of_earlier_records and all(
-                self._anchors_around(key)
+            # A removed field belongs to this record if the signature lists it between two of this
+            # record's fields, or if this record has retired it.
+            is_between_own_fields = (
+                key not in self._keys_of_earlier_records and self._lies_between_own_fields(key)
             )
             has_unnamed_items = len(layout) < len(items)
             if has_unnamed_items and (
-                is_between_anchors or self._writer.is_retired(self._record, key)
+                is_between_own_fields or self._writer.is_retired(self._record, key)
             ):
                 layout.insert(self._position(key, layout), key)
         # Any further items belong to fields that were removed from the end of the record.
         return layout + self._guess_trailing_keys(items[len(layout) :], layout)
 
-    def _remove_added_keys(self, layout: list[str], length: int) -> None:
+    def _remove_added_keys(self, layout: list[str], item_count: int) -> None:
         """Remove from ``layout`` the keys that this record got only after the data was written.
 
-        ``layout`` is the presumed order of the array's items, and ``length`` their number. It may
-        hold too many keys, because the writing version may have had a key only in other record
-        types. Raises ``TypeError`` if the length does not show which fields the array lacks.
+        ``layout`` is the presumed order of the array's items. It may hold too many keys, because
+        the writing version may have had a key only in other record types. Raises ``TypeError`` if
+        the array's ``item_count`` does not show which fields it lacks.
         """
         # Fewer record types had these keys than have them now, so they may be new in this one.
-        maybe_added = [key for key in layout if self._writer.net_removals(key) < 0]
+        maybe_added = [key for key in layout if self._writer.net_records_that_lost(key) < 0]
         certain_count = len(layout) - len(maybe_added)
-        if length >= len(layout) or maybe_added == layout[certain_count:]:
-            return  # the array has all fields, or the doubtful ones come last and shift no others
-        # With ``omit_defaults``, an array may also be short because its last fields hold defaults.
-        if certain_count != length or omits_defaults(self._record.kind):
+        if item_count >= len(layout):
+            return  # the array has all fields
+        if maybe_added == layout[certain_count:]:
+            return  # the doubtful fields come last, so their absence shifts no others
+        # The array must be short by exactly the doubtful fields. With ``omit_defaults`` even that
+        # proves nothing, because it may be short since its last fields hold defaults.
+        if certain_count != item_count or omits_defaults(self._record.kind):
             raise self._ambiguous(maybe_added[0])
         for key in maybe_added:
             layout.remove(key)
 
-    def _anchors_around(self, key: str) -> tuple[list[str], list[str]]:
-        """Return the fields of known position that precede a key, and those that follow it."""
+    def _lies_between_own_fields(self, key: str) -> bool:
+        """Return whether the signature has fields of this record both before and after a key."""
         index = self._signature_keys.index(key)
-        before = [each for each in self._anchors if self._signature_keys.index(each) < index]
-        return before, self._anchors[len(before) :]
+        before = [
+            each for each in self._keys_of_known_order if self._signature_keys.index(each) < index
+        ]
+        return 0 < len(before) < len(self._keys_of_known_order)
 
     def _position(self, key: str, layout: list[str]) -> int:
         """Return the index in ``layout``, a list of keys, at which a removed field used to be.
@@ -127,31 +134,34 @@ class _FieldOrderInference:
         Each known fact narrows the range of possible indexes. Raises ``TypeError`` unless exactly
         one remains.
         """
-        lowest = 0
-        highest = len(layout)
+        lowest_index = 0
+        highest_index = len(layout)
         had_default = all(self._writer.former_defaults(key))  # empty bytes stand for none
         if had_default:
             # A positional field with a default follows the required ones.
             fields = self._record.fields.values()
-            positional = self._record.kind.__match_args__
-            lowest = sum(each.is_required and each.name in positional for each in fields)
+            positional_names = self._record.kind.__match_args__
+            lowest_index = sum(
+                each.is_required and each.name in positional_names for each in fields
+            )
         # The old signature lists each key only where it first occurs. So it shows the order of two
         # fields of this record if neither key also belongs to an earlier record type.
         if key not in self._keys_of_earlier_records:
-            index = self._signature_keys.index(key)
-            for position, other in enumerate(layout):
+            signature_index = self._signature_keys.index(key)
+            for position, other_key in enumerate(layout):
                 is_own_removed = (
-                    other in self._removed_keys and other not in self._keys_of_earlier_records
+                    other_key in self._removed_keys
+                    and other_key not in self._keys_of_earlier_records
                 )
-                is_order_known = other in self._anchors or is_own_removed
+                is_order_known = other_key in self._keys_of_known_order or is_own_removed
                 if is_order_known:
-                    if self._signature_keys.index(other) < index:
-                        lowest = max(lowest, position + 1)
+                    if self._signature_keys.index(other_key) < signature_index:
+                        lowest_index = max(lowest_index, position + 1)
                     else:
-                        highest = min(highest, position)
-        if lowest != highest:
+                        highest_index = min(highest_index, position)
+        if lowest_index != highest_index:
             raise self._ambiguous(key)
-        return lowest
+        return lowest_index
 
     def _guess_trailing_keys(self, items: Sequence[Any], layout: list[str]) -> list[str]:
         """Guess the field names of ``items``, which follow all the fields in ``layout``.
@@ -171,18 +181,19 @@ class _FieldOrderInference:
         preceding = own_listed_keys or [
             key for key in self._signature_keys if key in self._keys_of_earlier_records
         ]
-        start = self._signature_keys.index(preceding[-1]) + 1 if preceding else 0
-        following = self._signature_keys[start:]
-        removed_next = list(takewhile(self._removed_keys.__contains__, following))
-        if own_listed_keys and len(removed_next) >= len(items):
-            return removed_next[: len(items)]
-        # A name that an earlier record also has is listed only there, so its position is unknown.
-        removed_shared = [
+        record_end = self._signature_keys.index(preceding[-1]) + 1 if preceding else 0
+        keys_after_record = self._signature_keys[record_end:]
+        removed_after_record = list(takewhile(self._removed_keys.__contains__, keys_after_record))
+        if own_listed_keys and len(removed_after_record) >= len(items):
+            return removed_after_record[: len(items)]  # they suffice to name all items
+        # The next best candidates are removed keys that an earlier record also has. The signature
+        # lists them only there, so their position in this record is unknown.
+        removed_shared_keys = [
             key
             for key in self._removed_keys
             if key in self._keys_of_earlier_records and key not in layout
         ]
-        candidates = removed_next + removed_shared
+        candidates = removed_after_record + removed_shared_keys
         names = []
         for item in items[: len(candidates)]:
             # Prefer a field whose default the item holds.

@@ -56,19 +56,19 @@ def dated_fields(*annotations: Any) -> Iterator[str]:
         with suppress(TypeError, RuntimeError):  # ``BaseModel`` itself, or not fully defined
             pending.append((dict(model.__pydantic_core_schema__), model.__name__, "root"))
     seen = set()
-    for node, owner, field in pending:  # the list grows
+    for node, model_name, field_name in pending:  # the list grows
         if not isinstance(node, dict | list | tuple) or id(node) in seen:
             continue
         seen.add(id(node))
-        parts = node if isinstance(node, dict) else dict(enumerate(node))
+        entries = node if isinstance(node, dict) else dict(enumerate(node))
         # ``now_op`` is pydantic's key for that constraint, and holds "past" or "future".
-        if parts.get("type") in ("date", "datetime") and "now_op" in parts:
-            yield f"{owner}.{field} must be in the {parts['now_op']}"
+        if entries.get("type") in ("date", "datetime") and "now_op" in entries:
+            yield f"{model_name}.{field_name} must be in the {entries['now_op']}"
         # Pass down the names of the innermost model and field, for the text.
-        owner = getattr(parts.get("cls"), "__name__", owner)
-        for key, part in parts.items():
-            is_field = isinstance(part, dict) and str(part.get("type")).endswith("-field")
-            pending.append((part, owner, part.get("name", key) if is_field else field))
+        model_name = getattr(entries.get("cls"), "__name__", model_name)
+        for key, child in entries.items():
+            is_field = isinstance(child, dict) and str(child.get("type")).endswith("-field")
+            pending.append((child, model_name, child.get("name", key) if is_field else field_name))
 
 
 class ObservedDecoder:
@@ -81,16 +81,16 @@ class ObservedDecoder:
         self._owner = owner
         self._name = f"{owner.__name__}.{attribute}"
         self._observations_left = MAX_OBSERVED_SNAPSHOTS
-        self.is_first_chunk = False
-        """Whether the next chunk is the first of a snapshot."""
+        self.observes_next_chunk = False
+        """Whether the next chunk is the first of a snapshot, and may hold records to observe."""
 
     def __call__(self, data: bytes, annotation: Any) -> Any:
         """Decode a chunk of a snapshot, and warn if a validator reads a clock while doing so.
 
         Profiling is slow, so only the first chunk of a limited number of snapshots is observed.
         """
-        should_observe = self.is_first_chunk and self._observations_left > 0
-        self.is_first_chunk = False
+        should_observe = self.observes_next_chunk and self._observations_left > 0
+        self.observes_next_chunk = False
         # Do not displace another profiler, nor exceed the process's limit of observations.
         if not should_observe or sys.getprofile() is not None or not may_observe():
             return decode_as(data, annotation)

@@ -47,19 +47,19 @@ def _unsupported(annotation: Any) -> list[type]:
     """
     found = []
     pending = [annotation]
-    for each in pending:  # the list grows
-        kind = get_origin(each) or each
+    for current in pending:  # the list grows
+        kind = get_origin(current) or current
         if is_model(kind):
             continue
         with suppress(TypeError, NameError):  # not a complete type, or a Protocol
             # msgspec calls each class that it does not know custom. Of those, this library handles
             # the ones saved as text, such as paths, and abstract classes of plain data.
-            is_custom = isinstance(kind, type) and type_info(each) == CustomType(kind)
+            is_custom = isinstance(kind, type) and type_info(current) == CustomType(kind)
             if is_custom and not (
-                is_text_type(kind) or any(issubclass(one, kind) for one in _PLAIN)
+                is_text_type(kind) or any(issubclass(plain_type, kind) for plain_type in _PLAIN)
             ):
                 found.append(kind)
-        parts = [*get_args(each), *(field.annotation for field in record_fields(kind) or ())]
+        parts = [*get_args(current), *(field.annotation for field in record_fields(kind) or ())]
         # These attributes hold the target of a NewType, and of the type statement.
         parts += [getattr(kind, name, None) for name in ("__supertype__", "__value__")]
         pending += [part for part in parts if part not in pending]

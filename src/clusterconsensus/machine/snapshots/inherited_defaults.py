@@ -42,13 +42,14 @@ def _class_defaults(kind: type) -> dict[str, Any]:
     """
     if not is_dataclass(kind) or kind.__getattribute__ is not object.__getattribute__:
         return {}
-    found = {
+    # ``...`` stands for a field without a class attribute.
+    class_attributes = {
         field.name: getattr_static(kind, field.name, ...) for field in record_fields(kind) or ()
     }
     return {
         name: value
-        for name, value in found.items()
-        if value is not ... and not hasattr(type(value), "__get__")
+        for name, value in class_attributes.items()
+        if value is not ... and not hasattr(type(value), "__get__")  # not a descriptor
     }
 
 

@@ -34,8 +34,9 @@ class WriterSchema:
     ) -> None:
         """Describe the version of a class that wrote some data, for comparison with this version.
 
-        ``fields`` and ``records`` belong to that version, and ``current`` to this one. An empty
-        encoded default stands for a field without a known default.
+        ``fields``, ``records`` and ``computed`` belong to that version, and ``current`` to this
+        one. ``retired`` has names such as ``Order.note``. An empty encoded default stands for a
+        field without a known default.
         """
         self.is_known = fields is not None
         """Whether the other version's fields are known at all."""
@@ -52,7 +53,7 @@ class WriterSchema:
         }
         """The record name and the normalized key of each field whose data may be dropped."""
 
-    def net_removals(self, key: str) -> int:
+    def net_records_that_lost(self, key: str) -> int:
         """Return how many fewer record types have a field with this key now than before.
 
         The result is negative if the field has been added to record types since the other version.
@@ -61,7 +62,9 @@ class WriterSchema:
 
     def had_field(self, record: Record, key: str) -> bool:
         """Return whether a key that a record lacks is a field in the other version."""
-        return self.net_removals(key) > 0 or key in self.defaults_by_record.get(record.name, ())
+        return self.net_records_that_lost(key) > 0 or key in self.defaults_by_record.get(
+            record.name, ()
+        )
 
     def is_retired(self, record: Record, key: str) -> bool:
         """Return whether this version discards a field, named with its record or a base class."""
@@ -80,11 +83,14 @@ class WriterSchema:
         return self._is_default(value, defaults)
 
     def _is_default(self, value: Any, defaults: list[bytes]) -> bool:
-        """Return whether plain data is one of some encoded defaults, or a record of defaults."""
+        """Return whether the plain data ``value`` is one of a field's possible ``defaults``.
+
+        The defaults are encoded. Empty bytes stand for a default that is unknown.
+        """
         if any(_is_encoding_of(default, value) for default in defaults if default):
             return True
-        # An empty default is unknown, as with ``default_factory=Address``. The value then counts as
-        # that default if it is a record whose fields all hold their own defaults.
+        # An unknown default may come from a factory, as with ``default_factory=Address``. The value
+        # counts as that default if it is a record whose fields all hold their own defaults.
         has_unknown_default = not all(defaults)
         return (
             has_unknown_default
@@ -105,11 +111,12 @@ class WriterSchema:
         if (written_fields := self.defaults_by_record.get(record.name)) is not None:
             default = written_fields.get(field.key)
             return [default] if default and default != field.full_default else []
-        # Only the defaults of all records with this key are known. If today's default is no more
-        # frequent among them than before, this record cannot be shown to have changed.
-        before = self.defaults_by_key.get(field.key, [])
-        now = self.own_defaults_by_key.get(field.key, [])
-        if now.count(field.default) <= before.count(field.default):
+        # That version has stored the defaults of all records with this key, but not whose they are.
+        # This record can have changed to today's default only if more records have that default now
+        # than had it then.
+        old_defaults = self.defaults_by_key.get(field.key, [])
+        own_defaults = self.own_defaults_by_key.get(field.key, [])
+        if own_defaults.count(field.default) <= old_defaults.count(field.default):
             return []
         return [default for default in self.former_defaults(field.key) if default]
 
