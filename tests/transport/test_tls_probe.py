@@ -1,6 +1,7 @@
 """A server that closes connections at once is reported as TLS only if it responds to TLS."""
 
 import asyncio
+import logging
 
 import pytest
 
@@ -40,6 +41,20 @@ def test_tls_is_suggested_only_for_a_server_that_uses_it(kind, has_tls, tmp_path
 
     run(main())
     assert ("TLS" in caplog.text) == has_tls
+
+
+@pytest.mark.parametrize("kind", ["tcp", "http"])
+def test_plain_member_does_not_report_a_probe(kind, caplog):
+    async def main():
+        b = member("b")
+        receiver = make_transport(kind, b.address)
+        await receiver.attach("shop", b, Recorder())
+        assert not await uses_tls(asyncio.get_running_loop(), b.address)
+        await receiver.detach("shop")
+
+    with caplog.at_level(logging.WARNING):
+        run(main())
+    assert not caplog.text
 
 
 def test_closed_port_does_not_use_tls():

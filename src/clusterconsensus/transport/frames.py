@@ -46,6 +46,9 @@ READ_BYTES = 256 * 1024
 """The receive buffer size after the handshake. Its memory pages are touched only when used."""
 JOINED_BYTES = 4096
 """Shorter frames are joined into one buffer: the copy is cheaper than several checksum calls."""
+TLS_PROBE_START = b"\x16\x03\x02"
+"""Begins a probe for TLS: a handshake record that is labelled TLS 1.1. Servers ignore that label in
+a first record, and real clients write 1.0 or 1.2, so a plain listener can recognize the probe."""
 _MIN_ROOM_BYTES = 4096
 
 
@@ -82,6 +85,10 @@ class FrameError(Exception):
         self.fault = fault
         self.detail = detail
         self.frames = frames or []
+
+
+class TlsProbeError(FrameError):
+    """The stream is a plain peer's probe for TLS, and so no sign of a wrong configuration."""
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
@@ -283,6 +290,8 @@ class FrameParser:
         got = bytes(self._view[: min(self._end, PREAMBLE_BYTES)])
         magic = got[: len(MAGIC)]
         if magic != MAGIC[: len(magic)]:
+            if got.startswith(TLS_PROBE_START):
+                raise TlsProbeError(Fault.FOREIGN, "this side uses plain text")
             hint = ""
             if magic.startswith(b"\x16"):
                 hint = ": the peer uses TLS, but this side uses plain text"

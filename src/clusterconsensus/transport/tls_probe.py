@@ -10,6 +10,7 @@ import ssl
 from contextlib import suppress
 
 from clusterconsensus.transport.address import connect, parse_address
+from clusterconsensus.transport.frames import TLS_PROBE_START
 
 PROBE_SECONDS = 2.0
 _RECORD_TYPES = (b"\x15", b"\x16")
@@ -23,10 +24,11 @@ async def uses_tls(loop: asyncio.AbstractEventLoop, address: str) -> bool:
     context.check_hostname = False
     with suppress(ssl.SSLWantReadError):
         context.wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
+    probe = TLS_PROBE_START + hello.read()[len(TLS_PROBE_START) :]
     try:
         async with asyncio.timeout(PROBE_SECONDS):
             with await connect(loop, *parse_address(address)) as sock:
-                await loop.sock_sendall(sock, hello.read())
+                await loop.sock_sendall(sock, probe)
                 return await loop.sock_recv(sock, 1) in _RECORD_TYPES
     except OSError:
         return False

@@ -44,6 +44,7 @@ from clusterconsensus.transport.frames import (
     Hello,
     Open,
     Refused,
+    TlsProbeError,
     Welcome,
     decode_control,
     encode_control,
@@ -292,6 +293,8 @@ class IncomingConnection(asyncio.BufferedProtocol):
             self._endpoint.loop.call_soon(self._resume_reading)
         try:
             self._take(self._parser.advance(nbytes), None)
+        except TlsProbeError:
+            self.drop()
         except FrameError as error:
             self._take(error.frames, error)
 
