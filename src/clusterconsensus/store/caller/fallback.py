@@ -224,7 +224,7 @@ class Fallback:
         return Position(result.revision, token, blockers, horizon, created=result.succeeded)
 
     async def _release(self, change: Release) -> Applied:
-        is_mine = _attached(change.key, change.lease)
+        is_mine = _has_lease(change.key, change.lease)
         return await self._end(change.lease, Transaction((is_mine,), (Delete(change.key),)))
 
     async def _end(self, lease: int, release: Transaction) -> Applied:
@@ -264,7 +264,7 @@ class Fallback:
             # For a dead letter, the key that counted the tries holds the details of the failure.
             save_failure = Put(queue.tries + name, msgspec.json.encode(failure))
             writes += [Delete(entry.key), save_failure, Put(queue.dead + name, entry.value)]
-        is_mine = _attached(queue.claims + name, change.lease)
+        is_mine = _has_lease(queue.claims + name, change.lease)
         return await self._end(change.lease, Transaction((is_mine,), tuple(writes)))
 
     async def _queue_put(self, change: QueuePut) -> Appended:
@@ -327,7 +327,8 @@ class Fallback:
     ) -> ClaimResult | None:
         """Claim one entry. Return None if it is gone or taken, or has used up its tries.
 
-        In the last case it becomes a dead letter. ``more`` is whether other entries are available.
+        An entry without tries left becomes a dead letter. ``more`` is passed on in the result, and
+        tells the consumer whether other entries are available.
         """
         entry, tries_record = await self._get(queue.entries + name, queue.tries + name)
         if entry is None:
@@ -335,7 +336,7 @@ class Fallback:
         unchanged = (
             _unchanged(entry.key, entry),
             _unchanged(queue.tries + name, tries_record),
-            _unchanged(queue.claims + name, None),
+            _unchanged(queue.claims + name, None),  # the entry is still unclaimed
         )
         tries = layout.tries_of(tries_record)
         if tries >= change.max_tries:
@@ -356,7 +357,11 @@ class Fallback:
         return ClaimResult(result.revision, name, entry.value, tries + 1, more)
 
     async def _settle(self, change: Settle) -> Applied:
-        """End a claim as its verdict specifies, and revoke the claim's lease."""
+        """End a consumer's claim on a queue entry, and revoke the claim's lease.
+
+        The verdict ``DONE`` removes the entry. ``UNSEEN`` requeues it without counting the try. Any
+        other verdict requeues it as failed, after ``change.delay`` if that is given.
+        """
         queue = QueueKeys(change.queue)
         name = change.name
         if not name:  # the consumer never learned which entry it has claimed
@@ -371,13 +376,14 @@ class Fallback:
         elif change.verdict == Verdict.UNSEEN:  # the try does not count
             [tries_record] = await self._get(queue.tries + name)
             if (tries := layout.tries_of(tries_record)) > 1:
-                writes.append(Put(queue.tries + name, layout.counting(tries_record, tries - 1)))
+                decremented_count = layout.counting(tries_record, tries - 1)
+                writes.append(Put(queue.tries + name, decremented_count))
             else:
                 writes.append(Delete(queue.tries + name))
         elif change.delay:
             # A failed entry with a backoff: a claim that expires replaces the consumer's.
             writes = [await self._delay(queue, name, change.delay)]
-        is_mine = _attached(queue.claims + name, change.lease)
+        is_mine = _has_lease(queue.claims + name, change.lease)
         return await self._end(change.lease, Transaction((is_mine,), tuple(writes)))
 
 
@@ -386,5 +392,5 @@ def _unchanged(key: bytes, seen: KeyValue | None) -> Compare:
     return layout.written_in(key, seen.mod_revision if seen else 0)
 
 
-def _attached(key: bytes, lease: int) -> Compare:
+def _has_lease(key: bytes, lease: int) -> Compare:
     return Compare(key, CompareTarget.LEASE, CompareResult.EQUAL, lease)

@@ -18,6 +18,9 @@ from clusterconsensus.store.model.operations import (
 )
 from clusterconsensus.store.recipes.wait_queue import read_queue
 
+EXAMINED_CONTENDERS = 2 * SHOWN_PROCESSES
+"""A semaphore's limit is sought among this many contenders, as in a listing of locks."""
+
 
 async def break_lock(
     store: KeyStore, kind: str, name: bytes, token: int | None = None
@@ -60,8 +63,8 @@ async def _holders(store: KeyStore, kind: str, prefix: bytes) -> list[KeyValue]:
         return list(takewhile(lambda kv: kv.value == READER, queue)) or queue[:1]
     if kind == "semaphore" and queue:
         # The limit is stored only in the contenders' owner records. Some clients write no such
-        # record, so read those of as many contenders as a listing of locks examines.
-        keys = [Range(owner_key(kv.lease)) for kv in queue[: 2 * SHOWN_PROCESSES]]
+        # record, so try the first several contenders, and assume 1 if none has a record.
+        keys = [Range(owner_key(kv.lease)) for kv in queue[:EXAMINED_CONTENDERS]]
         records = [parse_owner(kv) for found in await store.ask_all(keys) for kv in found.kvs]
         limit = next((record.limit for record in records if record), 1)
         return queue[:limit]

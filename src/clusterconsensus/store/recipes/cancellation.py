@@ -33,6 +33,8 @@ SEARCH_PAGE = 2000
 TASKS_PAGE = 32
 """Tasks that one request clears. Their records are read and written too."""
 
+HALF_MILLISECOND = 0.0005
+
 
 class Cancellation:
     """One call of ``Queue.cancel`` or ``Queue.clear``. ``label`` names the queue in errors."""
@@ -51,7 +53,8 @@ class Cancellation:
             raise TypeError(f"the id of an entry must be a str, got {id!r:.80}")
         name = id.encode(errors="surrogateescape")
         ranges = [
-            Range(each + name, keys_only=True) for each in (self._keys.entries, self._keys.claims)
+            Range(prefix + name, keys_only=True)
+            for prefix in (self._keys.entries, self._keys.claims)
         ]
         while True:
             entry, claim = await self._store.ask_all(ranges, timeout=self._deadline.request_timeout)
@@ -73,8 +76,9 @@ class Cancellation:
         # This read only obtains the current revision. Keys that are created later are spared.
         before = await self._store.ask(Range(keys.top), timeout=self._deadline.request_timeout)
         # A request must stay small however long the queue's name is. A removal names seven keys,
-        # and ``timers`` is the longest of their prefixes, so this estimate leaves a margin.
+        # none with a longer prefix than ``timers``. Counting 16 prefixes leaves a safe margin.
         bytes_per_removal = 16 * len(keys.timers)
+        # In a queue of tasks, each removal also rewrites a task's record, so pages are smaller.
         max_page = TASKS_PAGE if self._task_keys else MAX_OPERATIONS
         page_size = min(max_page, MAX_VALUE_BYTES // bytes_per_removal)
         # Delayed entries go first, so that the second pass finds one whose delay ends meanwhile.
@@ -118,8 +122,9 @@ class Cancellation:
         """
         if parsed := parse_timed_name(name):
             _, due, _ = parsed
-            # ``timer`` rounds up to milliseconds. Half a millisecond less yields the exact time.
-            key = self._keys.timer(due - 0.0005, name)
+            # ``due`` is a whole number of milliseconds, and ``timer`` rounds up. Subtracting half
+            # of one keeps a floating-point error from selecting the next millisecond.
+            key = self._keys.timer(due - HALF_MILLISECOND, name)
             if await self._store.entry(key, timeout=self._deadline.request_timeout):
                 return key
         async for page in self._pages(self._keys.timers, SEARCH_PAGE):

@@ -150,8 +150,11 @@ class HeldEntry:
     async def _move_to_end(self, new_id_key: bytes) -> bool | None:
         """Give the entry a new id that sorts after the others of its priority, and keep its claim.
 
-        Returns True if it has moved, False after a conflicting write, and None if it cannot move:
-        it is gone, is no longer held, or has an id or an ``id_key`` that cannot be renamed.
+        Returns True if it has moved, and False after a conflicting write, which calls for a retry.
+        Returns None if it cannot move: it is gone, is no longer held, or cannot be renamed.
+
+        An entry may have an ``id_key``: a separate key whose value is the entry's id. That key is
+        renamed to ``new_id_key``, also where the entry's value mentions it.
         """
         old_keys = self._keys_of(self.id)
         reads = await self._store.ask_all([Range(key) for key in old_keys])
@@ -173,12 +176,13 @@ class HeldEntry:
             written_in(self._keys.entries + new_id, 0),  # the new id is unused
         ]
         writes: list[Delete | Put | Transaction] = [Delete(key) for key in old_keys]
-        if self.id_key:  # this key holds the entry's id, and the entry's value names the key
+        if self.id_key:
             if new_id_key == self.id_key or self.id_key not in entry.value:
                 return None
             entry = replace(entry, value=entry.value.replace(self.id_key, new_id_key))
             rename = (Delete(self.id_key), Put(new_id_key, new_id))
             writes.append(Transaction((_exists(self.id_key),), rename))
+        # Copy the entry, its claim and its count of tries to the keys of the new id.
         for key, old in zip(self._keys_of(new_id), (entry, claim, tries), strict=True):
             writes.append(Put(key, old.value, old.lease))
         return (await self._store.transaction(conditions, writes)).succeeded
@@ -233,10 +237,13 @@ class Claim:
         terms = Terms(self._queue, label=queue, ttl=ttl, max_tries=MAX_COUNT)
         self._consumer = Consumer.resume(store, terms)
         self._waits = waits
-        returns = store.internals.singleton(_Returns)
-        self._earlier_returns = [task for task, name in returns.items() if name == self._queue]
+        queue_by_return_task = store.internals.singleton(_Returns)
+        self._earlier_returns = [
+            task for task, name in queue_by_return_task.items() if name == self._queue
+        ]
         """The tasks that are giving entries back to this queue. The claims wait for them."""
-        # A removal must not share that wait, and a claim cannot delete an entry's ``id_key``.
+        # An entry is left to remove itself if the claims must wait, which would delay its removal,
+        # or if it has an ``id_key``, which is a further key that a claim cannot delete.
         removable = (entry for entry in removing if not (entry.id_key or self._earlier_returns))
         leases = [Acquisition(store, ttl) for _ in range(count)]
         self._claim_tasks = {lease: self._begin(lease, next(removable, None)) for lease in leases}

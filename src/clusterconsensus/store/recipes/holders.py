@@ -67,12 +67,13 @@ class Hold:
         self.was_interrupted = False
         """Whether it was lost, cancelled or timed out, so that its work may still be running."""
         self.made_through: list[object] = []
-        """Identifies the lock object, and any copy that ``async with`` has yielded, through which
-        ``acquire`` was called."""
+        """The identities of the objects through which ``acquire`` was called: the lock, or a copy
+        that ``async with`` has yielded. Such a copy then reports this hold as its own."""
         self.outer_error = sys.exception()
         """The exception that was being handled at ``acquire``, and so is no interruption."""
-        self.failures_before = holders.failures
-        """The number of failed ``acquire`` calls of the lock object when this one began."""
+        self.failure_count_at_start = holders.failures
+        """How many ``acquire`` calls of the lock object had failed when this one began. If that
+        number has grown since, a task whose call failed could mistake this hold for its own."""
 
     def add_owner(self) -> None:
         """Make the running task an owner, and let its later subtasks see the hold."""
@@ -125,10 +126,12 @@ class Holders:
         hold.has_failed = True
         for task in hold.owners:
             self._failed_tasks.update([task, *awaiting(task)])
+            if task in self._possibly_failed_tasks:  # an earlier failure has noted it already
+                continue
             # Any existing task may have started this call. That matters only if a current hold can
-            # be adopted, which one with a running ``async with`` block never is.
-            blocks_of_each_hold = (current.lease.running_blocks() for current in self._holds)
-            if task not in self._possibly_failed_tasks and not all(blocks_of_each_hold):
+            # be adopted. One that is inside its ``async with`` block cannot be.
+            is_every_hold_in_block = all(other.lease.running_blocks() for other in self._holds)
+            if not is_every_hold_in_block:
                 self._possibly_failed_tasks.update(asyncio.all_tasks(task.get_loop()))
         self._past_owners.update(hold.owners)  # they no longer see the hold of a parent task
         hold.is_over = True
@@ -176,8 +179,9 @@ class Holders:
     def visible(self, task: asyncio.Task[Any] | None) -> Hold | None:
         """Return the hold that ``held`` and ``token`` describe to a task, or to a thread (None).
 
-        That is the task's own latest hold, or else one that it has inherited through its context,
-        or else one whose owners have all ended.
+        A *hold* is one call of ``acquire``. The result is the task's own latest hold, or else one
+        that its context has inherited from a parent task, or else an *orphan*: a hold whose tasks
+        have all ended, such as a helper task that acquired the lock for the caller.
         """
         if owned := self.owned(task):
             return owned[-1]
@@ -203,14 +207,16 @@ class Holders:
     def _adoptable(
         self, task: asyncio.Task[Any] | None, orphans: list[Hold], follows_failure: bool
     ) -> Hold | None:
-        """Return the hold among ``orphans``, whose owners have ended, that a task may adopt.
+        """Return the hold that an ended helper task may have acquired for ``task``, if any.
 
-        This lets a task use a lock that a helper task has acquired for it. A task whose own attempt
-        has failed must not get another caller's hold instead.
+        A task whose own ``acquire`` has failed must not get another caller's hold instead.
 
-        A hold's *heirs* are the tasks that were awaiting its ``acquire``. ``follows_failure`` means
-        that the latest hold in the task's context has failed or was interrupted; such a task adopts
-        only as an heir.
+        Arguments:
+            task: The caller; None for a thread.
+            orphans: The holds whose owners have ended. The *heirs* of each are the tasks that were
+                awaiting its ``acquire``.
+            follows_failure: Whether the latest hold in the caller's context has failed or was
+                interrupted. The caller then gets a hold only as an heir.
         """
         # Go from the task up through the tasks that await it. The nearest heir gets its hold.
         for caller in [task, *awaiting(task)] if task else []:
@@ -221,14 +227,14 @@ class Holders:
                 return None
             # This caller may have started a failed ``acquire``: keep only holds begun after that.
             if caller in self._possibly_failed_tasks:
-                orphans = [hold for hold in orphans if hold.failures_before == self.failures]
+                orphans = [hold for hold in orphans if hold.failure_count_at_start == self.failures]
         if follows_failure:
             return None
         for hold in orphans:
             # No caller is an heir. Adopt a hold that has no living heir, or that began after the
             # latest failure and so cannot be mistaken for a failed one.
             has_no_living_heir = task is not None and all(heir.done() for heir in hold.heirs)
-            began_after_last_failure = hold.failures_before == self.failures
+            began_after_last_failure = hold.failure_count_at_start == self.failures
             if has_no_living_heir or began_after_last_failure:
                 return hold
         return None

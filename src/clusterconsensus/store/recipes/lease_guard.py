@@ -39,9 +39,11 @@ class LeaseGuard:
     def __init__(self, lease: Acquisition, subject: str) -> None:
         self._lease = lease
         self._subject = subject
+        """Names what the lease holds, such as a lock, in the error about its loss."""
         self._task: asyncio.Task[Any] | None = None
         """The task that runs the block; None outside the block."""
-        self._in_use = lease.in_use()
+        self._usage_marker = lease.in_use()
+        """While this context is entered, a closing store does not release the lease."""
         self._earlier_cancellations = 0
         """The task's pending cancellations when the block began."""
         self._has_cancelled = False
@@ -55,7 +57,7 @@ class LeaseGuard:
         self._task = task
         assert task is not None
         self._earlier_cancellations = task.cancelling()
-        self._in_use.__enter__()  # a closing store must not release the lease meanwhile
+        self._usage_marker.__enter__()  # a closing store must not release the lease meanwhile
         self._lease.on_lost(self._cancel)
         return self
 
@@ -75,7 +77,7 @@ class LeaseGuard:
         self._task = None
         if task is None:  # the block is not active
             return
-        self._in_use.__exit__(None, None, None)
+        self._usage_marker.__exit__(None, None, None)
         # Withdraw this guard's cancellation. One from another source must still propagate.
         is_only_canceller = self._has_cancelled and task.uncancel() <= self._earlier_cancellations
         is_own_cancellation = is_only_canceller and isinstance(error, asyncio.CancelledError)
@@ -146,7 +148,9 @@ def monitor_key(store: KeyStore, lease: Acquisition, key: bytes, put_revision: i
         """Wait until the key is deleted, and then report the loss of the lease."""
         revision = put_revision
         try:
-            while not await next_change_or_lag(store, key, b"", revision, any_deletion):
+            while not await next_change_or_lag(
+                store, key, end=b"", after=revision, wanted=any_deletion
+            ):
                 # The watch was interrupted or lags, so check whether it has missed a deletion.
                 [found] = await read_at_least(store, [Range(key, keys_only=True)], revision=0)
                 if not found.kvs or found.kvs[0].create_revision > put_revision:
@@ -157,5 +161,5 @@ def monitor_key(store: KeyStore, lease: Acquisition, key: bytes, put_revision: i
         else:
             lease.on_revoked(DELETED)
 
-    # Start after a short delay, so that holding a key only briefly costs no watch.
-    lease.while_alive(watch_delay(), monitor)
+    # Run it in the background until the lease ends. The delay spares a brief hold the watch.
+    lease.while_alive(delay=watch_delay(), work=monitor)

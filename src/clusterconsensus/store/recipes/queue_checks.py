@@ -131,8 +131,7 @@ class _Batch:
     async def _summarize_empty(self, queues: list[QueueKeys]) -> None:
         """Record a summary for each queue that has no entries, with one request for all of them.
 
-        Such a queue's leftover claims and timers do not matter, so the empty result fills every
-        field.
+        This saves reading those queues in detail. Their leftover claims and timers do not matter.
         """
         ranges = [
             Range(keys.entries, end_of_directory(keys.entries), count_only=True) for keys in queues
@@ -140,7 +139,8 @@ class _Batch:
         entry_counts = await read_at_least(self._store, ranges, revision=0)
         for keys, entries in zip(queues, entry_counts, strict=True):
             if not entries.count:
-                self._summaries[keys] = QueueSummary(*[entries] * RANGES_PER_SUMMARY)
+                empty_results = [entries] * RANGES_PER_SUMMARY  # one for each field
+                self._summaries[keys] = QueueSummary(*empty_results)
 
     async def _summarize(self, queues: list[QueueKeys]) -> None:
         ranges = [each for keys in queues for each in summary_ranges(keys)]

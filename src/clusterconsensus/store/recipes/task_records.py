@@ -91,9 +91,10 @@ class TaskLetter:
         except (ValueError, msgspec.ValidationError):  # a corrupt record must not block removal
             record = None
         if record is None or record.dead_letter != self._entry.decode(errors="replace"):
-            # The record does not name this letter, but a reader may be about to save the failure.
-            # Rewriting it unchanged makes that reader look again. That happens only if the task
-            # still points to this entry: after a rerun, another worker relies on the revision.
+            # The record does not name this letter. But a reader that has seen the letter may be
+            # about to mark the task as failed. Rewriting the record unchanged raises its revision,
+            # so that the reader's conditional write fails. Skip that if the task has been rerun as
+            # another entry, whose worker relies on the revision.
             touch = Put(stored.key, ignore_value=True, ignore_lease=True)
             return [Transaction((_has_value(pointer_key, self._entry),), (touch,))]
         # The key under ``kept`` marks the record of a failure, which is retained for longer.
