@@ -161,8 +161,8 @@ async def test_verification_and_refresh_examine_only_changed_keys(cluster, monke
         await values.set(str(number), 0)
     mirror, examined, entries = await values.mirror(), [], queries.RangeView.entries
 
-    def counted(*arguments):
-        for kv in entries(*arguments):
+    def counted(*arguments, **keywords):
+        for kv in entries(*arguments, **keywords):
             examined.append(kv)
             yield kv
 
