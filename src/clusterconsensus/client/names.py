@@ -40,15 +40,31 @@ def resolved_addresses(listed: str, found: Addresses) -> list[str]:
     order. The result is in the order of the lookup. A name with only one host is returned
     unchanged.
     """
-    # One list for each address family. They are sorted, so that a name server that rotates its
-    # records does not change the pairs.
-    by_family = [sorted(each for each in found if each[0] == family) for family in dict(found)]
-    # Each host has up to one address of each family.
+    families = dict.fromkeys(family for family, _ in found)
+    # Sort within each family, so that a name server that rotates its records changes no pair.
+    by_family = [sorted(each for each in found if each[0] == family) for family in families]
+    # A host is a list with up to one address of each family. ``zip_longest`` pads with None.
     hosts = [sorted(filter(None, pair), key=found.index) for pair in zip_longest(*by_family)]
     if len(hosts) == 1:
         return [listed]
     hosts.sort(key=lambda host: found.index(host[0]))
     return [f"{listed} ({_OR.join(_text_of(each) for _, each in host)})" for host in hosts]
+
+
+def _names_to_look_up(connector: Connector, addresses: Sequence[str]) -> list[str]:
+    """Return each ``name:port`` among the addresses that DNS may resolve to several members.
+
+    An address is either ``name:port``, or already resolved, as ``name:port (ip:port)``. A single
+    resolved address means one particular member, so its name is left out.
+    """
+    counts = Counter(split_resolved(each)[0] for each in addresses)
+    return [
+        name
+        for name, count in counts.items()
+        if isinstance(connector, NetworkConnector)
+        and (name in addresses or count > 1)  # not resolved yet, or resolved to several hosts
+        and connector.has_name(name)  # a host name, as opposed to an IP address or a path
+    ]
 
 
 def split_resolved(address: str) -> tuple[str, Addresses]:
@@ -96,16 +112,7 @@ class Names:
         self._connector = connector
         self._addresses = addresses
         self._on_changed = on_changed
-        # An address is either ``name:port``, or already resolved, as ``name:port (ip:port)``. A
-        # single resolved address means one particular member, so its name is not looked up.
-        counts = Counter(split_resolved(each)[0] for each in addresses)
-        self._names = [
-            name
-            for name, count in counts.items()
-            if isinstance(connector, NetworkConnector)
-            and (name in addresses or count > 1)  # not resolved yet, or resolved to several hosts
-            and connector.has_name(name)
-        ]
+        self._names = _names_to_look_up(connector, addresses)
         """The listed addresses that have a host name to look up."""
         self._lookups: dict[str, asyncio.Task[None]] = {}
         """The latest lookup of each name."""

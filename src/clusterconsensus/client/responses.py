@@ -54,11 +54,14 @@ def member_failure(body: bytes) -> calls.Failure | None:
         failure = _decode_failure(body)
     except _INVALID:
         return None
-    # Other servers send a code and a detail too. A later version's new code comes with an outcome.
-    is_unknown = (
+    # Other servers send a code and a detail too, so check the code. ``calls.error`` turns one that
+    # this version does not know into the base class.
+    has_unknown_code = (
         failure.code != ConsensusError.code and type(calls.error(failure)) is ConsensusError
     )
-    return None if is_unknown and b'"outcome"' not in body else failure
+    # A newer member may use a new code, but it also sends the field ``outcome``.
+    is_foreign = has_unknown_code and b'"outcome"' not in body
+    return None if is_foreign else failure
 
 
 def error_of(address: str, status: int, body: bytes) -> Exception:

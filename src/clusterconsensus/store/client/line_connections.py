@@ -116,6 +116,7 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         # The caller reads these two after the call: its duration, and whether a follower responded.
         self.waited_seconds = 0.0
         self.is_at_follower = False
+        # ``line.frame`` returns no bytes if the request is too large or cannot be encoded.
         if transport.is_closing() or not (data := line.frame(id, request)):
             return line.REFUSED
         try:
@@ -253,8 +254,9 @@ class ThreadConnection(LineConnection):
                     if frames is None or not chunk or (cipher and cipher.has_ended):
                         break
         except OSError as error:
-            # The socket's own errors have no deeper traceback entry. One that has comes from TLS, a
-            # tracing tool's wrapper or a signal handler. A handler's error must reach the caller.
+            # A signal handler can raise ``OSError`` too, and that must reach the caller. An error
+            # from Python code has a deeper traceback than one from the socket. TLS and a tracing
+            # tool's wrapper are Python code as well, so their errors are recognized by their kind.
             if error.__traceback__ and error.__traceback__.tb_next:
                 if error.errno not in _BROKEN and not isinstance(error, ssl.SSLError):
                     raise

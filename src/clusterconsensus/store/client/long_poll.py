@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
+from collections.abc import Mapping
 from itertools import groupby
 
 import msgspec
@@ -19,7 +20,7 @@ from clusterconsensus.client.failover import Failover
 from clusterconsensus.store.client.watches import Subscriptions
 from clusterconsensus.store.model.codec import follow_result
 from clusterconsensus.store.model.errors import CompactedError
-from clusterconsensus.store.model.operations import Follow
+from clusterconsensus.store.model.operations import Event, Follow, FollowResult
 from clusterconsensus.store.model.validation import end_of
 
 
@@ -68,19 +69,35 @@ async def poll(
         result = follow_result(msgspec.json.decode(answer.body))
     except (msgspec.MsgspecError, LookupError, TypeError, ValueError) as error:
         raise ResponseLostError(f"the response is not from a member: {error!r}") from None
-    # An older member may report a revision twice; the dict keeps one.
-    events = [
-        (revision, event) for revision, part in dict(result.revisions).items() for event in part
-    ]
-    # With the events sorted by key, bisection finds those of each watch.
-    indexes_by_key = sorted(range(len(events)), key=lambda index: events[index][1].kv.key)
-    sorted_keys = [events[index][1].kv.key for index in indexes_by_key]
-    for id, (start, end) in bounds.items() if events else ():
-        low = bisect_left(sorted_keys, start)
-        high = None if end is None else bisect_left(sorted_keys, end)
-        matches = indexes_by_key[low:high]
-        for revision, indexes in groupby(sorted(matches), lambda index: events[index][0]):
-            subscriptions.deliver(id, revision, tuple(events[index][1] for index in indexes))
+    _deliver_by_range(result, bounds, subscriptions)
     # The watches of this poll now have all events before ``result.next``. Ids only grow, so a watch
     # that was added during the poll has a higher one.
     subscriptions.advance(revision=result.next - 1, last_id=max(cursors))
+
+
+def _deliver_by_range(
+    result: FollowResult,
+    bounds: Mapping[int, tuple[bytes, bytes | None]],
+    subscriptions: Subscriptions,
+) -> None:
+    """Deliver to each watch the events of a poll whose keys are in its range, revision by revision.
+
+    ``bounds`` holds, by a watch's id, its first key and its end, which is None if it is open.
+    """
+    revisions: list[int] = []  # the revision of each item of ``events``
+    events: list[Event] = []
+    # An older member may report a revision twice; the dict keeps one.
+    for revision, its_events in dict(result.revisions).items():
+        revisions += [revision] * len(its_events)
+        events += its_events
+    if not events:
+        return
+    # With the events' indexes sorted by key, bisection finds those of each watch.
+    indexes_by_key = sorted(range(len(events)), key=lambda index: events[index].kv.key)
+    sorted_keys = [events[index].kv.key for index in indexes_by_key]
+    for id, (start, end) in bounds.items():
+        low = bisect_left(sorted_keys, start)
+        high = None if end is None else bisect_left(sorted_keys, end)
+        matches = sorted(indexes_by_key[low:high])  # back in the order in which they happened
+        for revision, indexes in groupby(matches, lambda index: revisions[index]):
+            subscriptions.deliver(id, revision, tuple(events[index] for index in indexes))

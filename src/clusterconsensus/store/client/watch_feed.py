@@ -51,6 +51,8 @@ RESPONSE_MARGIN = 1.5
 """The patience begins after this multiple of the latest response time."""
 POLL_SECONDS = 300.0
 """How long an address without streams is polled before a stream is tried again."""
+ONE_POLL_ONLY = 0.0
+"""An end of polling that has already passed, so that a stream is tried again after one poll."""
 CLOCK_SECONDS = 18.0
 """How often a member that confirms watches gets the client's time. Its estimate falls behind."""
 
@@ -167,30 +169,38 @@ class WatchFeed:
         failover.note_failure(address, failure)
         failover.move_on_from(address)
         failover.follow_restore(self._failures)
-        # A permanent error ends all watches. The exception is a plain ``ConsensusError``, with
-        # which an old member refuses a request to update a stream.
-        if isinstance(failure, ConsensusError) and type(failure) is not ConsensusError:
-            is_temporary = failure.retryable or isinstance(failure, MEMBER_ERRORS)
-            if not is_temporary or failover.are_all_foreign(self._failures):
-                self.subscriptions.end_all(failure)
-                return
+        if isinstance(failure, ConsensusError) and self._is_permanent(failure):
+            self.subscriptions.end_all(failure)
+            return
         # All members may just be slow. A ping moves the client to the one that responds first.
         if is_timeout(failure) and clock() < self._report_outage_at:
             with suppress(ConsensusError):  # the next stream reports what is wrong
                 await failover.ask(calls.Ping(), self._report_outage_at, patience=PATIENCE)
         if (now := clock()) >= self._report_outage_at:
-            # No member has served the watches for too long. Tell the readers, and keep trying.
-            seconds = now - self._current_at
-            error = failover.summarize(
-                WATCH_ENDPOINT, self._failures, was_lost=False, seconds=seconds
-            )
-            self.subscriptions.report_outage(error)
-            self._report_outage_at = now + self._outage_seconds
-            self._has_reported_outage = True
+            self._report_outage(now)
         # Pause each time that all addresses have failed, and longer with each such round.
         rounds, tried_in_round = divmod(self._failure_count, len(failover.addresses))
         if not tried_in_round:
             await asyncio.sleep(min(rounds * PAUSE_SECONDS, MAX_PAUSE_SECONDS))
+
+    def _is_permanent(self, error: ConsensusError) -> bool:
+        """Return whether a member's error must end all watches, because no retry can succeed."""
+        if type(error) is ConsensusError:  # that is how an old member refuses to update a stream
+            return False
+        may_succeed_elsewhere = error.retryable or isinstance(error, MEMBER_ERRORS)
+        return not may_succeed_elsewhere or self._failover.are_all_foreign(self._failures)
+
+    def _report_outage(self, now: float) -> None:
+        """Give the readers an error, because no member has served the watches for too long.
+
+        The watches stay open, and the report is repeated for as long as the outage lasts.
+        """
+        error = self._failover.summarize(
+            WATCH_ENDPOINT, self._failures, was_lost=False, seconds=now - self._current_at
+        )
+        self.subscriptions.report_outage(error)
+        self._report_outage_at = now + self._outage_seconds
+        self._has_reported_outage = True
 
     async def _follow(self, address: str) -> None:
         """Receive events from one member, by a stream or else by long polls.
@@ -224,8 +234,8 @@ class WatchFeed:
                     chunk = await _first_chunk(response)
             except TimeoutError:
                 if just_polled_address != address:  # the member may be frozen
-                    # Poll once next time: a response then shows that the member is alive.
-                    self._poll_until[address] = 0.0
+                    # Poll next time: a response then shows that the member is alive.
+                    self._poll_until[address] = ONE_POLL_ONLY
                     raise
                 # The member has just answered a poll, so a proxy is holding the stream back.
                 self._poll_until[address] = clock() + POLL_SECONDS
@@ -308,9 +318,9 @@ class WatchFeed:
         """
         subscriptions = self.subscriptions
         reader = wire.FrameReader()
-        events: list[Event] = []
-        last_position = None
-        was_idle = False
+        events: list[Event] = []  # those of the revision that is being received
+        last_position = None  # that of the previous heartbeat; None before the first
+        was_idle = False  # whether there was no watch at the previous heartbeat
         unwanted_frames = 0
         while chunk:
             for frame in reader.feed(chunk):
@@ -356,7 +366,7 @@ class WatchFeed:
                         subscriptions.end(cursor, calls.error(frame.failure))
             async with asyncio.timeout(self._patience_seconds):
                 chunk = await response.read()
-        if last_position is None:
+        if last_position is None:  # no heartbeat has arrived
             raise ResponseLostError("the response is not a watch stream")
 
     async def _poll(self, address: str) -> None:
@@ -379,7 +389,8 @@ class WatchFeed:
             await poll_once(seconds=0.0)
             if not self._has_updates.is_set():
                 await _race(poll_once(failover.election_seconds / 2), self._has_updates.wait())
-            is_stream_due = asyncio.get_running_loop().time() >= self._poll_until.get(address, 0.0)
+            now = asyncio.get_running_loop().time()
+            is_stream_due = now >= self._poll_until.get(address, ONE_POLL_ONLY)
             # A member that reports no cluster id is too old for streams.
             if is_stream_due and failover.info is not None and failover.info.cluster_id:
                 self._poll_until.pop(address, None)

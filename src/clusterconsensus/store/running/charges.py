@@ -80,9 +80,10 @@ class Charges:
         def refund(record: KeyValue) -> bytes | None:
             """Return the record's value with one try less, or None if it holds a ``Failure``."""
             if (deliveries := layout.parse_deliveries(record)) is not None:
-                # ``alone`` is 1 if a consumer's death would be blamed on the entry. Clear it,
-                # unless a later delivery has set it.
-                blame_flag = deliveries.alone if deliveries.tries > tries else 0
+                # The field ``alone`` is 1 if a consumer's death would be blamed on the entry. Clear
+                # it, unless it belongs to a later delivery.
+                was_delivered_again = deliveries.tries > tries
+                blame_flag = deliveries.alone if was_delivered_again else 0
                 # The count never falls below the tries that consumers have reported as failed.
                 fewer_tries = max(deliveries.tries - 1, deliveries.failed)
                 return replace(deliveries, tries=fewer_tries, alone=blame_flag).encode()
@@ -156,13 +157,25 @@ async def excused_losses(
     ]
     for found in await store.ask_all(ranges, timeout=timeout):
         for other in found.kvs:
-            is_newer = other.create_revision > first_delivery_revision
-            if (dead := layout.parse_failure(other)) and dead.error == CONSUMER_LOST:
-                # An entry runs alone only after ``SUSPECT_LOSSES`` losses. With no more tries than
-                # that, it is not known to be a culprit.
-                excused += dead.tries if dead.tries > SUSPECT_LOSSES else 0
-            elif (live := layout.parse_deliveries(other)) and is_newer:
-                # A try was lost unless it was reported as failed, or a host may still run it.
-                losses = live.tries - live.failed - bool(live.host)
-                excused += SUSPECT_LOSSES if losses >= SUSPECT_LOSSES else 0
+            excused += _losses_explained_by(other, first_delivery_revision)
     return min(excused, MAX_EXCUSED)
+
+
+def _losses_explained_by(other: KeyValue, first_delivery_revision: int) -> int:
+    """Return how many of an entry's lost consumers may have been killed by another entry.
+
+    ``other`` is the record that counts the tries of that other entry. The entry in question was
+    first delivered in ``first_delivery_revision``.
+    """
+    if (dead := layout.parse_failure(other)) and dead.error == CONSUMER_LOST:
+        # The other entry was dead-lettered for losing consumers. It is a known culprit only if it
+        # has run alone, which an entry does after ``SUSPECT_LOSSES`` losses.
+        return dead.tries if dead.tries > SUSPECT_LOSSES else 0
+    is_newer = other.create_revision > first_delivery_revision
+    if (live := layout.parse_deliveries(other)) and is_newer:
+        # The other entry is still queued, and counts if it has lost enough consumers to be
+        # suspected. A try was lost unless it was reported as failed, or a host may still run it.
+        running_tries = 1 if live.host else 0
+        losses = live.tries - live.failed - running_tries
+        return SUSPECT_LOSSES if losses >= SUSPECT_LOSSES else 0
+    return 0

@@ -116,23 +116,6 @@ def around_async_job() -> Iterator[None]:
     thread_context = idle_contexts.pop() if idle_contexts else asgiref.ThreadSensitiveContext()
     executors = sync_to_async.context_to_thread_executor
 
-    def release() -> None:
-        """Keep the job's thread if it has connections and no open transaction; else end it.
-
-        This runs in that thread, and therefore after the job's last query.
-        """
-        connections = sys.modules["django.db"].connections
-        with contextlib.suppress(Exception):
-            close_stale_connections()
-            open_connections = [
-                each for each in connections.all(initialized_only=True) if each.connection
-            ]
-            if open_connections and not any(each.in_atomic_block for each in open_connections):
-                idle_contexts.append(thread_context)
-                return
-        executors.pop(thread_context).shutdown(wait=False)
-        connections.close_all()
-
     with contextlib.suppress(Exception):
         # With DJANGO_ALLOW_ASYNC_UNSAFE, the event loop's own thread has connections too.
         close_stale_connections()
@@ -146,7 +129,29 @@ def around_async_job() -> Iterator[None]:
         with contextlib.suppress(ValueError):  # the garbage collector runs in another context
             sync_to_async.thread_sensitive_context.reset(token)
         if thread_context in executors:
-            executors[thread_context].submit(release)
+            executors[thread_context].submit(
+                _keep_or_end_thread, thread_context, executors, idle_contexts
+            )
+
+
+def _keep_or_end_thread(thread_context: Any, executors: Any, idle_contexts: list[Any]) -> None:
+    """Keep a finished job's query thread for a later job if it has usable connections; else end it.
+
+    This runs in that thread, and therefore after the job's last query. ``thread_context`` is
+    asgiref's handle of the thread, and its key in ``executors``.
+    """
+    connections = sys.modules["django.db"].connections
+    with contextlib.suppress(Exception):
+        close_stale_connections()
+        open_connections = [
+            each for each in connections.all(initialized_only=True) if each.connection
+        ]
+        # A later job must not inherit an open transaction.
+        if open_connections and not any(each.in_atomic_block for each in open_connections):
+            idle_contexts.append(thread_context)
+            return
+    executors.pop(thread_context).shutdown(wait=False)
+    connections.close_all()
 
 
 def _is_django_in_use() -> bool:

@@ -114,9 +114,9 @@ class Isolation:
         """Lets the suspects that were set aside return one at a time."""
         self._next_window_at = 0.0
         """The earliest time for the next window."""
-        self._may_wait = True
-        """Whether a suspect waits for the running work. False after a cancelled wait, because a
-        consumer that cancels each wait would block its queue."""
+        self._was_wait_cancelled = False
+        """Whether the latest suspect's wait for the running work was cancelled. The next suspect
+        then skips its wait, because a consumer that cancels each wait would block its queue."""
 
     def add(self, lease: Acquisition) -> None:
         """Count an entry or tick as running until its lease stops.
@@ -190,22 +190,30 @@ class Isolation:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS):
                 if await suspect.refund():
-                    # Ending the claim would take the try back again, so only revoke the lease.
+                    # ``undo`` is the change that ends the claim. The usual one would take the try
+                    # back a second time, so only revoke the lease.
                     suspect.lease.undo = RevokeLease(suspect.lease.id)
-                # The exclusion also ends with time, which sets no event, so poll.
-                while self._is_excluded_by_other(suspect):  # noqa: ASYNC110
-                    await asyncio.sleep(RECORD_SECONDS)
-                # Only one suspect can start, so they return to their queues one by one, with a
-                # pause.
-                async with self._suspects_in_line:
-                    await asyncio.sleep(TURN_SECONDS)
-                    # Wait for the current window and the rest after it. Give up if a running
-                    # suspect excludes this one, so that it does not hold up the others.
-                    while not (self.admits_suspect(suspect) or self._is_excluded_by_other(suspect)):
-                        if self._window is not None:
-                            await self._window.ended.wait()
-                        await asyncio.sleep(max(self._next_window_at - _now(), LEAST_SECONDS))
+                await self._wait_for_turn(suspect)
         suspect.lease.end_soon()  # returns the entry to its queue
+
+    async def _wait_for_turn(self, suspect: Suspect) -> None:
+        """Wait until an entry that may be killing its consumers could run alone in this process.
+
+        Such *suspects* take turns. Each gets a *window*, a period in which no other work starts.
+        """
+        # A running suspect may keep this one out. That also ends with time, which sets no event, so
+        # poll.
+        while self._is_excluded_by_other(suspect):  # noqa: ASYNC110
+            await asyncio.sleep(RECORD_SECONDS)
+        # Only one suspect can start, so they return to their queues one by one, with a pause.
+        async with self._suspects_in_line:
+            await asyncio.sleep(TURN_SECONDS)
+            # Wait for the end of the current window, and of the pause between windows. Stop waiting
+            # if a running suspect excludes this one again, so that it does not hold up the others.
+            while not (self.admits_suspect(suspect) or self._is_excluded_by_other(suspect)):
+                if self._window is not None:
+                    await self._window.ended.wait()
+                await asyncio.sleep(max(self._next_window_at - _now(), LEAST_SECONDS))
 
     async def isolate(self, suspect: Suspect, deadline: Deadline) -> None:
         """Open a window for a suspect, and wait until its job may start.
@@ -256,16 +264,16 @@ class Isolation:
         """
         # The running jobs that have claimed the suspect. They do not count as other work.
         enclosing = enclosing_work.get() & self._running
-        may_wait = self._may_wait and not enclosing  # a job must not wait for its own end
-        # The flag stays False if this wait is cancelled, and the next suspect then skips its wait.
-        # Otherwise a consumer that cancels every wait would block its queue.
-        self._may_wait = False
+        # A job must not wait for its own end. After a cancelled wait, the next one is skipped, or a
+        # consumer that cancels every wait would block its queue.
+        may_wait = not enclosing and not self._was_wait_cancelled
+        self._was_wait_cancelled = True  # until this wait has ended normally
         if may_wait and self._running and window.suspect.lease.alive and not deadline.has_passed:
-            self._idle.clear()
+            self._idle.clear()  # it is set when the last running job ends
             await _wait(self._idle, window.began + WAIT_SECONDS - _now(), deadline)
             window.has_delayed_work = True  # the entries after the suspect have waited too
-        self._may_wait = True
-        return self._running <= enclosing
+        self._was_wait_cancelled = False
+        return self._running <= enclosing  # no other job is running
 
     async def _give_way(self, window: Window, is_alone: bool) -> None:
         """Let other work start again when a suspect's time alone is over but its job still runs.

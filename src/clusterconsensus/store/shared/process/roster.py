@@ -58,9 +58,11 @@ class Roster:
         """Register a worker. If it has other settings or code, log that a restart is pending."""
         self.workers[writer] = hello
         self._changed.set()
-        # If the process can now make way, it need not wait for an offer to start the next one.
+        # This worker may be the one that replaces the member's process. That counts as its offer to
+        # start the next one, for which a stopping process waits.
         if self.is_superseded:
             self.offered.set()
+        # Schedule a warning, in case workers with the old settings or code delay the restart.
         if self._reminder is None and self._new_generation_worker is not None:
             self._reminder = asyncio.get_running_loop().call_later(REMINDER_SECONDS, self._remind)
             if self._own_generation_pids:  # workers with the old settings or code remain
@@ -151,14 +153,16 @@ class Roster:
         """
         if self.awaited_hellos:  # a worker has connected, but has not introduced itself yet
             return False
-        local = {
-            writer: each for writer, each in self.workers.items() if self.is_in_same_network(each)
+        in_same_network = {
+            writer: hello
+            for writer, hello in self.workers.items()
+            if self.is_in_same_network(hello)
         }
-        asked = local or self.workers
-        if not asked or not all(each.can_offer for each in asked.values()):
+        asked = in_same_network or self.workers
+        if not asked or not all(hello.can_offer for hello in asked.values()):
             return True
         self.offered.clear()
-        # Any worker that still has its installation responds to this with an offer.
+        # This asks "is your code still installed?". A worker responds with an offer if it is.
         for writer in asked:
             tell(writer, messages.Wanted(messages.Problem.UNINSTALLED))
         with contextlib.suppress(TimeoutError):

@@ -57,16 +57,13 @@ def _environment() -> dict[str, str]:
     Links are resolved, so that a deploy that redirects one does not mix two releases in the child.
     """
     package_root = os.path.dirname(os.path.dirname(version.__file__))
-    paths = [each for each in map(str, sys.path) if os.path.isabs(each)]
+    own_paths = [each for each in map(str, sys.path) if os.path.isabs(each)]
     standard_library = sysconfig.get_path("stdlib")
-    extensions = [each for each in paths if os.path.basename(each) == "lib-dynload"]
-    paths = [
-        standard_library,
-        *extensions,
-        *([] if package_root in paths else [package_root]),
-        *paths,
-    ]
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.realpath, paths))}
+    standard_extensions = [each for each in own_paths if os.path.basename(each) == "lib-dynload"]
+    # This library may have been imported from a folder that is not in ``sys.path``.
+    missing_paths = [] if package_root in own_paths else [package_root]
+    child_paths = [standard_library, *standard_extensions, *missing_paths, *own_paths]
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.realpath, child_paths))}
 
 
 async def spawn(directory: str, connection: socket.socket) -> None:
@@ -83,22 +80,39 @@ async def spawn(directory: str, connection: socket.socket) -> None:
         [python, "-P", BOOTSTRAP, directory],
         _environment(),
         file_actions=[
-            (os.POSIX_SPAWN_DUP2, connection.fileno(), 0),
-            (os.POSIX_SPAWN_DUP2, 0, 2),
-            (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
+            (os.POSIX_SPAWN_DUP2, connection.fileno(), 0),  # standard input
+            (os.POSIX_SPAWN_DUP2, 0, 2),  # standard error
+            (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),  # standard output is discarded
         ],
-        setpgroup=0,
+        setpgroup=0,  # a process group of its own
+        # The child must not inherit the application's blocked or ignored signals.
         setsigmask=(),
         setsigdef=(signal.SIGTERM, signal.SIGINT),
     )
     connection.close()
-    with contextlib.suppress(ChildProcessError):  # the application reaps all children
+    await _reap(pid)
+
+
+async def _reap(pid: int) -> None:
+    """Wait until the spawned child has exited, so that it leaves no zombie.
+
+    The child exits as soon as it has forked the member's process. If this wait is cancelled, the
+    child is killed; a process that it has already forked runs on.
+    """
+    import posix  # not ``os``, whose functions gevent patches
+
+    def has_exited() -> bool:
+        exited_pid, _ = posix.waitpid(pid, os.WNOHANG)
+        return exited_pid != 0
+
+    with contextlib.suppress(ChildProcessError):  # the application reaps all children itself
         try:
-            while not posix.waitpid(pid, os.WNOHANG)[0]:  # noqa: ASYNC110 - SIGCHLD is not ours
+            # Poll, because the handler of SIGCHLD belongs to the application.
+            while not has_exited():  # noqa: ASYNC110
                 await asyncio.sleep(REAP_SECONDS)
-        except asyncio.CancelledError:  # leave no zombie; the member is the child's child
+        except asyncio.CancelledError:
             with contextlib.suppress(ChildProcessError, ProcessLookupError):
-                if not posix.waitpid(pid, os.WNOHANG)[0]:
+                if not has_exited():
                     os.kill(pid, signal.SIGKILL)
                     posix.waitpid(pid, 0)
             raise
