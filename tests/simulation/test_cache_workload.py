@@ -25,9 +25,9 @@ def bug(symptom, path, function, old, new):
 
 DIFFERS = "the store has"
 ORDER = "order = usage.by_write if draft.context.level >= EVICTION_LEVEL else usage.by_deadline"
-FITS = "if count <= max_entries and size <= max_bytes:"
+FITS = "is_within_limits = count <= max_entries and size <= max_bytes"
 IS_MISSING = "if current is None or layout.has_expired(current, draft.time):"
-SUM = "draft.put(key, deadline + digits, current.lease)"
+SUM = "draft.put(key, deadline + incremented, current.lease)"
 READ = "results = await self._store.ask_all(ranges, timeout=timeout)"
 
 BUGS = {
@@ -37,7 +37,9 @@ BUGS = {
     "max_entries is exceeded": bug(
         DIFFERS, EXECUTION, "_evict", FITS, FITS.replace("max_entries", "max_entries + 1")
     ),
-    "max_bytes is ignored": bug(DIFFERS, EXECUTION, "_evict", FITS, "if count <= max_entries:"),
+    "max_bytes is ignored": bug(
+        DIFFERS, EXECUTION, "_evict", FITS, "is_within_limits = count <= max_entries"
+    ),
     "one entry too many is evicted": bug(
         DIFFERS, EXECUTION, "_evict", FITS, FITS.replace("count <=", "count <")
     ),

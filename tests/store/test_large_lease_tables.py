@@ -94,7 +94,7 @@ def test_former_master_frees_its_heap_over_several_iterations(crowded, monkeypat
     async def main():
         expiry = crowded.members[0][1]
         expiry.set_master(True)
-        entry = expiry._due[0]
+        entry = expiry._expiry_heap[0]
         before = sys.getrefcount(entry)
         expiry.set_master(False)
         assert sys.getrefcount(entry) == before

@@ -76,7 +76,7 @@ def test_revoked_leases_leave_no_timers_and_renewed_ones_cause_no_checkpoints():
         cluster.apply(GrantLease(id, 10**6))
         assert not cluster.proposals(0)
         cluster.apply(RevokeLease(id))
-    assert len(cluster.members[0][1]._due) < 300
+    assert len(cluster.members[0][1]._expiry_heap) < 300
 
 
 def test_member_keeps_its_grace_period_until_a_lease_needs_it():
@@ -148,7 +148,7 @@ def test_master_forgets_the_timers_of_restored_leases_once_they_are_dated(small_
     fill(cluster, 100, 60)
     cluster.state.on_cluster_restored(10**6)
     cluster.run(0, 2)
-    assert len(cluster.members[0][1]._due) <= 4
+    assert len(cluster.members[0][1]._expiry_heap) <= 4
 
 
 def test_master_examines_renewed_timers_in_parts(monkeypatch):

@@ -93,8 +93,8 @@ class LeaseExpiry:
         """When this object noticed that snapshot."""
         self._lease_clock_origin = 0.0
         """The local time at which the lease clock was 0. A later one only delays expiry."""
-        self._due: list[tuple[float, int]] = []
-        """On the master, a heap of the earliest time at which each timer can run out."""
+        self._expiry_heap: list[tuple[float, int]] = []
+        """On the master, a heap of ``(earliest time at which a timer can run out, lease id)``."""
         self._unscheduled_ids: list[int] = []
         """The leases that are yet to be added to that heap. Until then, nothing is proposed."""
         self._master_since: float | None = None
@@ -132,7 +132,7 @@ class LeaseExpiry:
 
     @property
     def _next_timer_at(self) -> float:
-        return self._due[0][0] if self._due else math.inf
+        return self._expiry_heap[0][0] if self._expiry_heap else math.inf
 
     @property
     def _has_too_many_timers(self) -> bool:
@@ -175,16 +175,19 @@ class LeaseExpiry:
         self._adopt_installed_leases()
         lease = self._leases.by_id.get(id)
         timer = self._timer(id)
-        if lease is None or lease.deadline_ms:  # it needs no timer any longer
+        if lease is None:  # it has ended
             self._timers.pop(id, None)
-            if lease is not None and timer is not None:  # a checkpoint has given it a deadline
-                # The master's deadline may be too early by this member's timing. Delay the local
-                # estimate of the lease clock, so that it reaches the deadline no sooner than the
-                # timer would have run out.
+            return
+        if lease.deadline_ms:  # the deadline replaces the timer
+            self._timers.pop(id, None)
+            if timer is not None:
+                # This member must not reach the deadline before its timer would have run out. If
+                # it would, delay its estimate of the lease clock.
                 timer_ends_at = timer.renewed_at + lease.ttl
                 earliest_origin = timer_ends_at - lease.deadline_ms / 1000
                 self._lease_clock_origin = max(self._lease_clock_origin, earliest_origin)
             return
+
         renewed_at = self._clock() - lease.age_ms / 1000
         previous_end = math.inf if timer is None else timer.ends_at
         if timer is not None and timer.is_for(lease):
@@ -197,7 +200,7 @@ class LeaseExpiry:
         # The master's heap needs a new entry only if the timer now ends earlier. A later end is
         # noticed when the old entry comes due.
         if self._master_since is not None and timer.ends_at < previous_end:
-            heappush(self._due, (timer.ends_at, id))
+            heappush(self._expiry_heap, (timer.ends_at, id))
             self._rebuild_heap_if_mostly_stale()
 
     def on_checkpoint(self) -> None:
@@ -206,8 +209,8 @@ class LeaseExpiry:
         The caller must first call ``on_lease`` for the leases that the checkpoint has changed.
         """
         self._adopt_installed_leases()
-        # The estimate is the time since the origin. It must not be behind the logged clock, and an
-        # earlier origin advances it.
+        # This member estimates the lease clock as the local time since ``_lease_clock_origin``. If
+        # the logged clock is ahead of that estimate, catch up by moving the origin back.
         latest_origin = self._clock() - self._leases.clock_ms / 1000
         self._lease_clock_origin = min(self._lease_clock_origin, latest_origin)
         if self._master_since is not None:
@@ -238,9 +241,8 @@ class LeaseExpiry:
             self._master_since = now
             self._next_round_at = now
             self._grace_until = now + GRACE_SECONDS
-            # The grace period spares only leases whose deadline is after this time on the lease
-            # clock. The others were overdue for a whole grace period at the last checkpoint
-            # already.
+            # Leases that were already overdue by a whole grace period get no new one. This is the
+            # deadline, on the replicated lease clock, that separates them from the others.
             self._spare_after_ms = self._leases.clock_ms - int(1000 * GRACE_SECONDS)
             self._rebuild_heap()
             self._update_earliest_deadline()
@@ -255,9 +257,9 @@ class LeaseExpiry:
         self._no_checkpoint_before = -math.inf
 
     def _empty_heap(self) -> None:
-        if len(self._due) > MAX_EXAMINED_TIMERS:  # slices cost far more in total
-            release_soon(self._due)
-        self._due = []
+        if len(self._expiry_heap) > MAX_EXAMINED_TIMERS:  # slices cost far more in total
+            release_soon(self._expiry_heap)
+        self._expiry_heap = []
 
     def _rebuild_heap(self) -> None:
         """Begin to rebuild the heap from all timers."""
@@ -280,11 +282,11 @@ class LeaseExpiry:
             was_extended = timer.grace_until != -math.inf
             if not was_extended and timer.ends_at < grace_until:
                 timer.grace_until = grace_until
-            heappush(self._due, (timer.ends_at, timer.lease.id))
+            heappush(self._expiry_heap, (timer.ends_at, timer.lease.id))
 
     def _rebuild_heap_if_mostly_stale(self) -> None:
         """Rebuild the heap if most of its entries are for revoked or dated leases."""
-        if len(self._due) > 2 * len(self._timers) + MAX_TIMERS:
+        if len(self._expiry_heap) > 2 * len(self._timers) + MAX_TIMERS:
             self._rebuild_heap()
 
     def _update_earliest_deadline(self) -> None:
@@ -315,7 +317,7 @@ class LeaseExpiry:
         """Return revocations for a bounded number of leases whose local timers have run out.
 
         The master proposes them. Each names the lease's renewals and grant, so that it has no
-        effect if the lease is renewed first. ``_due`` is a heap of ``(earliest end, lease id)``.
+        effect if the lease is renewed first.
         """
         if self._unscheduled_ids:  # the heap is still being built
             self._schedule_next_batch()
@@ -323,20 +325,21 @@ class LeaseExpiry:
         now = self._clock()
         revocations: dict[int, RevokeLease] = {}
         for _ in range(MAX_EXAMINED_TIMERS):
+            # Stop when no more timers are due, or when there are enough proposals for one batch.
             if self._next_timer_at > now or len(revocations) >= MAX_TIMERS:
                 break
-            _, id = heappop(self._due)
+            _, id = heappop(self._expiry_heap)
             timer = self._timers.get(id)
             # The heap keeps entries for leases that no longer have a timer, and may have
             # duplicates.
             if timer is None or id in revocations:
                 continue
             if timer.ends_at > now:  # the lease was renewed since this entry was pushed
-                heappush(self._due, (timer.ends_at, id))
+                heappush(self._expiry_heap, (timer.ends_at, id))
             else:
                 revocations[id] = RevokeLease(id, timer.lease.renewals, timer.lease.granted)
                 # The proposal may fail, so check the lease again later.
-                heappush(self._due, (now + RETRY_SECONDS, id))
+                heappush(self._expiry_heap, (now + RETRY_SECONDS, id))
         return list(revocations.values())
 
     def checkpoints(self) -> list[CheckpointLeases]:
@@ -349,12 +352,10 @@ class LeaseExpiry:
         now = self._clock()
         master_since = self._master_since
         leases = self._leases
-        # Only a master proposes, and only once its heap of timers is complete and its pause is
-        # over.
+        # Wait until this member is the master, has scheduled all timers, and has ended its pause.
         if master_since is None or self._unscheduled_ids or now < self._no_checkpoint_before:
             return []
 
-        # Start a new round, if the previous one is finished and the next is due.
         interval = CHECKPOINT_SECONDS if leases.uses_deadlines else LEVEL_4_CHECKPOINT_SECONDS
         # The next round may have been planned with the longer of the two intervals.
         self._next_round_at = min(self._next_round_at, now + interval)
@@ -362,29 +363,37 @@ class LeaseExpiry:
             now >= self._next_round_at or self._has_too_many_timers
         )
         if starts_round:
-            # A new master starts with rounds a second apart, and doubles that up to the interval.
-            self._next_round_at = now + min(max(1.0, now - master_since), interval)
-            self._ids_left_in_round = list(self._timers)[::-1]
+            self._start_round(now, master_since, interval)
 
-        # Collect the ages of the round's next batch. A lease that was recently renewed under this
-        # master probably has a live holder, so it is left out, unless there are too many timers.
+        # A lease that was recently renewed under this master probably has a live holder, so its age
+        # is not logged, unless the number of timers must be reduced.
         renewal_cutoff = now if self._has_too_many_timers else max(master_since, now - interval)
         ages = self._next_ages(now, renewal_cutoff)
 
-        # Decide whether a checkpoint is needed.
         if self._earliest_deadline_at <= now:
             # The lease with that deadline may have been renewed or revoked, so look again.
             self._update_earliest_deadline()
         has_overdue_lease = self._earliest_deadline_at <= now
         # Even without ages, each round logs the lease clock while any lease has a deadline on it.
-        if not (ages or has_overdue_lease or (starts_round and leases.dated)):
-            return []
+        if ages or has_overdue_lease or (starts_round and leases.dated):
+            return [self._make_checkpoint(now, ages)]
+        return []
 
+    def _start_round(self, now: float, master_since: float, longest_interval: float) -> None:
+        """List the leases that the next checkpoints must consider, and plan the round after."""
+        # A new master starts with rounds a second apart, and doubles that up to the interval.
+        self._next_round_at = now + min(max(1.0, now - master_since), longest_interval)
+        self._ids_left_in_round = list(self._timers)[::-1]  # batches are taken from the end
+
+    def _make_checkpoint(
+        self, now: float, ages: tuple[tuple[int, int, int, int], ...]
+    ) -> CheckpointLeases:
+        """Return a checkpoint with these ages and the current lease clock, and begin a pause."""
         self._no_checkpoint_before = now + PAUSE_SECONDS
         # During a new master's grace period, leases with a deadline after this time are not ended.
         spare_after_ms = self._spare_after_ms if now < self._grace_until else None
         clock_ms = int(1000 * (now - self._lease_clock_origin))
-        return [CheckpointLeases(ages, clock_ms, leases.checkpoint, spare_after_ms)]
+        return CheckpointLeases(ages, clock_ms, self._leases.checkpoint, spare_after_ms)
 
     def _next_ages(self, now: float, cutoff: float) -> tuple[tuple[int, int, int, int], ...]:
         """Take the next batch of leases to checkpoint, and return their ages for the log.

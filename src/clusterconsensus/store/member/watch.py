@@ -383,8 +383,8 @@ class WatchHub:
             first_missed_revision = self._space.revision + 1
             self._space = latest
             release_soon(old_space)  # empties the list, and frees the keyspace in slices
-            # ``_watches`` has every watched interval as a key.
-            for watch in self._watches_of(self._watches):
+            all_intervals = self._watches  # a dict by interval
+            for watch in self._watches_of(all_intervals):
                 watch.fall_behind(first_missed_revision)
 
     def trim(self) -> None:

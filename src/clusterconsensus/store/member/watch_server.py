@@ -130,8 +130,8 @@ class WatchServer:
         """
         while True:
             await asyncio.sleep(HEARTBEAT * self._election_seconds)
-            # The read covers only the changes from before it began, so take each client's time
-            # first.
+            # A heartbeat states when, by the client's clock, the member was current. The read
+            # proves that only for the time before it began, so take the clients' times first.
             client_times = {stream: stream.client_time() for stream in self.streams.values()}
             try:
                 revision_or_error: int | ConsensusError = await self._participant.read(
@@ -140,7 +140,7 @@ class WatchServer:
             except ConsensusError as error:
                 revision_or_error = error
             for index, stream in enumerate(tuple(self.streams.values()), 1):
-                stream.on_proof(revision_or_error, client_times.get(stream))
+                stream.on_check_result(revision_or_error, client_times.get(stream))
                 if index % STREAMS_PER_SLICE == 0:
                     await asyncio.sleep(0)
 
@@ -155,7 +155,8 @@ def _member_is_full() -> OverloadedError:
     return OverloadedError(f"this member has reached its limit of {MAX_MEMBER_WATCHES} watches")
 
 
-def _weight(watch: Watch) -> int:
+def _counted_watches(watch: Watch) -> int:
+    """Return as how many watches this one counts: one, and one more for each full KiB of keys."""
     return 1 + (len(watch.first) + len(watch.end or b"")) // 1024
 
 
@@ -175,10 +176,10 @@ class _Stream:
         """The watches that may have events, and the refused ones; served round robin."""
         self._unsent_frames: Iterator[bytes] = iter(())
         """The unsent part of the current revision."""
-        self._unsent_proof: int | ConsensusError | None = revision
+        self._unsent_check_result: int | ConsensusError | None = revision
         """The result of the latest check that this member is current. A revision is yet to be sent
         as a heartbeat, and an error ends the stream. None once the heartbeat is sent."""
-        self._proven_at: float | None = None
+        self._check_began_at: float | None = None
         """When that check began, by the client's clock."""
         self._clock = duration_clock(asyncio.get_running_loop())
         self._clock_readings: tuple[float, float] | None = None
@@ -217,7 +218,7 @@ class _Stream:
             watch = self._hub.open(*end_of(key_range), revision)
             self._watches[id] = watch
             watch.on_ready = partial(self._on_ready, id)
-            self._budget.used += _weight(watch)  # a watch with long keys counts as several
+            self._budget.used += _counted_watches(watch)  # more than 1 if its keys are long
             # A watch that starts in the past may have events already.
             self._on_ready(id)
 
@@ -238,9 +239,10 @@ class _Stream:
         client_sent_at, arrived_at = self._clock_readings
         return client_sent_at + (self._clock() - arrived_at) * (1 - CLOCK_DRIFT)
 
-    def on_proof(self, result: int | ConsensusError, began_at: float | None) -> None:
-        self._unsent_proof = result
-        self._proven_at = began_at
+    def on_check_result(self, result: int | ConsensusError, began_at: float | None) -> None:
+        """Queue the result of a check that this member is current: its revision, or an error."""
+        self._unsent_check_result = result
+        self._check_began_at = began_at
         self._wake.set()
 
     def _on_ready(self, id: int) -> None:
@@ -258,13 +260,13 @@ class _Stream:
     def _remove(self, id: int) -> None:
         if (watch := self._watches.pop(id, None)) is not None:
             self._ready_ids.pop(id, None)
-            self._budget.used -= _weight(watch)
+            self._budget.used -= _counted_watches(watch)
             watch.close()
 
     async def next_chunk(self) -> bytes:
         """Wait for frames to send, and return them; raises if this member can no longer serve."""
         while True:
-            has_unsent_heartbeat_or_error = self._unsent_proof is not None
+            has_unsent_heartbeat_or_error = self._unsent_check_result is not None
             if self._ready_ids or has_unsent_heartbeat_or_error:
                 # There is work already, but a busy stream must let other tasks run.
                 await asyncio.sleep(0)
@@ -278,12 +280,11 @@ class _Stream:
     def _encode_chunk(self) -> bytearray:
         """Encode about ``SLICE_BYTES`` of pending frames: events, errors and a heartbeat.
 
-        The watches in ``_ready_ids`` take turns, one revision each. ``_unsent_proof`` is the result
-        of the latest check that this member is current: a revision becomes the heartbeat, and an
-        error is raised.
+        The watches that may have events take turns, one revision each. The member regularly checks
+        that it is current. The revision of that check becomes the heartbeat; its error is raised.
         """
-        if isinstance(self._unsent_proof, ConsensusError):
-            raise self._unsent_proof
+        if isinstance(self._unsent_check_result, ConsensusError):
+            raise self._unsent_check_result
         chunk = bytearray()
         for _ in range(WATCHES_PER_SLICE):
             # Finish the current revision first. It may span several chunks.
@@ -293,16 +294,16 @@ class _Stream:
                     return chunk
 
             # Send the heartbeat only between revisions, because it must not overtake an event.
-            if self._unsent_proof is not None:
+            if self._unsent_check_result is not None:
                 # It reports the revision that even the slowest watch has reached. A refused watch
                 # is None here, and counts as 0 until its refusal is sent.
                 ready_watches = map(self._watches.get, self._ready_ids)
                 progress = (watch.progress if watch else 0 for watch in ready_watches)
-                revision = min([self._unsent_proof, *progress])
+                revision = min([self._unsent_check_result, *progress])
                 # The client is current as of the check only if no watch lags.
-                current_at = self._proven_at if revision == self._unsent_proof else None
+                current_at = self._check_began_at if revision == self._unsent_check_result else None
                 chunk += wire.encode(wire.Progress(revision, self._last_id, current_at))
-                self._unsent_proof = None
+                self._unsent_check_result = None
 
             # Take the next revision of the watch whose turn it is.
             if not self._ready_ids:

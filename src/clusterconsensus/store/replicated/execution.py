@@ -184,22 +184,23 @@ def _revoke(draft: Draft, revoke: RevokeLease) -> LeaseResult:
 def _checkpoint(draft: Draft, checkpoint: CheckpointLeases) -> Done:
     """Apply a checkpoint: the master's record of how long leases have gone without a renewal.
 
-    Below ``DEADLINES_LEVEL``, or without ``clock_ms``, this only raises the leases' ages. Otherwise
-    it advances the replicated lease clock, gives the leases deadlines on that clock, and ends the
+    It advances the replicated lease clock, gives the leases deadlines on that clock, and ends the
     leases that are due.
-
-    The second form names the checkpoint that it ``follows``, and has no effect if another one was
-    applied in between. That one may have set deadlines that this one's clock does not allow for, so
-    leases could end early.
     """
     if checkpoint.clock_ms is None or draft.context.level < DEADLINES_LEVEL:
+        # The older form has no lease clock, and only raises the leases' ages.
         for lease, age_ms in _current_ages(draft, checkpoint):
             if age_ms > lease.age_ms:
                 draft.set_lease(replace(lease, age_ms=min(age_ms, 1000 * lease.ttl)))
-    elif checkpoint.follows == draft.leases.checkpoint:
+        return Done(draft.revision)
+    # Ignore this checkpoint if another was applied since the master made it. The other may have set
+    # deadlines that this one's clock does not allow for, so leases could end early.
+    follows_latest_checkpoint = checkpoint.follows == draft.leases.checkpoint
+    if follows_latest_checkpoint:
         draft.set_clock(checkpoint.clock_ms)
         for lease, age_ms in _current_ages(draft, checkpoint):
-            draft.set_lease(lease.dated(checkpoint.clock_ms, age_ms))  # with a deadline
+            with_deadline = lease.dated(checkpoint.clock_ms, age_ms)
+            draft.set_lease(with_deadline)
         _end_due_leases(draft, checkpoint.spare_after_ms)
     return Done(draft.revision)
 

@@ -53,7 +53,7 @@ def by_revision(events: Sequence[Event]) -> Iterator[Revision]:
 class _Segment:
     """The events of consecutive, complete revisions."""
 
-    __slots__ = ("_keys", "_positions", "events", "last")
+    __slots__ = ("_event_indexes", "_sorted_keys", "events", "last")
 
     def __init__(self, events: Sequence[Event]) -> None:
         self.events = tuple(events)
@@ -61,18 +61,18 @@ class _Segment:
         """The revision of the last event."""
         keys = [event.kv.key for event in events]
         key_order = sorted(range(len(keys)), key=keys.__getitem__)
-        self._keys: list[bytes] = acyclic([keys[index] for index in key_order])
+        self._sorted_keys: list[bytes] = acyclic([keys[index] for index in key_order])
         """The key of each event, sorted."""
-        self._positions = None
-        """The index in ``events`` of each of ``_keys``; None if the events are in key order."""
-        if keys != self._keys:
-            self._positions = array("I", key_order)
+        self._event_indexes = None
+        """The index in ``events`` of each sorted key; None if the events are in key order."""
+        if keys != self._sorted_keys:
+            self._event_indexes = array("I", key_order)
 
     def select(self, first: bytes, end: bytes | None, since: int) -> Sequence[Event]:
         """Return the events of a key range from the revision ``since`` on, oldest first."""
-        # ``events`` is in the order of revisions. ``_keys`` has their keys, sorted, and
-        # ``_positions`` has the index in ``events`` for each of those keys.
-        sorted_keys = self._keys
+        # ``events`` is sorted by revision. For each of the sorted keys, ``_event_indexes`` has the
+        # index of its event; it is None if the two orders are the same.
+        sorted_keys = self._sorted_keys
         events = self.events
         first_key_index = bisect_left(sorted_keys, first)
         end_key_index = (
@@ -81,13 +81,12 @@ class _Segment:
         if first_key_index == end_key_index:
             return ()
         first_event_index = bisect_left(events, since, key=_revision_of_event)
-        # If the events are in key order too (no ``_positions``), or all are in the key range, then
-        # the indexes of the keys also bound the events.
-        if self._positions is None or end_key_index - first_key_index == len(sorted_keys):
+        if self._event_indexes is None or end_key_index - first_key_index == len(sorted_keys):
+            # The orders are the same, or all keys are wanted. So the events form one slice.
             return events[max(first_key_index, first_event_index) : end_key_index]
         return [
             events[index]
-            for index in sorted(self._positions[first_key_index:end_key_index])
+            for index in sorted(self._event_indexes[first_key_index:end_key_index])
             if index >= first_event_index
         ]
 
@@ -196,15 +195,13 @@ class History:
         for index in range(self._segment_of(since), len(self._segments)):
             if events := self._segments[index].select(first, end, since):
                 yield events
-        # The newest events, the tail, are in no segment yet. An index of them pays off only when
-        # the searches since the last append have together covered more than the whole tail.
+        # The newest events, the tail, are in no segment yet.
         start = bisect_left(self._tail, since, key=_revision_of_event)
         tail_event_count = len(self._tail) - start
         self._tail_events_searched += tail_event_count
-        is_scan_cheaper = tail_event_count <= SCANNED_EVENTS or self._tail_events_searched <= len(
-            self._tail
-        )
-        if is_scan_cheaper:
+        # Indexing the tail costs a pass over it. So scan a short part, and scan longer ones until
+        # the searches since the last append have added up to one such pass.
+        if tail_event_count <= SCANNED_EVENTS or self._tail_events_searched <= len(self._tail):
             events = events_in(self._tail[start:], first, end)
         else:
             self._tail_index = self._tail_index or _Segment(self._tail)

@@ -113,17 +113,17 @@ class Leases(Mapping[int, LeaseRecord]):
 
     def __init__(self, records: Iterable[LeaseRecord] = ()) -> None:
         self.by_id: Table[LeaseRecord] = {}
-        """The table itself, which frequent lookups use directly. ``set`` may replace it."""
+        """All leases. ``set`` may replace this table, so a reference to it must not be kept."""
         self.undated: Table[LeaseRecord] = {}
         """The leases without a deadline on the lease clock, by id."""
         self.dated: SortedMap[LeaseRecord] = SortedMap()
         """The other leases, by priority and then by deadline."""
         self.clock_ms = 0
-        """The lease clock."""
+        """The lease clock: elapsed milliseconds, which only the master's checkpoints advance."""
         self.checkpoint = 0
-        """The sequence of the checkpoint that set the clock."""
+        """The log sequence of the checkpoint that last set that clock."""
         self.uses_deadlines = False
-        """Whether leases were changed by the rules of feature level 5."""
+        """Whether leases can have deadlines, as from the first lease change at feature level 5."""
         for lease in records:
             self.set(lease.id, lease)
 
