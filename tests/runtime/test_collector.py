@@ -230,7 +230,7 @@ def test_cycles_add_at_most_half_of_the_memory_or_64_mib(live, freed, gauge):
         if {gauge != "/proc"}:
             footprint._status_file = lambda _: open("/no such file")
             size = footprint.current_bytes()
-            running._bytes = running._lowest_bytes = running._highest_bytes = size
+            running._memory_bytes = running._lowest_bytes = running._highest_bytes = size
         kept = b"x" * ({live + freed} * MIB)
         await tick()
         kept = kept[: {live} * MIB]
@@ -309,11 +309,11 @@ def test_measuring_the_memory_opens_no_file():
     """Each system call lets a busy thread delay the event loop."""
     run_alone("""
         import sys
-        opened, before = [], running._bytes
+        opened, before = [], running._memory_bytes
         sys.addaudithook(lambda event, arguments: event == "open" and opened.append(arguments))
         kept = b"x" * (8 * MIB)
         await tick()
-        assert running._bytes - before > 4 * MIB and not opened, opened
+        assert running._memory_bytes - before > 4 * MIB and not opened, opened
     """)
 
 

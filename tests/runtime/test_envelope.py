@@ -320,7 +320,7 @@ def test_header_and_address_caches_are_bounded() -> None:
         assert own.admit(sent(PROBE, member=other, disk=str(number))) is not None
         assert own.admit(sent(PROBE, cluster_id=f"c-{number}", member=other)) is None
         own.header(f"m{number}", "d")
-    assert len(own._trusted) <= MAX_KNOWN_HEADERS
+    assert len(own._valid_headers) <= MAX_KNOWN_HEADERS
     assert len(own._outgoing_headers) <= MAX_KNOWN_HEADERS
     assert len(own._logged) <= MAX_KNOWN_HEADERS
     assert len(own._addresses) <= MAX_KNOWN_ADDRESSES

@@ -66,11 +66,11 @@ class Collector:
         self._baseline_objects = _count_tracked()
         """The number of tracked objects after the last full collection, or after building a state.
         """
-        self._bytes = self._lowest_bytes = self._highest_bytes = footprint.current_bytes()
+        self._memory_bytes = self._lowest_bytes = self._highest_bytes = footprint.current_bytes()
         """The memory now, and its extremes since the last full collection."""
         self._max_blocks = math.inf
         """The number of allocated blocks above which a full collection is due."""
-        self._was_building = False
+        self._has_loaded_state = False
         """Whether a state has been loaded since the last check for a full collection."""
         self._full_collection: Generator[None, None, None] | None = None
         """The full collection in progress."""
@@ -90,13 +90,13 @@ class Collector:
 
     def _tick(self) -> None:
         """Measure the memory, do the collection work that is due, and schedule the next tick."""
-        bytes_before = self._bytes
+        bytes_before = self._memory_bytes
         try:
             self._measure()
             if is_building():
                 # A state is being loaded. Its new containers are large, and none of them is
                 # garbage, so only young objects are collected.
-                self._was_building = True
+                self._has_loaded_state = True
                 self._full_collection = None  # abandon a full collection in progress
                 if _count_tracked(generation=0) >= YOUNG_OBJECTS:
                     # This untracks the state's tuples, which spares later full collections.
@@ -106,16 +106,16 @@ class Collector:
             else:
                 self._advance(self._full_collection)
         finally:
-            is_changing_fast = abs(self._bytes - bytes_before) > FAST_CHANGE_BYTES
+            is_changing_fast = abs(self._memory_bytes - bytes_before) > FAST_CHANGE_BYTES
             seconds = INTERVAL_SECONDS / (10 if is_changing_fast else 1)
             # A full collection in progress takes its next step without a pause.
             self._timer = self._loop.call_later(0 if self._full_collection else seconds, self._tick)
 
     def _measure(self) -> None:
         with suppress(OSError):
-            self._bytes = footprint.current_bytes()
-        self._lowest_bytes = min(self._lowest_bytes, self._bytes)
-        self._highest_bytes = max(self._highest_bytes, self._bytes)
+            self._memory_bytes = footprint.current_bytes()
+        self._lowest_bytes = min(self._lowest_bytes, self._memory_bytes)
+        self._highest_bytes = max(self._highest_bytes, self._memory_bytes)
 
     def _collect_if_due(self) -> None:
         """Collect the young objects, trim the heap now and then, and begin a due full collection.
@@ -128,29 +128,36 @@ class Collector:
         if _count_tracked(generation=0) >= YOUNG_OBJECTS:
             collect_young()
         # A newly loaded state is not garbage, so its objects become the baseline.
-        if self._was_building:
-            self._was_building = False
+        if self._has_loaded_state:
+            self._has_loaded_state = False
             self._baseline_objects = _count_tracked()
             self._counted_at = now
-        is_due = self._highest_bytes - self._lowest_bytes > _tolerated_change(self._lowest_bytes)
-        if self._max_blocks < math.inf:  # counting takes a millisecond in a large heap
+        memory_change = self._highest_bytes - self._lowest_bytes
+        is_due = memory_change > _tolerated_change(self._lowest_bytes)
+        # Counting the blocks takes a millisecond in a large heap, so it is skipped without a limit.
+        if self._max_blocks < math.inf:
             is_due |= sys.getallocatedblocks() > self._max_blocks
+        # Counting the objects is slow too, so the remaining checks are made only now and then.
         if now - self._counted_at >= COUNT_SECONDS:
             self._counted_at = now
             is_due |= _count_tracked() > 2 * self._baseline_objects + SPARE_OBJECTS
             is_due |= now - self._collected_at >= FULL_SECONDS
-            if now >= self._trim_at:
-                started = time.thread_time()  # CPU time, so that a frozen process adds none
-                _trim_heap()
-                # Wait long enough that trimming takes at most MAX_TRIM_SHARE of the time.
-                self._trim_at = now + (time.thread_time() - started) / MAX_TRIM_SHARE
+            self._trim_if_due(now)
         if is_due:
             self._full_collection = self._collect()
-            self._lowest_bytes = self._bytes  # the baseline for growth during the collection
+            self._lowest_bytes = self._memory_bytes  # the baseline for growth during the collection
+
+    def _trim_if_due(self, now: float) -> None:
+        """Return free memory to the system, using at most ``MAX_TRIM_SHARE`` of the time."""
+        if now >= self._trim_at:
+            started = time.thread_time()  # CPU time, so that a frozen process adds none
+            _trim_heap()
+            self._trim_at = now + (time.thread_time() - started) / MAX_TRIM_SHARE
 
     def _advance(self, steps: Generator[None, None, None]) -> None:
         """Take one step, or all of them if the memory grows too fast to wait."""
-        is_urgent = self._bytes - self._lowest_bytes > _tolerated_change(self._lowest_bytes) / 2
+        growth = self._memory_bytes - self._lowest_bytes
+        is_urgent = growth > _tolerated_change(self._lowest_bytes) / 2
         for _ in steps:
             if not is_urgent:
                 return
@@ -162,14 +169,14 @@ class Collector:
         yield from collect_in_steps()
         _trim_heap()
         self._measure()
-        self._lowest_bytes = self._highest_bytes = self._bytes
+        self._lowest_bytes = self._highest_bytes = self._memory_bytes
         self._baseline_objects = _count_tracked()
         self._collected_at = self._loop.time()
         # Freed small objects leave gaps that stay resident, and new garbage could fill those
         # without raising the measured memory. So if this collection has freed many blocks, growth
         # in the number of blocks triggers the next one too.
         blocks = sys.getallocatedblocks()
-        spare_blocks = _tolerated_change(self._bytes) / BLOCK_BYTES
+        spare_blocks = _tolerated_change(self._memory_bytes) / BLOCK_BYTES
         has_freed_many = blocks_before - blocks > spare_blocks / 4
         self._max_blocks = blocks + spare_blocks if has_freed_many else math.inf
 

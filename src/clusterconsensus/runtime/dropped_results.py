@@ -33,7 +33,7 @@ class ResultLimiter:
         self._max_bytes = max_bytes
         self._cached_bytes = math.inf
         """An estimate of the size of all cached results; infinite until they are first counted."""
-        self._sequence = 0
+        self._previous_sequence = 0
         """The entry of the previous call. The results are recounted at most once per entry."""
 
     def limit(self, outcome: bytes, sequence: int, sessions: SessionTable) -> bytes:
@@ -44,12 +44,12 @@ class ResultLimiter:
         """
         size = len(outcome)
         limit = self._max_bytes()
-        # The running total misses that acknowledged results leave the cache, so it is recounted:
-        # at most once per entry, and only once it is a substantial share of the limit.
-        is_new_entry = sequence != self._sequence
+        # The running total only grows, although acknowledged results leave the cache. So recount it
+        # once it is a substantial share of the limit, but at most once per log entry.
+        is_new_entry = sequence != self._previous_sequence
         if is_new_entry and self._cached_bytes > limit / 8:
             self._cached_bytes = sessions.outcome_bytes()
-        self._sequence = sequence
+        self._previous_sequence = sequence
         if self._cached_bytes + size <= limit:
             self._cached_bytes += size
             return outcome

@@ -162,13 +162,13 @@ class EventPublisher:
                 results.append(outcomes.unpack(outcome, self._decode_result))
             except ApplyError as error:
                 results.append(error)
-        readers = [stream for stream in self._streams if stream.commits]
-        for stream in readers:
+        commit_streams = [stream for stream in self._streams if stream.commits]
+        for stream in commit_streams:
             stream.put(Committed(sequence, changes, results))
         self.callbacks.call(self._handler.on_commit, sequence, changes, results)
-        if not readers:
-            # The last stream may have been dropped without ``aclose``. From now on, the applier
-            # need keep changes and results only if the handler wants them.
+        if not commit_streams:
+            # The last such stream may have been dropped without ``aclose``. So tell the applier to
+            # collect changes and results from now on only if the handler wants them.
             self.collect(self._handles_commits)
 
     def end(self) -> None:

@@ -126,13 +126,13 @@ class Founder:
             DirectoryNotEmptyError: such a cluster exists.
         """
         parts = self._parts
-        if seconds := look_seconds(parts):
+        # The validator of incoming messages notices such a cluster's message, and keeps its sender.
+        message_arrived = parts.envelopes.sought
+        if listen_seconds := look_seconds(parts):  # 0 on a loopback address
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
-                    await parts.envelopes.sought.wait()
-        # The validator of incoming messages sets ``sought`` and ``sought_by`` if one has called.
+                async with asyncio.timeout(listen_seconds):
+                    await message_arrived.wait()
         if parts.envelopes.sought_by is not None:
-            member, cluster_id = parts.envelopes.sought_by
-            raise DirectoryNotEmptyError(
-                replacement_of(parts.member, member, cluster_id, parts.directory)
-            )
+            sender, cluster_id = parts.envelopes.sought_by
+            advice = replacement_of(parts.member, sender, cluster_id, parts.directory)
+            raise DirectoryNotEmptyError(advice)

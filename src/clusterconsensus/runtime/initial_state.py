@@ -102,7 +102,8 @@ class InitialState:
             elif self._store.has_initial:  # an earlier start has saved the state
                 await call(self._worker, self._install_saved)
             elif self._is_just_restored(log) and not data.is_encoded_in_steps:
-                # A restored directory has nothing saved either, and nothing is applied yet.
+                # A restored directory has nothing saved, and nothing is applied yet. So it saves
+                # the state like a new one, except for a Machine with the standard encoding.
                 await self._save_new()
         except ReplayError as error:
             data.abandon_install(0, error)  # marks the state as undefined
@@ -111,16 +112,17 @@ class InitialState:
     def _is_just_restored(self, log: ScanResult) -> bool:
         """Return whether the log is still as the command ``restore`` or ``recover`` has left it.
 
-        Those commands append a configuration in which this member is alone. So that configuration
-        must be the last entry, and no earlier one may be like it.
+        Those commands end the log with a configuration in which this member is alone. That must
+        still be the last entry, and the only such configuration.
         """
         sole_member_seqs = [
             entry.seq
             for entry in log.configurations
             if decode_configuration(entry.payload).everyone == (self._name,)
         ]
-        # A promise to another member would show that a master has been in contact since.
-        return sole_member_seqs == [log.last_seq] and log.promised.owner == self._name
+        is_last_and_only = sole_member_seqs == [log.last_seq]
+        # A promise to another member's ballot would show that a master has been in contact since.
+        return is_last_and_only and log.promised.owner == self._name
 
     def _install_saved(self) -> None:
         """Replace the state with the saved initial state, or raise ``ReplayError``. Blocks."""

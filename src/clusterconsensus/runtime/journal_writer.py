@@ -50,7 +50,7 @@ class JournalWriter:
         """Functions that each start one operation between two writes."""
         self._busy = False
         """Whether a write, a maintenance operation or the pause before a retry is in progress."""
-        self._preparing = False
+        self._is_preallocating = False
         """Whether the worker is preallocating the next segment."""
         self._batch: tuple[Persist, ...] = ()
         """The batch that is being written."""
@@ -70,6 +70,7 @@ class JournalWriter:
         self.sync_seconds = Histogram()
         """How long each write and its sync took, in its thread."""
         self.add = self._queued.append
+        """Queues an effect for the next ``flush``."""
 
     def stop(self) -> None:
         """Stop writing, and do not report the completion of writes in progress."""
@@ -78,7 +79,7 @@ class JournalWriter:
 
     async def aclose(self) -> None:
         """Wait for the operations in progress, so that the journal can be closed."""
-        if self._busy or self._preparing:
+        if self._busy or self._is_preallocating:
             self._became_idle = self._loop.create_future()
             await self._became_idle
         self._release_thread()
@@ -136,20 +137,21 @@ class JournalWriter:
         if self._stopped:
             if (
                 self._became_idle is not None
-                and not self._preparing
+                and not self._is_preallocating
                 and not self._became_idle.done()
             ):
                 self._became_idle.set_result(None)
             return
-        # While the worker preallocates the next segment (``_preparing``), maintenance is put off:
-        # it would queue up on that worker, and no write could start in the meantime.
-        if self._maintenance and not self._preparing:
+        # While the worker preallocates the next segment, maintenance is put off: it would queue up
+        # on that worker, and no write could start in the meantime.
+        if self._maintenance and not self._is_preallocating:
             self._busy = True
-            self._maintenance.popleft()()
+            start_maintenance = self._maintenance.popleft()
+            start_maintenance()
         elif self._queued:
             # A small write is encoded here in the event loop; None leaves that to the worker.
             staged = self._journal.stage(self._queued)
-            if staged is None and self._preparing:
+            if staged is None and self._is_preallocating:
                 return  # the write may need the segment that is being preallocated
             self._busy = True
             self._staged = staged
@@ -213,7 +215,7 @@ class JournalWriter:
             self.sync_seconds.add(seconds)
             self._host.note_shortage(None)
             self._persisted_commit = max(self._persisted_commit, batch[-1].commit)
-            should_preallocate = self._journal.prepare_due and not self._preparing
+            should_preallocate = self._journal.prepare_due and not self._is_preallocating
             if should_preallocate and self._loop.time() >= self._preallocate_at:
                 self._preallocate()
             self._on_durable(batch[-1].ticket)
@@ -238,7 +240,7 @@ class JournalWriter:
             return  # the disk was full a moment ago
 
         def done(_: bool | None, error: Exception | None) -> None:
-            self._preparing = False
+            self._is_preallocating = False
             if isinstance(error, DiskFullError):
                 # Not an error yet: space may be freed before the current segment is full.
                 self._preallocate_at = self._loop.time() + DISK_FULL_PAUSE_SECONDS
@@ -246,5 +248,5 @@ class JournalWriter:
                 self._host.fail(error)
             self.flush()
 
-        self._preparing = True
+        self._is_preallocating = True
         self._worker.call(self._journal.prepare_next, done)

@@ -56,7 +56,8 @@ def collect_in_steps() -> Generator[None, None, None]:
     untracked: list[Any] = []
     items_in_step = 0
     try:
-        while lists:  # a loop variable would keep garbage alive
+        # Examine and drop the last list each time. A loop variable would keep garbage alive.
+        while lists:
             if len(lists[-1]) >= MIN_ITEMS:
                 items_in_step += len(lists[-1])
                 # Unlike iteration, ``get_referents`` is safe for a list that C code is filling.
@@ -73,8 +74,8 @@ def collect_in_steps() -> Generator[None, None, None]:
         # By index, because a loop variable would keep the last list alive.
         for index in range(len(untracked)):
             track(untracked[index])
-    # Some lists may now be held by ``untracked`` alone, because their owner was garbage or was a
-    # state that has been replaced. Freeing them takes time too, so empty it a slice at a time.
+    # ``untracked`` may now hold the last reference to some lists. Freeing those takes time too, so
+    # ``release`` empties it a few objects at a time.
     while untracked:
         yield
         release(untracked, SLICE_OBJECTS)
@@ -83,14 +84,16 @@ def collect_in_steps() -> Generator[None, None, None]:
 def _tracked_lists(generation: int | None = None) -> list[Any]:
     """Return the lists that the garbage collector tracks in one generation, or in all.
 
-    The snapshot of all objects may include a tuple that another thread is still building, and that
-    thread would fail on the extra reference. So no Python code, which would allow a thread switch,
-    runs while the snapshot exists: the steps are built lazily, and run in one ``map``.
+    The listing of all objects may include a tuple that another thread is still building, and that
+    thread would fail on the extra reference. So no thread switch may happen while the listing
+    exists. Threads switch only in Python code, so all three steps run inside one ``map``.
     """
     objects: list[Any] = []
-    listing = chain.from_iterable(map(gc.get_objects, [generation]))
-    matches = compress(objects, map(is_, map(type, objects), repeat(list)))
-    # List all objects, pick those of the type ``list``, and drop the others again.
-    steps: list[Any] = [partial(objects.extend, listing), partial(list, matches), objects.clear]
+    # These two iterators are lazy: they do their work only when a step consumes them.
+    all_objects = chain.from_iterable(map(gc.get_objects, [generation]))
+    only_lists = compress(objects, map(is_, map(type, objects), repeat(list)))
+    list_all_objects = partial(objects.extend, all_objects)
+    pick_the_lists: partial[list[Any]] = partial(list, only_lists)
+    steps: list[Any] = [list_all_objects, pick_the_lists, objects.clear]
     _, lists, _ = map(call, steps)
     return cast(list[Any], lists)

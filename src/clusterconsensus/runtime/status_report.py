@@ -7,7 +7,7 @@ from itertools import takewhile
 
 from clusterconsensus.consensus.lineage import restore_mark
 from clusterconsensus.consensus.progress import Progress
-from clusterconsensus.consensus.types import Member, member_id_of
+from clusterconsensus.consensus.types import Configuration, Member, member_id_of
 from clusterconsensus.consensus.versions import holding_back
 from clusterconsensus.errors import OutOfFilesError
 from clusterconsensus.runtime.driver import Driver
@@ -35,15 +35,7 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
     log = replica.local.log
     master = replica.master
     now = parts.environment.clock()
-    # The time since the last contact with a master; None if this member has never known one.
-    master_seconds: float | None = None
-    if local.leads:
-        master_seconds = 0.0
-    elif local.last_contact_at > 0:
-        master_seconds = now - local.last_contact_at
-    elif driver.leadership.master_contact:
-        # The core has reset ``last_contact_at`` to allow an election. Count from the master's loss.
-        master_seconds = now - driver.leadership.changed_at
+    master_seconds = _seconds_since_master_contact(driver, now)
     staleness = driver.reads.staleness_seconds()
     followers = _followers(driver)
     out_of_files = isinstance(driver.shortage, OutOfFilesError)
@@ -124,6 +116,23 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
     )
 
 
+def _seconds_since_master_contact(driver: Driver, now: float) -> float | None:
+    """Return the time since the last contact with a master: 0 on the master itself.
+
+    Returns None if this member has known no master since it started.
+    """
+    local = driver.parts.replica.local
+    if local.leads:
+        return 0.0
+    if local.last_contact_at > 0:
+        return now - local.last_contact_at
+    has_known_master = driver.leadership.master_contact
+    if has_known_master:
+        # The core has reset ``last_contact_at`` to allow an election. Count from the master's loss.
+        return now - driver.leadership.changed_at
+    return None
+
+
 def _missing_members(driver: Driver, identity: Identity) -> tuple[Member, ...]:
     """Return the members of the application's member list that the cluster lacks, and needs.
 
@@ -136,15 +145,18 @@ def _missing_members(driver: Driver, identity: Identity) -> tuple[Member, ...]:
         member for member in driver.parts.expected if not configuration.seat_of_id(member.id)
     ]
     if missing and len(configuration.voters) >= TOLERANT_VOTERS:
-        # A restore adds the members that it drops to ``removed``, and then a marker. So the names
-        # after the marker were removed on purpose.
-        restore_marker = restore_mark(identity.cluster_id)
-        since_restore = takewhile(
-            lambda name: name != restore_marker, reversed(configuration.removed)
-        )
-        removed_on_purpose = set(map(member_id_of, since_restore))
+        removed_on_purpose = _ids_removed_since_restore(configuration, identity.cluster_id)
         return tuple(member for member in missing if member.id not in removed_on_purpose)
     return tuple(missing)
+
+
+def _ids_removed_since_restore(configuration: Configuration, cluster_id: str) -> set[str]:
+    """Return the ids of the removed members, except those that a restore from a backup dropped."""
+    # A restore appends the members that it drops to ``removed``, followed by a marker.
+    restore_marker = restore_mark(cluster_id)
+    newest_first = reversed(configuration.removed)
+    since_restore = takewhile(lambda name: name != restore_marker, newest_first)
+    return set(map(member_id_of, since_restore))
 
 
 def _followers(driver: Driver) -> dict[str, Progress]:

@@ -12,6 +12,7 @@ import threading
 import traceback
 from collections.abc import Callable
 from itertools import takewhile
+from types import FrameType
 
 from clusterconsensus.runtime.logger import LogBackoff, duration
 from clusterconsensus.runtime.tracebacks import MAX_FRAMES
@@ -75,12 +76,16 @@ class Watchdog:
         # At interpreter exit, a worker may run its jobs in the loop's thread, which must not wait.
         if threading.get_ident() == self._loop_thread_id:
             return
+        # Pause first. Calls need not wake the worker during the pause, which keeps them cheap.
         self._closed.wait(LOOK_SECONDS)
         self.will_check = False  # before reading ``call``, so that a later call wakes the worker
         call = self.call
         seconds = 0.0
         backoff = LogBackoff(REPORT_SECONDS)
-        while call is not None and not self._closed.wait(LOOK_SECONDS) and self.call is call:
+        if call is None:
+            return
+        # Keep watching until the watchdog is closed or that call has returned.
+        while not self._closed.wait(LOOK_SECONDS) and self.call is call:
             seconds += LOOK_SECONDS
             if backoff.is_due(seconds):
                 self._report(call, seconds)
@@ -89,14 +94,7 @@ class Watchdog:
         """Log that a change or a query has run for ``seconds``, with the event loop's stack."""
         subject, context = call  # a query has no context
         query = f"the query {getattr(subject, '__qualname__', type(subject).__name__)}"
-        # Walk outwards from the innermost frame, up to the library's call of the application.
-        frames = takewhile(
-            lambda frame_and_line: (
-                frame_and_line[0].f_globals.get("__name__") not in _CALLING_MODULES
-            ),
-            traceback.walk_stack(frame_of(self._loop_thread_id)),
-        )
-        stack = traceback.StackSummary.extract(frames, limit=MAX_FRAMES).format()
+        stack = self._application_stack()
         logger.error(
             "%s: %s has not returned after %s, and blocks this member. An endless one can stop "
             "every member: see 'A call never returns' in the runbook. "
@@ -104,5 +102,17 @@ class Watchdog:
             self._member,
             query if context is None else self._describe(subject, context),
             duration(seconds),
-            "".join(reversed(stack)).rstrip(),
+            stack,
         )
+
+    def _application_stack(self) -> str:
+        """Format the event loop's stack, from the library's call of the application inwards."""
+
+        def is_inside_call(frame_and_line: tuple[FrameType, int]) -> bool:
+            frame, _ = frame_and_line
+            return frame.f_globals.get("__name__") not in _CALLING_MODULES
+
+        innermost_first = traceback.walk_stack(frame_of(self._loop_thread_id))
+        frames = takewhile(is_inside_call, innermost_first)
+        lines = traceback.StackSummary.extract(frames, limit=MAX_FRAMES).format()
+        return "".join(reversed(lines)).rstrip()

@@ -78,7 +78,7 @@ def restore(
         DamagedError: acknowledged data is corrupt, and repair from peers is impossible or disabled.
         StorageError: as from ``Journal.open`` and ``SnapshotStore.open``.
     """
-    snapshots = store.open()
+    snapshots = store.open()  # newest first
     damage = list(store.damaged)
     newest = snapshots[0] if snapshots else None
     older_seq = snapshots[1].seq if len(snapshots) > 1 else 0
@@ -101,29 +101,9 @@ def restore(
             base=newest.position if newest is not None else NOWHERE,
             paranoid=settings.paranoid,
         )
-    scan = journal.recovered
-    if newest is not None and scan.promised < (ballot := newest.position.ballot):
-        # The snapshot became durable before the matching promise. Storing a master's data implies a
-        # promise to its ballot (R1b).
-        journal.append([Persist(ticket=0, promised=ballot)])
-        scan = msgspec.structs.replace(scan, promised=ballot)
-    # The log lacks the snapshot's last entry, as after a crash during an installation. Restart the
-    # log at the snapshot, unless that would drop a conflicting committed entry.
-    if newest is not None and ballot_at(scan, newest.seq) != newest.position.ballot:
-        if newest.seq <= scan.commit_hint:
-            raise DamagedError(
-                f"{path}: the log and the snapshot of sequence {newest.seq} are of different "
-                "histories, although both mark it as committed"
-            )
-        journal.append([Persist(ticket=0, base=newest.position, commit=newest.seq)])
-        scan = msgspec.structs.replace(
-            scan,
-            base=newest.position,
-            last_seq=newest.seq,
-            commit_hint=newest.seq,
-            runs=[],
-            configurations=[],
-        )
+    scan = journal.recovered  # what the journal was found to contain
+    if newest is not None:
+        scan = _align_with_snapshot(journal, scan, newest, path)
     # A member that recovers from a corrupt journal reads what remains of it, to find its peers.
     remains = _remains(files, path, identity) if scan.recovering else SalvageResult()
     configuration_entry = remains.configuration
@@ -140,6 +120,41 @@ def restore(
         damage=tuple(damage),
         remembered=remembered_seats,
         lost=remains.log,
+    )
+
+
+def _align_with_snapshot(
+    journal: Journal, scan: ScanResult, newest: SnapshotId, path: str
+) -> ScanResult:
+    """Complete the journal after a crash during the installation of the newest snapshot.
+
+    Returns ``scan``, the description of the journal's content, with any corrections.
+
+    Raises:
+        DamagedError: the snapshot conflicts with a committed entry of the log.
+    """
+    # Storing a master's snapshot implies a promise to its ballot (R1b), but the snapshot may have
+    # become durable before that promise. The tickets are 0, because no core waits for these writes.
+    if scan.promised < (ballot := newest.position.ballot):
+        journal.append([Persist(ticket=0, promised=ballot)])
+        scan = msgspec.structs.replace(scan, promised=ballot)
+    if ballot_at(scan, newest.seq) == newest.position.ballot:
+        return scan
+    # The log lacks the snapshot's last entry. Restart the log at the snapshot, unless that would
+    # drop a committed entry.
+    if newest.seq <= scan.commit_hint:
+        raise DamagedError(
+            f"{path}: the log and the snapshot of sequence {newest.seq} are of different "
+            "histories, although both mark it as committed"
+        )
+    journal.append([Persist(ticket=0, base=newest.position, commit=newest.seq)])
+    return msgspec.structs.replace(
+        scan,
+        base=newest.position,
+        last_seq=newest.seq,
+        commit_hint=newest.seq,
+        runs=[],
+        configurations=[],
     )
 
 

@@ -154,11 +154,13 @@ class Scrubber:
         elif size_bytes is not None:
             self.bytes += size_bytes
             # Pause for as long as these bytes take at the permitted rate.
-            self._call_later(
-                size_bytes / max(self._bytes_per_second, self._min_read_rate), self._read
-            )
+            bytes_per_second = max(self._bytes_per_second, self._min_read_rate)
+            self._call_later(size_bytes / bytes_per_second, self._read)
             return
-        # This file is finished; continue with the next one that still exists.
+        self._begin_next_file()
+
+    def _begin_next_file(self) -> None:
+        """Start to verify this pass's next snapshot that still exists, or else end the pass."""
         while self._remaining_snapshots:
             snapshot = self._remaining_snapshots.pop(0)
             if snapshot in self._store.ids:
@@ -166,12 +168,15 @@ class Scrubber:
                 self._slices = self._verify(snapshot)
                 self._read()
                 return
-        # The pass is over.
+        self._end_pass()
+
+    def _end_pass(self) -> None:
+        """Count a finished pass over the files, and schedule the next one."""
         self._slices = None
         self.passes += 1
         self._call_later(self._pass_pause_seconds, self._begin_pass)
-        # If startup has left the snapshots unread, the first complete pass has now verified them.
-        # Report that once, and return to the configured rate.
+        # ``_on_verified`` is set if startup has left the snapshots unread. An uninterrupted pass
+        # has now verified them, so report that once, and return to the configured rate.
         if self._on_verified is not None and not self._is_interrupted:
             on_verified = self._on_verified
             self._on_verified = None

@@ -156,7 +156,11 @@ class SnapshotTransfers:
     def _end_install(
         self, snapshot: SnapshotId, installed: Installed | None, error: ReplayError | None
     ) -> None:
-        """Resume applying after an installation, and report its success or failure to the core."""
+        """Resume applying after an installation, and report its success or failure to the core.
+
+        Either ``installed`` holds the snapshot's sessions and other metadata, or ``error`` says why
+        the state machine has refused the snapshot.
+        """
         applier = self._applier
         host = self._host
         # The snapshot is a repair if the state was quarantined, which suspends the snapshotter, or
@@ -182,8 +186,8 @@ class SnapshotTransfers:
         if is_repair:
             # A repair keeps the log, and a quarantined member takes no snapshots. Report this one
             # as taken, so that the core compacts the log.
-            older = [other.seq for other in self._store.ids if other.seq < snapshot.seq]
-            host.post(events.SnapshotTaken(snapshot, max(older, default=0)))
+            older_seqs = [other.seq for other in self._store.ids if other.seq < snapshot.seq]
+            host.post(events.SnapshotTaken(snapshot, older_seq=max(older_seqs, default=0)))
 
     def delete_old_snapshots(self, keep: tuple[SnapshotId, ...]) -> None:
         """Delete all snapshots except the newest two and those in ``keep``."""
