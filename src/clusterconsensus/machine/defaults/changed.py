@@ -127,15 +127,8 @@ class CallAdapter(Adapter):
             if old is None:
                 continue  # the field is given, or its default is unchanged
             self.refusal = changed_default_error(record.name, key)
-            # A Struct with ``omit_defaults`` is encoded without the values that equal its defaults,
-            # so the caller may have given this one. Data cannot carry options, such as ``maxlen``.
-            may_have_been_given = omits_defaults(record.kind) and not old.options
-            is_old_default_certain = old.is_exact or key in self._logged_defaults
-            if may_have_been_given and old.data:
-                data = data | {key: _decode(old.data)}
-            elif is_typeddict(record.kind) and is_old_default_certain:
-                # A ``TypedDict`` has no defaults, so the old one, if any, becomes an ordinary item.
-                if old.data:
+            if self._can_add_to_data(record, key, old):
+                if old.data:  # empty for a ``TypedDict`` whose key had no default then either
                     data = data | {key: _decode(old.data)}
             elif old.is_exact:  # the logged encoding restores the very same value
                 to_restore[key] = old.data
@@ -148,6 +141,19 @@ class CallAdapter(Adapter):
             return self._finish_record(record, data, to_restore)
         except (TypeError, ValueError, msgspec.ValidationError) as error:
             raise changed_default_error(record.name, min(to_restore)) from error
+
+    def _can_add_to_data(self, record: Record, key: str, old: Default) -> bool:
+        """Return whether an omitted field's old default may be passed as if the caller gave it.
+
+        Most records convert or validate a given value, but not a default. There are two exceptions.
+        """
+        # A Struct with ``omit_defaults`` is encoded without the values that equal its defaults, so
+        # the caller may really have given this one. But data cannot carry options like ``maxlen``.
+        if omits_defaults(record.kind) and not old.options and old.data:
+            return True
+        # A ``TypedDict`` has no defaults, so the old one can only become an ordinary item.
+        is_old_default_certain = old.is_exact or key in self._logged_defaults
+        return is_typeddict(record.kind) and is_old_default_certain
 
     def is_unnoticed(self, bind: Callable[[], object]) -> bool:
         """Return whether a call's validators cannot notice that some records were built in advance.
@@ -237,21 +243,22 @@ class CallAdapter(Adapter):
         if (record.kind, key) not in self._old_defaults:
             # A default is logged separately if the signature cannot describe it fully.
             find = (
-                self._old_default_from_recorded
+                self._old_default_from_logged
                 if key in self._logged_defaults
                 else self._old_default_from_signature
             )
             self._old_defaults[record.kind, key] = find(record, record.fields[key])
         return self._old_defaults[record.kind, key]
 
-    def _old_default_from_recorded(self, record: Record, field: Field) -> Default | None:
+    def _old_default_from_logged(self, record: Record, field: Field) -> Default | None:
         """Return the default that a field had when the call was logged, if it has changed since.
 
-        This uses the defaults that were logged with the names of their records. The result is None
-        if the default is unchanged, and an empty ``Default`` if the old one is ambiguous.
+        This is for a default that was logged beside the signature, with the name of its record. The
+        result is None if it is unchanged, and an empty ``Default`` if the old one is ambiguous.
 
-        Several record types may have a field with this key. They are matched by name. A record
-        without a match may have been renamed, so all unmatched records are candidates.
+        Several record types may have a field with this key. If both versions have a record of this
+        name, only its default is a candidate. Otherwise the record may have been renamed, so the
+        defaults of all records that only one version has are candidates.
         """
         old_by_record = self._logged_defaults[field.key]
         own_by_record = self._own_defaults.get(field.key, [])
@@ -285,25 +292,33 @@ class CallAdapter(Adapter):
         """Return whether an old default equals this version's default of a field.
 
         Both the encoded values and the *options* must agree, which are the ``maxlen`` of deques and
-        the factories of defaultdicts. A default with options may hold records that have since
-        gained or lost fields. That is not a change, so it is adapted to this version first.
+        the factories of defaultdicts.
         """
         # A default with options comes from a factory. Treat that as constant, so that it is called
         # and its result can be compared.
-        own = default_of(field, is_constant=bool(old.options))
-        old_data = old.data
-        if old.options and old_data != own.data:
-            # Remove two differences that are not changes: other record fields, and another order.
-            with suppress(Exception):  # validators may raise anything
-                adapter = Adapter(self._writer, field.annotation)
-                adapted = adapter.adapt(_decode(old_data), field.annotation)
-                old_data = encode_value(convert(adapted, field.annotation))
-            with suppress(msgspec.DecodeError):  # the order of keys may come from a set
-                old_data = own.data if _decode(old_data) == _decode(own.data) else old_data
+        own = default_of(field, assume_constant=bool(old.options))
+        has_same_value = old.data == own.data
+        if old.options and not has_same_value:
+            has_same_value = self._are_equivalent_encodings(old.data, own.data, field)
         # Options are compared only in the fields that both versions have. The empty key stands for
         # the default itself, and the others for fields within it.
         common_keys = {"", *self._writer.defaults_by_key} & {"", *self._own_defaults}
-        return are_same_options(old.options, own.options, common_keys) and old_data == own.data
+        return are_same_options(old.options, own.options, common_keys) and has_same_value
+
+    def _are_equivalent_encodings(self, old_data: bytes, own_data: bytes, field: Field) -> bool:
+        """Return whether two versions' encodings of a field's default stand for the same value.
+
+        Their bytes may differ for two harmless reasons: records in the default have gained or lost
+        fields, or a dict's keys have another order, because they came from a set.
+        """
+        with suppress(Exception):  # validators may raise anything
+            adapter = Adapter(self._writer, field.annotation)
+            adapted = adapter.adapt(_decode(old_data), field.annotation)
+            old_data = encode_value(convert(adapted, field.annotation))
+        with suppress(msgspec.DecodeError):
+            if _decode(old_data) == _decode(own_data):  # ignores the order of keys
+                return True
+        return old_data == own_data
 
     def _old_default_from_signature(self, record: Record, field: Field) -> Default | None:
         """Return a field's changed default, from the signature with which the call was logged.
@@ -319,7 +334,7 @@ class CallAdapter(Adapter):
         # Only one of the logged records has this key, and this version still has it.
         has_one_owner = (
             len(writer.defaults_by_key.get(field.key, ())) == 1
-            and writer.net_records_that_lost(field.key) == 0
+            and writer.record_count_change(field.key) == 0
         )
         may_be_moved = may_have_moved(
             record.name, field.key, writer.defaults_by_key, self._own_defaults

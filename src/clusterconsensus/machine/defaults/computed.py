@@ -129,19 +129,20 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
         filled_samples, trial.original_arguments, convert_as_sent, method
     )
     if filling_keeps_arguments:
-        # Two conversions stand for two members, which must get the same arguments.
+        # Convert the filled form twice, as two members would. They must get the same arguments.
         first = trial.arguments_from(filled_form)
         second = trial.arguments_from(filled_form)
-        cannot_compare = not complete_form
+        cannot_compare = not complete_form  # the arguments have no encoding
         if cannot_compare or encode(first) == encode(second) or is_loosely_equal(first, second):
             return codec.encode_change([name, *filled_form])
-    elif not varies(convert_as_sent, subject=method) and not trial.reproduces(
-        complete_form, is_strictly_equal
-    ):
-        # Both other forms would alter the arguments, and the call is deterministic as it was sent.
-        return data
+    else:
+        # The filled form alters the arguments. If the complete form does too, the call as it was
+        # sent is still right, provided that converting it always gives the same result.
+        is_deterministic_as_sent = not varies(convert_as_sent, subject=method)
+        if is_deterministic_as_sent and not trial.reproduces(complete_form, is_strictly_equal):
+            return data
 
-    # The complete form also covers a record that a validator builds from other data, such as text.
+    # Try the complete form. It also covers a record that a validator builds from, say, a text.
     if trial.reproduces(complete_form, is_loosely_equal):
         return codec.encode_change([name, *complete_form])
     raise TypeError(
@@ -227,20 +228,29 @@ def _constant_defaults_by_key(method: Method) -> dict[str, list[object]]:
         for field in record_fields(kind) or ():
             if field.is_required:
                 continue
-            # ``started: float = time()`` looks constant, but each process computes its own at
-            # import. A model's float or bytes still counts as constant: adding it to the call would
-            # mark the field as set, which breaks partial updates.
-            may_be_time_or_id = any(
-                each in TIMES_AND_IDS and not (each in SIMPLE and is_model(kind))
-                for each in types_in(field.annotation)
-            )
-            encoded_default = constant_of(field)  # empty unless the default is a constant
-            # A value such as 0.0 or None is not a computed time or id.
-            if not encoded_default or (may_be_time_or_id and _decode(encoded_default)):
-                varying_keys.add(field.key)
+            if _is_same_on_all_members(kind, field):
+                constants.setdefault(field.key, []).append(_decode(constant_of(field)))
             else:
-                constants.setdefault(field.key, []).append(_decode(encoded_default))
+                varying_keys.add(field.key)
     return {key: values for key, values in constants.items() if key not in varying_keys}
+
+
+def _is_same_on_all_members(kind: type, field: Field) -> bool:
+    """Return whether the default of a field of the record type ``kind`` is a true constant.
+
+    ``started: float = time()`` only looks like one, because each process computes it at import.
+    """
+    encoded_default = constant_of(field)
+    if not encoded_default:
+        return False  # it is not declared as a constant
+    # A model's float or bytes is trusted to be constant: adding it to the call would mark the field
+    # as set, which breaks partial updates.
+    may_be_time_or_id = any(
+        each in TIMES_AND_IDS and not (each in SIMPLE and is_model(kind))
+        for each in types_in(field.annotation)
+    )
+    # A value such as 0.0 or None is not a computed time or id.
+    return not may_be_time_or_id or not _decode(encoded_default)
 
 
 @lru_cache(maxsize=1024)
@@ -293,8 +303,7 @@ class _Filler(Adapter):
 
         Such a default, like a random id, is logged with the call. The record is built once to learn
         the values of its omitted fields. They are all added if the record stays the same when they
-        are passed explicitly. Otherwise only two kinds are added: the results of factories that use
-        a clock or random numbers, and values that the record accepts unchanged.
+        are passed explicitly, and otherwise only some.
 
         ``records`` are the record types that fit the data, of which the first is used.
         """
@@ -321,8 +330,15 @@ class _Filler(Adapter):
             if self._has_only_constants(record, data, built):
                 self._constants_by_type_and_keys[type_and_keys] = omitted_values
             return data | omitted_values
-        # Otherwise add the results of varying factories, and then whatever else does no harm.
-        self._add_varying(record, data, [record.fields[key] for key in omitted_values])
+        return self._fill_partly(record, data, [record.fields[key] for key in omitted_values])
+
+    def _fill_partly(self, record: Record, data: Data, omitted: list[Field]) -> Data:
+        """Return ``data`` plus some defaults, for a record that would change if it got them all.
+
+        The results of factories that use a clock or random numbers are always added, because no
+        other member could compute them. Any other default is added only if that changes nothing.
+        """
+        self._add_varying(record, data, omitted)
         # If the record's own code uses a clock or random numbers, compare it leniently.
         has_varying_hook = varies(partial(_build, record, data), subject=record.kind)
         return _with_unchanged_values(
@@ -469,7 +485,8 @@ def _omitted_values(record: Record, data: Data, built: object) -> Data:
 def _changed_keys(record: Record, data: Data, built: object, is_equal: Comparison) -> list[str]:
     """Build a record from ``data``, and return the keys of the fields that differ from ``built``.
 
-    All keys count as changed if ``data`` is invalid.
+    This tests whether adding a default to a record's data is harmless. All keys count as changed if
+    ``data`` is invalid, or if an attribute differs that is not a field, and so cannot be logged.
     """
     with suppress(Exception):  # validators may raise anything
         before = attribute_values(built)
@@ -478,12 +495,11 @@ def _changed_keys(record: Record, data: Data, built: object, is_equal: Compariso
             name for name in before | after if not is_equal(before.get(name), after.get(name))
         }
         changed_keys = [key for key, field in record.fields.items() if field.name in changed_names]
-        # An attribute that is not a field cannot be logged. If one differs, all keys count as
-        # changed too. The lenient comparison ignores that, because it is used for records whose
-        # own code reads a clock or random numbers.
         only_fields_differ = len(changed_keys) == len(changed_names)
-        is_lenient = is_equal is is_loosely_equal
-        if only_fields_differ or is_lenient:
+        # The loose comparison is used for records whose own code reads a clock or random numbers.
+        # Their other attributes may differ each time, whatever the data.
+        ignores_other_attributes = is_equal is is_loosely_equal
+        if only_fields_differ or ignores_other_attributes:
             return changed_keys
     return list(record.fields)
 

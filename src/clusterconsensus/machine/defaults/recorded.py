@@ -87,16 +87,14 @@ def must_log(kind: type, field: Field, value: object) -> bool:
     return is_time_or_id and type(value) in types_in(field.annotation)
 
 
-def default_of(field: Field, *, is_constant: bool = False) -> Default:
+def default_of(field: Field, *, assume_constant: bool = False) -> Default:
     """Return a field's encoded default, with which another version can replay calls that omit it.
 
     The result is an empty ``Default`` if the field has no default, or none that counts as constant.
-    A default counts as constant in three cases: it is declared as one; the caller says so with
-    ``is_constant``; or it cannot be passed in a call's data, and two results of its factory are
-    equal. This may call the field's factory.
+    ``assume_constant`` makes any default count. This may call the field's factory.
     """
-    has_constant_default = not callable(field.factory) or bool(constant_of(field))
-    is_constant |= has_constant_default
+    is_declared_constant = not callable(field.factory) or bool(constant_of(field))
+    is_constant = assume_constant or is_declared_constant
     # Any other factory is called only if it seems free of side effects, or builds a collection.
     may_call = is_safe_to_call(field.factory) or any_collection(types_in(field.annotation))
     if not field.has_default or not (is_constant or may_call):
@@ -105,8 +103,8 @@ def default_of(field: Field, *, is_constant: bool = False) -> Default:
         value = field.factory() if callable(field.factory) else field.plain_default
         data = encode_value(value)
         options = tuple(options_in(value))
-        # A factory's result is normally added to each call's data, and is not needed here. This is
-        # the exception, in which passing the value would change it.
+        # Other factories' results are normally added to each call's data, and not needed here. If
+        # passing the value would change it, it counts as constant if a second result is the same.
         if not is_constant and cannot_be_given(field, value):
             is_constant = data == encode_value(field.factory())
         if is_constant:
@@ -163,8 +161,9 @@ def may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
 
     ``written`` holds the fields in another version's signature, and ``own`` this version's. A
     signature may not name its records, but it lists their fields record by record. So this guesses
-    from the field that is listed just before ``key``. The result is False if either version lacks
-    the key.
+    from the field that is listed just before ``key``. For example, ``Order.count`` may have moved
+    if ``count`` followed a field of ``Line`` then, and follows one of ``Order`` now. The result is
+    False if either version lacks the key.
     """
 
     def preceding_record(keys: list[str]) -> str:

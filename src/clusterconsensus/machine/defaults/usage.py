@@ -51,10 +51,9 @@ class DefaultUsage:
     def on_snapshot(self, saved: Table, attributes: Collection[str]) -> None:
         """Compare the class's defaults with those of a snapshot that is about to be decoded.
 
-        ``saved`` has the checksums of the snapshot's defaults, ``table`` those of this class, and
-        ``attributes`` are the names in the snapshot. If anything differs, the state depends on this
-        class until a new snapshot is taken. ``filled``, the set of defaults that older data has
-        got, starts again with those that the snapshot's data is already known to get.
+        ``saved`` has the checksums of the snapshot's defaults, and ``attributes`` the names of its
+        attributes. If this class differs, the state depends on its defaults until a new snapshot
+        saves the values, which ``on_unsaved`` notes.
         """
         self.saved = saved
         # The defaults that release 0.11.0 has recorded matter only until a snapshot has the values.
@@ -68,7 +67,7 @@ class DefaultUsage:
         undetectable = {
             (name, key) for name, key in added if name in self.records_with_hidden_fields
         }
-        self.filled = missing_attributes | undetectable
+        self.filled = missing_attributes | undetectable  # the defaults that the data gets
         self.added |= added
         if changed or added or missing_attributes:
             self.on_unsaved()

@@ -121,13 +121,14 @@ def set_exact_defaults(
     """
     for key, saved in defaults.items():
         field = record.fields[key]
-        # A hook is a validator or ``__post_init__``, which may have changed the value.
+        # A hook is a validator or ``__post_init__``, which may have changed the value. Its result
+        # may stay only if it would have done the same to a real default. That is doubtful if it saw
+        # an inexact form of the value, or belongs to a model, which validates only given values.
         is_untouched = not has_hook(record.kind) or saved.resembles(getattr(built, field.name))
+        is_inexact_as_plain_data = bool(saved.corrections)
         if is_untouched:
             force_setattr(built, field.name, saved.load(field.annotation, adapt))
-        elif saved.corrections or is_model(record.kind):
-            # The hook's result can stay only if it would have done the same to a real default. But
-            # it saw an inexact form of the value, or is a model's, which validates only given ones.
+        elif is_inexact_as_plain_data or is_model(record.kind):
             raise lost_default_error(record.name, key)
         if is_model(record.kind):
             built.model_fields_set.discard(field.name)

@@ -44,6 +44,9 @@ def is_safe_to_call(factory: object) -> bool:
     That holds for a scalar or collection type, also as ``list[str]`` or in a ``partial``; for a
     function that mentions ``defaultdict``; and for one that only names such types or their
     instances, as ``lambda: list(ALL)`` does. It does not hold for ``lambda: next(counter)``.
+
+    These rules are a heuristic of release 0.10.0. They must not change, because members of that
+    release compare the sampled values with their own.
     """
     if not isinstance(factory, LambdaType):  # the type of all Python functions, also with ``def``
         return (get_origin(factory) or getattr(factory, "func", factory)) in _PLAIN_TYPES

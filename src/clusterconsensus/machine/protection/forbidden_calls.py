@@ -229,7 +229,7 @@ class CallDetector:
                 for factory in _used_c_factories(frame):
                     self._on_c_call(frame, factory)
             self._check_limit()
-        except Exception:  # or the function would raise it, and only on this member
+        except Exception:  # it would surface in the observed function, and only on this member
             self._stop()
 
     def _on_c_call(self, frame: FrameType, called: Any) -> None:

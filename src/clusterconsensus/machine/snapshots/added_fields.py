@@ -43,7 +43,7 @@ class AddedFields:
         writer, history, names = self._writer, self._usage.history, self._usage.names
         if record.name in writer.defaults_by_record:  # that version has listed this record's fields
             return key not in writer.defaults_by_record[record.name]
-        if writer.net_records_that_lost(key) >= 0:
+        if writer.record_count_change(key) <= 0:
             return False  # no more records have this key now than had it then
         if key not in writer.defaults_by_key or history is None:
             return True  # no record had it, or nothing shows which ones did

@@ -63,7 +63,7 @@ class _FieldOrderInference:
         self._removed_keys = [
             key
             for key in self._signature_keys
-            if writer.net_records_that_lost(key) > 0 and key not in record.fields
+            if writer.record_count_change(key) < 0 and key not in record.fields
         ]
         """The keys that some record type has lost since, and that this one may thus have had."""
         self._keys_of_known_order = [
@@ -71,7 +71,7 @@ class _FieldOrderInference:
             for key in self._signature_keys
             if key in record.fields
             and key not in keys_of_earlier_records
-            and writer.net_records_that_lost(key) == 0
+            and writer.record_count_change(key) == 0
         ]
         """The fields of this record whose order in the signature is certainly their own."""
 
@@ -106,8 +106,8 @@ class _FieldOrderInference:
         the writing version may have had a key only in other record types. Raises ``TypeError`` if
         the array's ``item_count`` does not show which fields it lacks.
         """
-        # Fewer record types had these keys than have them now, so they may be new in this one.
-        maybe_added = [key for key in layout if self._writer.net_records_that_lost(key) < 0]
+        # More record types have these keys now than had them then, so they may be new in this one.
+        maybe_added = [key for key in layout if self._writer.record_count_change(key) > 0]
         certain_count = len(layout) - len(maybe_added)
         if item_count >= len(layout):
             return  # the array has all fields
@@ -170,20 +170,14 @@ class _FieldOrderInference:
         which lists the keys of all record types in order, each key only where it first occurs. The
         result is shorter than ``items`` if there are too few candidates.
         """
-        # Find where this record's known fields end among all names in the signature. The removed
-        # fields directly after that place are the best candidates.
+        # The keys in the signature that are certainly this record's, and so mark its position.
         own_listed_keys = [
             key
             for key in self._signature_keys
             if key in layout and key not in self._keys_of_earlier_records
         ]
-        # If none of them is listed, this record begins where the earlier record types end.
-        preceding = own_listed_keys or [
-            key for key in self._signature_keys if key in self._keys_of_earlier_records
-        ]
-        record_end = self._signature_keys.index(preceding[-1]) + 1 if preceding else 0
-        keys_after_record = self._signature_keys[record_end:]
-        removed_after_record = list(takewhile(self._removed_keys.__contains__, keys_after_record))
+        # The best candidates are the removed keys that directly follow them.
+        removed_after_record = self._removed_keys_after(own_listed_keys)
         if own_listed_keys and len(removed_after_record) >= len(items):
             return removed_after_record[: len(items)]  # they suffice to name all items
         # The next best candidates are removed keys that an earlier record also has. The signature
@@ -193,7 +187,25 @@ class _FieldOrderInference:
             for key in self._removed_keys
             if key in self._keys_of_earlier_records and key not in layout
         ]
-        candidates = removed_after_record + removed_shared_keys
+        return self._assign_keys(items, removed_after_record + removed_shared_keys)
+
+    def _removed_keys_after(self, own_listed_keys: list[str]) -> list[str]:
+        """Return the run of removed keys that follows this record's keys in the old signature.
+
+        If the signature lists none of this record's keys, the run starts where the keys of the
+        earlier record types end.
+        """
+        preceding = own_listed_keys or [
+            key for key in self._signature_keys if key in self._keys_of_earlier_records
+        ]
+        start = self._signature_keys.index(preceding[-1]) + 1 if preceding else 0
+        return list(takewhile(self._removed_keys.__contains__, self._signature_keys[start:]))
+
+    def _assign_keys(self, items: Sequence[Any], candidates: list[str]) -> list[str]:
+        """Choose a different field key for each array item, until the candidates are used up.
+
+        ``candidates`` has the most likely key first. The chosen keys are removed from it.
+        """
         names = []
         for item in items[: len(candidates)]:
             # Prefer a field whose default the item holds.

@@ -53,18 +53,17 @@ class WriterSchema:
         }
         """The record name and the normalized key of each field whose data may be dropped."""
 
-    def net_records_that_lost(self, key: str) -> int:
-        """Return how many fewer record types have a field with this key now than before.
+    def record_count_change(self, key: str) -> int:
+        """Return how many more record types have a field with this key now than before.
 
-        The result is negative if the field has been added to record types since the other version.
+        The result is negative if record types have lost the field since the other version.
         """
-        return len(self.defaults_by_key.get(key, ())) - len(self.own_defaults_by_key.get(key, ()))
+        return len(self.own_defaults_by_key.get(key, ())) - len(self.defaults_by_key.get(key, ()))
 
     def had_field(self, record: Record, key: str) -> bool:
         """Return whether a key that a record lacks is a field in the other version."""
-        return self.net_records_that_lost(key) > 0 or key in self.defaults_by_record.get(
-            record.name, ()
-        )
+        some_record_lost_it = self.record_count_change(key) < 0
+        return some_record_lost_it or key in self.defaults_by_record.get(record.name, ())
 
     def is_retired(self, record: Record, key: str) -> bool:
         """Return whether this version discards a field, named with its record or a base class."""
@@ -139,7 +138,7 @@ def _is_encoding_of(default: bytes, value: Any) -> bool:
         return True
     try:
         plain = msgspec.msgpack.decode(default)
-        # 0 under float has become 0.0, and under Decimal "0".
+        # A default of 0 is saved as 0.0 in a ``float`` field, and as "0" in a ``Decimal`` field.
         return bool(plain == value or (type(plain) in (int, float) and str(plain) == value))
     except msgspec.MsgspecError:
         return False
