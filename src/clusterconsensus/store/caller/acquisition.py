@@ -281,10 +281,12 @@ class Acquisition(LeaseState):
         outcome = await self._send_until_expiry(undo)
         request_error = None if request.cancelled() else request.exception()
         was_released = outcome is True
-        writes_key = not isinstance(undo, RevokeLease)  # else the request only grants the lease
+        # A plain revocation undoes a request that only grants the lease, and writes no key.
+        request_writes_key = not isinstance(undo, RevokeLease)
         # A request of unknown outcome may be applied after the undo, for example if a frozen member
         # forwards it late. Its key would then block others for a TTL, so it must be undone again.
-        if isinstance(request_error, OutcomeUnknownError) and writes_key and not was_released:
+        may_leave_key = request_writes_key and not was_released
+        if isinstance(request_error, OutcomeUnknownError) and may_leave_key:
             await self._make_outcome_final(request_error)
             return await self._send_until_expiry(undo)
         return outcome

@@ -224,8 +224,8 @@ class Fallback:
         return Position(result.revision, token, blockers, horizon, created=result.succeeded)
 
     async def _release(self, change: Release) -> Applied:
-        is_mine = _has_lease(change.key, change.lease)
-        return await self._end(change.lease, Transaction((is_mine,), (Delete(change.key),)))
+        holds_key = _has_lease(change.key, change.lease)
+        return await self._end(change.lease, Transaction((holds_key,), (Delete(change.key),)))
 
     async def _end(self, lease: int, release: Transaction) -> Applied:
         """Run the transaction that releases a lease's key, and then revoke the lease."""
@@ -264,8 +264,8 @@ class Fallback:
             # For a dead letter, the key that counted the tries holds the details of the failure.
             save_failure = Put(queue.tries + name, msgspec.json.encode(failure))
             writes += [Delete(entry.key), save_failure, Put(queue.dead + name, entry.value)]
-        is_mine = _has_lease(queue.claims + name, change.lease)
-        return await self._end(change.lease, Transaction((is_mine,), tuple(writes)))
+        holds_claim = _has_lease(queue.claims + name, change.lease)
+        return await self._end(change.lease, Transaction((holds_claim,), tuple(writes)))
 
     async def _queue_put(self, change: QueuePut) -> Appended:
         """Append an entry to a work queue, with its delay and any further keys."""
@@ -376,6 +376,8 @@ class Fallback:
         elif change.verdict == Verdict.UNSEEN:  # the try does not count
             [tries_record] = await self._get(queue.tries + name)
             if (tries := layout.tries_of(tries_record)) > 1:
+                # The count is derived from the key's version, which this put raises, and from its
+                # value. ``counting`` returns the value that yields the given count.
                 decremented_count = layout.counting(tries_record, tries - 1)
                 writes.append(Put(queue.tries + name, decremented_count))
             else:
@@ -383,8 +385,8 @@ class Fallback:
         elif change.delay:
             # A failed entry with a backoff: a claim that expires replaces the consumer's.
             writes = [await self._delay(queue, name, change.delay)]
-        is_mine = _has_lease(queue.claims + name, change.lease)
-        return await self._end(change.lease, Transaction((is_mine,), tuple(writes)))
+        holds_claim = _has_lease(queue.claims + name, change.lease)
+        return await self._end(change.lease, Transaction((holds_claim,), tuple(writes)))
 
 
 def _unchanged(key: bytes, seen: KeyValue | None) -> Compare:

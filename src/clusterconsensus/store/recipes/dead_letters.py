@@ -148,15 +148,8 @@ class DeadLetters:
         In a queue of tasks, ``id`` may also be a task's id, for which all dead letters are
         searched.
         """
-        start = self._keys.dead if id is None else self._key(id)
-        end = start + b"\0"  # the range of exactly one key
+        start, end, task_id = self._search_range(id)
         count = 0
-        # An entry's id always has a slash, so an id without one is a task's. ``plain_id`` brings
-        # it into the stored form.
-        task_id = plain_id(id) if id and "/" not in id and self._task_keys else ""
-        if id is None or task_id:  # go through all dead letters
-            start = self._keys.dead
-            end = end_of_directory(self._keys.dead)
         while True:
             # The values are needed only to requeue the entries, or to identify their tasks.
             keys = Range(start, end, PAGE, keys_only=not (requeue or self._task_keys))
@@ -175,6 +168,24 @@ class DeadLetters:
             if not found.more:
                 return count
             start = found.kvs[-1].key + b"\0"
+
+    def _search_range(self, id: str | None) -> tuple[bytes, bytes, str]:
+        """Return the start and end of the keys to search for ``id``, and the task id to match.
+
+        An entry's id selects one key. None, or a task's id, selects all dead letters. The returned
+        task id is empty unless ``id`` is a task's.
+        """
+        start_of_all = self._keys.dead
+        end_of_all = end_of_directory(start_of_all)
+        if id is None:
+            return start_of_all, end_of_all, ""
+        key = self._key(id)  # also checks the type of ``id``
+        # An entry's id always has a slash, so an id without one is a task's. ``plain_id`` brings
+        # it into the stored form.
+        task_id = plain_id(id) if id and "/" not in id and self._task_keys else ""
+        if task_id:
+            return start_of_all, end_of_all, task_id
+        return key, key + b"\0", ""
 
     async def _remove_batch(
         self, batch: tuple[KeyValue, ...], deadline: Deadline, requeue: bool

@@ -63,13 +63,14 @@ class Election(Named):
             """Yield the leader's value whenever the leader differs from the last one reported."""
             nonlocal reported
             while True:
-                leaders, revision = await read_queue(self._store, self._prefix, 1)
+                # The leader is the first candidate in the wait queue, so this list has at most one.
+                leaders, revision = await read_queue(self._store, self._prefix, count=1)
                 if leaders != reported:
                     reported = leaders
                     yield leaders[0].value if leaders else None
-                if leaders:
-                    await next_change(self._store, leaders[0].key, b"", revision)
-                else:
+                if leaders:  # wait until the leader's key is changed or deleted
+                    await next_change(self._store, leaders[0].key, end=b"", after=revision)
+                else:  # wait for any candidate
                     end = end_of_directory(self._prefix)
                     await next_change(self._store, self._prefix, end, revision)
 

@@ -62,7 +62,7 @@ _ENTRY_ID = re.compile(rb"(?P<priority>[0-9]{3})/[0-9a-f]{16}-(?P<suffix>.+)")
 """The form of ``layout.entry_name``. The revision in the middle orders a priority's entries."""
 
 
-class _Returns(dict[asyncio.Task[None], bytes]):
+class _ReturnTasks(dict[asyncio.Task[None], bytes]):
     """The tasks in which a store object returns entries, each with the name of its queue."""
 
 
@@ -158,7 +158,7 @@ class HeldEntry:
         """
         old_keys = self._keys_of(self.id)
         reads = await self._store.ask_all([Range(key) for key in old_keys])
-        id_parts = _ENTRY_ID.fullmatch(self.id)
+        id_parts = _ENTRY_ID.fullmatch(self.id)  # its priority, revision and suffix
         if id_parts is None or not all(read.kvs for read in reads):
             return None
         entry, claim, tries = (read.kvs[0] for read in reads)
@@ -177,7 +177,8 @@ class HeldEntry:
         ]
         writes: list[Delete | Put | Transaction] = [Delete(key) for key in old_keys]
         if self.id_key:
-            if new_id_key == self.id_key or self.id_key not in entry.value:
+            can_rename_id_key = new_id_key != self.id_key and self.id_key in entry.value
+            if not can_rename_id_key:
                 return None
             entry = replace(entry, value=entry.value.replace(self.id_key, new_id_key))
             rename = (Delete(self.id_key), Put(new_id_key, new_id))
@@ -237,13 +238,14 @@ class Claim:
         terms = Terms(self._queue, label=queue, ttl=ttl, max_tries=MAX_COUNT)
         self._consumer = Consumer.resume(store, terms)
         self._waits = waits
-        queue_by_return_task = store.internals.singleton(_Returns)
+        queue_by_return_task = store.internals.singleton(_ReturnTasks)
         self._earlier_returns = [
             task for task, name in queue_by_return_task.items() if name == self._queue
         ]
         """The tasks that are giving entries back to this queue. The claims wait for them."""
-        # An entry is left to remove itself if the claims must wait, which would delay its removal,
-        # or if it has an ``id_key``, which is a further key that a claim cannot delete.
+        # ``HeldEntry.remove`` sends a request of its own for the entries that are left out here.
+        # Claims that wait for returns would delay a removal, and no claim can delete an ``id_key``,
+        # which is a separate key that holds the entry's id.
         removable = (entry for entry in removing if not (entry.id_key or self._earlier_returns))
         leases = [Acquisition(store, ttl) for _ in range(count)]
         self._claim_tasks = {lease: self._begin(lease, next(removable, None)) for lease in leases}
@@ -339,7 +341,7 @@ def _set_if_pending(future: asyncio.Future[bool], value: bool) -> None:
 
 def _begin_return(store: KeyStore, queue: bytes, lease: Acquisition) -> asyncio.Task[None]:
     """End a lease in a task that later claims wait for."""
-    returns = store.internals.singleton(_Returns)
+    returns = store.internals.singleton(_ReturnTasks)
     task = store.spawn(_confirm_return(store, lease, lease.end_soon()))
     returns[task] = queue
     task.add_done_callback(returns.pop)

@@ -194,7 +194,8 @@ class Holders:
         if task is None and not inherited:
             # A thread without a context sees a hold only if that is unambiguous: there is just one,
             # and the thread cannot be working for an earlier, interrupted holder.
-            return holds[0] if len(holds) == 1 and not self._was_interrupted else None
+            is_unambiguous = len(holds) == 1 and not self._was_interrupted
+            return holds[0] if is_unambiguous else None
         orphans = [hold for hold in holds if hold.is_orphaned]
         if not orphans:
             return None
@@ -219,7 +220,8 @@ class Holders:
                 interrupted. The caller then gets a hold only as an heir.
         """
         # Go from the task up through the tasks that await it. The nearest heir gets its hold.
-        for caller in [task, *awaiting(task)] if task else []:
+        callers = [task, *awaiting(task)] if task else []
+        for caller in callers:
             for hold in orphans:
                 if caller in hold.heirs:
                     return hold
@@ -228,11 +230,13 @@ class Holders:
             # This caller may have started a failed ``acquire``: keep only holds begun after that.
             if caller in self._possibly_failed_tasks:
                 orphans = [hold for hold in orphans if hold.failure_count_at_start == self.failures]
+
+        # No caller is an heir, so a hold can only be adopted.
         if follows_failure:
             return None
         for hold in orphans:
-            # No caller is an heir. Adopt a hold that has no living heir, or that began after the
-            # latest failure and so cannot be mistaken for a failed one.
+            # That is safe if no other task can inherit it, or if it began after the latest failed
+            # ``acquire``, and so cannot be mistaken for that one.
             has_no_living_heir = task is not None and all(heir.done() for heir in hold.heirs)
             began_after_last_failure = hold.failure_count_at_start == self.failures
             if has_no_living_heir or began_after_last_failure:

@@ -31,7 +31,7 @@ class Resumable(AsyncGenerator[ItemT, None], AsyncClosing):
     def __init__(self, resume: Callable[[], AsyncGenerator[ItemT, None]]) -> None:
         self._resume = resume
         self._generator = resume()
-        self._is_polled = False
+        self._had_cancelled_read = False
         """Whether a read has been cancelled, so that later reads run in tasks."""
         self._lingering: tuple[asyncio.Task[ItemT], asyncio.TimerHandle] | None = None
         """The read whose caller was cancelled, and the timer that will cancel that read."""
@@ -42,7 +42,7 @@ class Resumable(AsyncGenerator[ItemT, None], AsyncClosing):
         Once a read has been cancelled, the caller is assumed to poll with a timeout. Each read then
         runs in a task that briefly survives a cancellation, so that the next call can take it over.
         """
-        while self._is_polled:
+        while self._had_cancelled_read:
             # A *lingering* read is one whose caller was cancelled, but which still runs.
             task = self._take_lingering_read() or self._start_read(value)
             try:
@@ -78,7 +78,7 @@ class Resumable(AsyncGenerator[ItemT, None], AsyncClosing):
         try:
             return await self._generator.asend(value)
         except (asyncio.CancelledError, ConsensusError) as error:
-            self._is_polled |= isinstance(error, asyncio.CancelledError)
+            self._had_cancelled_read |= isinstance(error, asyncio.CancelledError)
             if isinstance(error, asyncio.CancelledError) or error.retryable:
                 self._generator = self._resume()
             raise

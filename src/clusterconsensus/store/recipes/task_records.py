@@ -64,20 +64,22 @@ class TaskLetter:
         """Remove the dead letter and update its task's keys; return whether the letter was removed.
 
         The writes depend on the task's record, so the change is repeated if that has changed.
+        ``room_bytes`` is the padding that a requeued record gets for its later updates.
         """
         store = self._store
         key = self._keys.records + self._id
         while True:
-            found = await store.entry(key, timeout=deadline.request_timeout)
-            writes = self._writes(found, requeue=requeue, room_bytes=room_bytes) if found else []
+            record = await store.entry(key, timeout=deadline.request_timeout)
+            writes = self._writes(record, requeue=requeue, room_bytes=room_bytes) if record else []
+            record_is_unchanged = written_in(key, record.mod_revision if record else 0)  # 0: absent
+            # The nested transaction has the removal's own condition: that the letter still exists.
+            removal_with_writes = Transaction(removal.compare, (*removal.success, *writes))
             result = await store.transaction(
-                [written_in(key, found.mod_revision if found else 0)],
-                [Transaction(removal.compare, (*removal.success, *writes))],
-                timeout=deadline.request_timeout,
+                [record_is_unchanged], [removal_with_writes], timeout=deadline.request_timeout
             )
             if result.succeeded:
-                [inner] = result.responses
-                return isinstance(inner, TransactionResult) and inner.succeeded
+                [removal_result] = result.responses
+                return isinstance(removal_result, TransactionResult) and removal_result.succeeded
 
     def _writes(self, stored: KeyValue, *, requeue: bool, room_bytes: int) -> list[Operation]:
         """Return the writes to a task's keys that go with requeuing or discarding its letter.
@@ -91,12 +93,8 @@ class TaskLetter:
         except (ValueError, msgspec.ValidationError):  # a corrupt record must not block removal
             record = None
         if record is None or record.dead_letter != self._entry.decode(errors="replace"):
-            # The record does not name this letter. But a reader that has seen the letter may be
-            # about to mark the task as failed. Rewriting the record unchanged raises its revision,
-            # so that the reader's conditional write fails. Skip that if the task has been rerun as
-            # another entry, whose worker relies on the revision.
-            touch = Put(stored.key, ignore_value=True, ignore_lease=True)
-            return [Transaction((_has_value(pointer_key, self._entry),), (touch,))]
+            # The record does not name this letter, so its content must stay as it is.
+            return [self._touch(stored.key, pointer_key)]
         # The key under ``kept`` marks the record of a failure, which is retained for longer.
         writes: list[Operation] = [Delete(keys.kept + self._id)]
         if requeue:  # the task is unfinished again, so none of its keys may expire
@@ -109,6 +107,17 @@ class TaskLetter:
                 Put(stored.key, task_record.as_discarded(stored.value), ignore_lease=True)
             )
         return writes
+
+    def _touch(self, record_key: bytes, pointer_key: bytes) -> Transaction:
+        """Return the write that raises the revision of a task's record, but keeps its value.
+
+        A reader that has seen the dead letter may be about to mark the task as failed. The new
+        revision makes that reader's compare-and-set fail.
+        """
+        rewrite = Put(record_key, ignore_value=True, ignore_lease=True)
+        # If the task has been rerun as another entry, that entry's worker relies on the revision.
+        is_current_entry = _has_value(pointer_key, self._entry)
+        return Transaction((is_current_entry,), (rewrite,))
 
 
 async def argument_removals(
