@@ -335,7 +335,7 @@ def test_bootstrap_proceeds_after_search_for_existing_cluster_times_out(
     tmp_path: Path, members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bootstrap, "is_local", lambda address: False)
-    monkeypatch.setattr(bootstrap, "LOOK_SECONDS", 0.1)
+    monkeypatch.setattr(bootstrap, "LISTEN_SECONDS", 0.1)
 
     async def main() -> None:
         async with make(tmp_path, "a", None, member=Member("a", members["a"])) as a:

@@ -65,7 +65,7 @@ def test_lone_member_on_a_network_waits_and_can_be_replaced(tmp_path, monkeypatc
             await held.settled()
             await held.stop("a")
             held.wipe("a")
-            monkeypatch.setattr(bootstrap, "look_seconds", lambda _: 3600)
+            monkeypatch.setattr(bootstrap, "listen_seconds", lambda _: 3600)
             a = await start_alone(held)
             await until(lambda: "member replace a" in obstacle(a))
             assert a.status().cluster_id == ""
@@ -76,7 +76,7 @@ def test_lone_member_on_a_network_waits_and_can_be_replaced(tmp_path, monkeypatc
 
 
 def test_lone_member_bootstraps_after_the_wait(tmp_path, monkeypatch):
-    monkeypatch.setattr(bootstrap, "look_seconds", lambda _: 0.1)
+    monkeypatch.setattr(bootstrap, "listen_seconds", lambda _: 0.1)
 
     async def main():
         async with cluster(tmp_path) as held:

@@ -459,7 +459,9 @@ def test_late_confirmation_of_an_earlier_read_does_not_make_the_copy_staler() ->
         readers = Readers()
         for seconds in (0.0, 0.2):
             readers.host.now += seconds
-            readers.reads._ready.appendleft((0, Mock(expected=(0, 0), began_at=readers.host.now)))
+            readers.reads._ready.appendleft(
+                (0, Mock(master_checksum=(0, 0), began_at=readers.host.now))
+            )
         readers.reads._finish = Mock()  # type: ignore[method-assign]
         readers.flush()
         assert readers.reads._finish.call_count == 2

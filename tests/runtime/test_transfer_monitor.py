@@ -25,7 +25,7 @@ class Sender:
 
     def left(self, now, mebibytes):
         self.now, self.transfer.acked = now, mebibytes * MIB
-        self.monitor.look()
+        self.monitor.check()
         return self.monitor.read()["b"].seconds_left
 
 

@@ -96,9 +96,9 @@ def test_name_conflict_is_logged_at_growing_intervals_and_its_end_once():
         host.parts.envelopes.cluster_id = "own"
         for _ in range(2):
             host.parts.envelopes.take_rivals.return_value = [(PEER, "other")]
-            assert await seconds_with(monitor.look, calls(logger.error), 60) == [0, 1, 3, 9, 27]
+            assert await seconds_with(monitor.check, calls(logger.error), 60) == [0, 1, 3, 9, 27]
             host.parts.envelopes.take_rivals.return_value = []
-            ended = await seconds_with(monitor.look, calls(logger.warning), 60)
+            ended = await seconds_with(monitor.check, calls(logger.warning), 60)
             assert ended == [name_conflict_monitor.SILENT_SECONDS - 1]
 
     run(main())
@@ -110,9 +110,9 @@ def test_wrong_clock_is_logged_at_growing_intervals_and_its_end_once():
         monitor, warning = clock_monitor.ClockMonitor(host), host.parts.logger.warning
         for _ in range(2):
             monitor.skews = lambda: {"a": 0, "b": 3600, "c": 0}
-            assert await seconds_with(monitor.look, calls(warning), 60) == [2, 6, 18, 54]
+            assert await seconds_with(monitor.check, calls(warning), 60) == [2, 6, 18, 54]
             monitor.skews = lambda: {"a": 0, "b": 0, "c": 0}
-            assert await seconds_with(monitor.look, calls(warning), 60) == [0]
+            assert await seconds_with(monitor.check, calls(warning), 60) == [0]
 
     run(main())
 
@@ -261,7 +261,7 @@ def make_schedule(is_small, seconds=0.0):
     local = host.parts.replica.local
     local.build = follower.build = Build(1)
     follower.program, follower.matched_at = local.program, -100
-    digester = MagicMock(was_small=is_small, seconds=seconds, sample_seconds=0)
+    digester = MagicMock(was_small=is_small, whole_seconds=seconds, sample_seconds=0)
     digester.is_small.return_value = is_small
     rounds = schedule.Schedule(host, digester)
     rounds.on_leader()
@@ -318,7 +318,7 @@ def test_silent_follower_is_asked_once_per_heartbeat_until_its_round_times_out()
         host = make_host(one, heartbeat_seconds=0.25, election_timeout_seconds=2)
         host.first_number, asked = 1, []
         host.messenger.send.side_effect = lambda _, request: asked.append((request.number, now()))
-        digester = MagicMock(seconds=0, sample_seconds=0)
+        digester = MagicMock(whole_seconds=0, sample_seconds=0)
         digester.request.side_effect = lambda _, done, **options: call_soon(done, Summary(1, 0, ()))
         call_soon = asyncio.get_running_loop().call_soon
         rounds = comparison.StateComparison(host, MagicMock(), digester, lambda: None)

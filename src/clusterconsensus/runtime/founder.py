@@ -10,7 +10,7 @@ from clusterconsensus.consensus import events
 from clusterconsensus.errors import DirectoryNotEmptyError, ParticipantClosedError, StateFailedError
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.host import MemberComponents
-from clusterconsensus.runtime.membership.bootstrap import look_seconds, replacement_of
+from clusterconsensus.runtime.membership.bootstrap import listen_seconds, lost_disk_advice
 from clusterconsensus.runtime.worker import call
 from clusterconsensus.storage.identity import Directory
 
@@ -128,11 +128,11 @@ class Founder:
         parts = self._parts
         # The validator of incoming messages notices such a cluster's message, and keeps its sender.
         message_arrived = parts.envelopes.sought
-        if listen_seconds := look_seconds(parts):  # 0 on a loopback address
+        if seconds := listen_seconds(parts):  # 0 on a loopback address
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(listen_seconds):
+                async with asyncio.timeout(seconds):
                     await message_arrived.wait()
         if parts.envelopes.sought_by is not None:
             sender, cluster_id = parts.envelopes.sought_by
-            advice = replacement_of(parts.member, sender, cluster_id, parts.directory)
+            advice = lost_disk_advice(parts.member, sender, cluster_id, parts.directory)
             raise DirectoryNotEmptyError(advice)

@@ -29,7 +29,7 @@ from clusterconsensus.transport.base import AddressedTransport
 from clusterconsensus.transport.peer import MAX_BACKOFF_SECONDS
 from clusterconsensus.util.printable import printable
 
-LOOK_SECONDS = MAX_BACKOFF_SECONDS + 0.2
+LISTEN_SECONDS = MAX_BACKOFF_SECONDS + 0.2
 """The longest time that a cluster takes to reconnect to a member that has restarted."""
 MAX_DIFFERENCES = 5
 """Maximum number of differences between two member lists that a message shows."""
@@ -76,16 +76,16 @@ class ExpectedMember:
         return now - self.answered_probe_at <= seconds
 
 
-def look_seconds(parts: MemberComponents) -> float:
+def listen_seconds(parts: MemberComponents) -> float:
     """Return how long a lone member listens for an existing cluster before it bootstraps (I7).
 
     There is no wait on loopback addresses, where tests create clusters often.
     """
     remote = isinstance(parts.transport, AddressedTransport) and not is_local(parts.member.address)
-    return LOOK_SECONDS if remote else 0.0
+    return LISTEN_SECONDS if remote else 0.0
 
 
-def replacement_of(own: Member, other: Member, cluster_id: str, directory: str) -> str:
+def lost_disk_advice(own: Member, other: Member, cluster_id: str, directory: str) -> str:
     """Return the advice for a member that an existing cluster knows with a different disk."""
     return (
         f"member {other} belongs to cluster {cluster_id} already, which knows member {own.id!r} "
@@ -132,14 +132,16 @@ class Bootstrap:
         host: Host,
         membership: MembershipTracker,
         others: tuple[ExpectedMember, ...],
-        max_age: float,
+        max_response_age: float,
     ) -> None:
         self._parts = host.parts
         self._messenger = host.messenger
         self._membership = membership
         self._others = others
-        self._max_age = max_age
-        self._listen_until = host.clock() + look_seconds(host.parts)
+        """The other members on the initial list, with the results of probing them."""
+        self._max_response_age = max_response_age
+        """For how many seconds a response to a probe counts as current."""
+        self._listen_until = host.clock() + listen_seconds(host.parts)
         """Until when a lone member listens for an existing cluster (I7)."""
         self.obstacle = ""
         """Why this member has no cluster yet."""
@@ -175,7 +177,9 @@ class Bootstrap:
         """
         if not self._others and not self._may_begin_alone(now):
             return
-        silent = [other for other in self._others if not other.is_fresh(now, self._max_age)]
+        silent = [
+            other for other in self._others if not other.is_fresh(now, self._max_response_age)
+        ]
         responding = [other for other in self._others if other not in silent]
         # Each member that already belongs to a cluster gives a log level and a text. Report the
         # most severe.
@@ -205,7 +209,7 @@ class Bootstrap:
                 )
                 for other in self._others
             )
-            self._membership.found(other_voters)
+            self._membership.create_cluster(other_voters)
 
     def _may_begin_alone(self, now: float) -> bool:
         """Return whether a member that is alone on its list may bootstrap; if not, record why.
@@ -215,9 +219,9 @@ class Bootstrap:
         """
         parts = self._parts
         if (sought_by := parts.envelopes.sought_by) is not None:
-            self._set_obstacle(
-                replacement_of(parts.member, *sought_by, parts.directory), logging.ERROR
-            )
+            sender, cluster_id = sought_by  # it has addressed this member's id with another disk
+            advice = lost_disk_advice(parts.member, sender, cluster_id, parts.directory)
+            self._set_obstacle(advice, logging.ERROR)
             return False
         if now < self._listen_until:
             self._set_obstacle(
@@ -229,9 +233,10 @@ class Bootstrap:
     def _describe_missing(self, other: ExpectedMember, now: float) -> str:
         """Describe a missing member and, if known, why it is missing."""
         reason = printable(self._messenger.reason(other.member))
-        if reason and now - other.last_contact_at <= self._max_age:  # its own probes arrive here
+        do_its_probes_arrive = now - other.last_contact_at <= self._max_response_age
+        if reason and do_its_probes_arrive:
             reason = f"it is running but unreachable at that address: {reason}"
-        elif not reason and other.unanswered_seconds(now) > self._max_age:
+        elif not reason and other.unanswered_seconds(now) > self._max_response_age:
             own = self._parts.member.address
             reason = (
                 f"no response; responses are sent to {own}: check that this address reaches "
@@ -264,7 +269,7 @@ class Bootstrap:
         if response.seat_disk == self._parts.envelopes.disk_id:
             return logging.INFO, f"{fact}, which will add this member"
         if response.seat_disk:
-            text = replacement_of(own, other.member, response.cluster_id, self._parts.directory)
+            text = lost_disk_advice(own, other.member, response.cluster_id, self._parts.directory)
             return logging.ERROR, text + self._advice_on_lost_disks(response)
         if response.removed:
             why = "from which a member of this id was removed"

@@ -54,9 +54,9 @@ class Roster:
         return self._bootstrap.obstacle
 
     @property
-    def double(self) -> Member | None:
+    def own_id_elsewhere(self) -> Member | None:
         """The address that peers use for this member, if it differs from the local one."""
-        return self._relocation.double
+        return self._relocation.own_id_elsewhere
 
     @property
     def emptied(self) -> set[str]:

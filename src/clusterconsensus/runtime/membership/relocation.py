@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import Literal
 
 from clusterconsensus.consensus import events
-from clusterconsensus.consensus.messages import FormAsk
+from clusterconsensus.consensus.messages import FormAsk, FormTell
 from clusterconsensus.consensus.types import Incarnation, Member, Seat, member_id_of
 from clusterconsensus.errors import TransportError
 from clusterconsensus.runtime.host import Host
@@ -70,7 +70,7 @@ class Relocation:
         """The members on the initial list, by id."""
         self._searches: dict[Incarnation, Search] = {}
         """The search for each member that may have moved."""
-        self.double: Member | None = None
+        self.own_id_elsewhere: Member | None = None
         """This member's id with the address that the peers use for it, if that is not the address
         of this process. A second process may be running there under the same id.
         """
@@ -186,12 +186,7 @@ class Relocation:
         else:
             self.emptied.add(target.member.id)
         if response.cluster_id == self._parts.envelopes.cluster_id:
-            own = self._parts.member
-            own_as_seen = next((each for each in response.members if each.id == own.id), own)
-            # If the peer has another address for this member's id, a second process may run there.
-            self.double = None if own_as_seen == own else own_as_seen
-            if response.configuration_seq > self._local.log.configuration_seq:
-                self._add_peer_candidates(response.members)
+            self._learn_addresses(response)
         elif response.cluster_id:
             # It belongs to another cluster. An empty id is accepted, because a new member has none
             # until its first entry arrives.
@@ -210,6 +205,16 @@ class Relocation:
             self._redirect(seat, target.member)
             # Notify the member that it was found at its new address.
             self._messenger.answer(target.source, target.member, FormAsk(nonce=0, found=True))
+
+    def _learn_addresses(self, response: FormTell) -> None:
+        """Note the addresses that a peer of this cluster uses for this member and the others."""
+        own = self._parts.member
+        own_as_seen = next((member for member in response.members if member.id == own.id), own)
+        # If the peer has another address for this member's id, a second process may run there.
+        self.own_id_elsewhere = None if own_as_seen == own else own_as_seen
+        # A peer with a newer configuration may know where the silent members have moved.
+        if response.configuration_seq > self._local.log.configuration_seq:
+            self._add_peer_candidates(response.members)
 
     def _add_peer_candidates(self, reached: Sequence[Member]) -> None:
         """Take candidate addresses from a peer's newer configuration."""

@@ -84,13 +84,14 @@ class SplitGuard:
         """
         if not self._may_yield_to(response.cluster_id):
             return  # it is no other cluster, or this member is too established to stop for it
+        # ``seat_disk`` is the disk id that the other cluster has for this member's id, if any.
         knows_other_disk = response.seat_disk not in ("", self._parts.envelopes.disk_id)
         if not knows_other_disk or self._parts.member not in response.members:
             return
         if len(self._foreign_members) < MAX_FOREIGN_MEMBERS:
             self._foreign_members.add((response.cluster_id, member_id_of(source)))
         confirmations = sum(
-            (response.cluster_id, each.id) in self._foreign_members for each in response.members
+            (response.cluster_id, member.id) in self._foreign_members for member in response.members
         )
         if 2 * confirmations >= len(response.members):
             self._stop(peer, response.cluster_id)

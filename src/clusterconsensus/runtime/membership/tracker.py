@@ -90,9 +90,9 @@ class MembershipTracker:
         self._envelopes = host.parts.envelopes
         self._messenger = host.messenger
         self._joins = joins
-        self._join_relay = JoinSponsor(host, requests)
+        self._join_sponsor = JoinSponsor(host, requests)
         self.is_joining = False
-        """Whether the directory is becoming part of a cluster, so that no other may add it."""
+        """Whether a cluster id is being saved. Meanwhile, no other cluster may add this member."""
         self._has_bootstrapped = False
         """Whether this member has passed a bootstrap event to the core."""
         self._new_cluster_id = ""
@@ -100,6 +100,7 @@ class MembershipTracker:
         self._was_alone: bool | None = None
         """Whether this member was last recorded as the only voter; None if not yet recorded."""
         self._catch_up_reported_at: dict[Incarnation, float] = {}
+        """When the progress of each learner that awaits promotion was last published."""
         self.removed: RemovedError | None = None
         """The error that calls fail with once this member has been removed (M8)."""
 
@@ -154,7 +155,7 @@ class MembershipTracker:
             refusal = f"member {name!r} belongs to no cluster yet"
             self._messenger.send(source, MembershipReply(message.nonce, refusal, retryable=True))
         else:
-            self._join_relay.on_ask(source, message)
+            self._join_sponsor.on_ask(source, message)
 
     def join(self, cluster_id: str, then: events.Event | None = None) -> None:
         """Persist the id of the cluster that has added this member (D9, I1).
@@ -172,7 +173,7 @@ class MembershipTracker:
 
         self._adopt_cluster_id(cluster_id, join, f"joined cluster {cluster_id}")
 
-    def found(self, others: tuple[Seat, ...]) -> None:
+    def create_cluster(self, others: tuple[Seat, ...]) -> None:
         """Create a new cluster with this member and ``others`` as voters (I6).
 
         Nothing happens if this member has already done so, or is saving a cluster id right now. An
@@ -185,7 +186,7 @@ class MembershipTracker:
         earlier_id = self._envelopes.cluster_id or self._new_cluster_id
         cluster_id = self._new_cluster_id = earlier_id or parts.environment.new_id()
         bootstrap = events.Bootstrap(
-            parts.environment.wall_seconds(), parts.member.address, None, others
+            parts.environment.wall_seconds(), parts.member.address, initial=None, others=others
         )
         whom = f" with {', '.join(seat.id for seat in others)}" if others else ""
         message = (

@@ -65,11 +65,10 @@ class ClockMonitor:
             return {}
         now = self._clock()
         own_wall_time = self._parts.environment.wall_seconds()
-        replicated_time = local.time.peek(
-            now,
-            own_wall_time,
-            *local.clocks.bounds(local.log.voters, now, local.name, own_wall_time),
-        )
+        # Compute the timestamp that a new entry would get. The voters' clocks set its bounds.
+        earliest, latest = local.clocks.bounds(local.log.voters, now, local.name, own_wall_time)
+        replicated_time = local.time.peek(now, own_wall_time, earliest, latest)
+        # The clock of a member that sends no readings is 0, and is left out.
         clocks = {local.name: own_wall_time, **local.clocks.read(now)}
         return {
             member_id_of(name): round(clock - replicated_time, 3)
@@ -77,7 +76,7 @@ class ClockMonitor:
             if clock and name in local.log.seats
         }
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Warn of the members whose clocks differ from the replicated clock; called every second.
 
         The warnings repeat at growing intervals, and a last one says that the clocks agree again.

@@ -12,9 +12,9 @@ from collections.abc import Callable
 
 from clusterconsensus.runtime.logger import MemberLog, duration
 
-AT_LEAST_SECONDS = 0.5
+MIN_DELAY_SECONDS = 0.5
 """Delays shorter than this are not logged."""
-ELECTIONS = 0.5
+MIN_DELAY_ELECTION_TIMEOUTS = 0.5
 """Delays shorter than this fraction of the election timeout are not logged."""
 AGAIN_SECONDS = 60.0
 """Minimum interval between warnings, unless the delay has doubled."""
@@ -32,7 +32,10 @@ class LoopMonitor:
     ) -> None:
         self._logger = logger
         self._clock = clock
-        self._threshold_seconds = max(AT_LEAST_SECONDS, ELECTIONS * election_timeout_seconds)
+        self._threshold_seconds = max(
+            MIN_DELAY_SECONDS, MIN_DELAY_ELECTION_TIMEOUTS * election_timeout_seconds
+        )
+        """The shortest delay of the event loop that is logged."""
         self._reported: dict[str, tuple[float, float]] = {}
         """For each warning, when it was last logged and the delay that it reported."""
         self._slow_apply_ended_at = -math.inf

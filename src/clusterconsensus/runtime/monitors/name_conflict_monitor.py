@@ -30,7 +30,7 @@ class RivalMonitor:
         self._conflict_since = 0.0
         self._log_backoff: LogBackoff | None = None
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Track the members of another cluster that has this cluster's name, and log the conflict.
 
         It is logged at growing intervals, and once more when all of those members have fallen
@@ -40,9 +40,8 @@ class RivalMonitor:
         # These are the members whose messages have shown such a conflict since the last call.
         for member, cluster_id in self._parts.envelopes.take_rivals():
             if cluster_id == self._parts.envelopes.cluster_id:
-                self._foreign_members.pop(
-                    member.id, None
-                )  # it has rejoined with an empty directory
+                # It has rejoined this cluster with an empty directory.
+                self._foreign_members.pop(member.id, None)
             else:
                 self._foreign_members[member.id] = (member.address, cluster_id, now)
         if self._foreign_members:  # forget the silent ones

@@ -17,7 +17,7 @@ from clusterconsensus.consensus.quorum import majority_size
 from clusterconsensus.consensus.types import Incarnation, Member, Seat
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.logger import LogBackoff, duration
-from clusterconsensus.runtime.membership.bootstrap import replacement_of
+from clusterconsensus.runtime.membership.bootstrap import lost_disk_advice
 from clusterconsensus.runtime.membership.initial_members import Roster
 from clusterconsensus.runtime.membership.leadership import Leadership
 from clusterconsensus.runtime.monitors.certificate_monitor import CertificateMonitor
@@ -188,10 +188,9 @@ class QuorumMonitor:
         ``missing`` are the voters that are not reachable.
         """
         reachable = len(voters) - len(missing)
-        # ``double`` is the other address at which the peers look for this member's id.
-        if double := self._roster.double:
+        if as_seen := self._roster.own_id_elsewhere:
             return (
-                f"the others reach member {double.id!r} at {double.address}, and this process is "
+                f"the others reach member {as_seen.id!r} at {as_seen.address}, and this process is "
                 f"at {self._member.address}. If a process with its name runs there, end this one, "
                 "which has a copy of its directory, and delete the copy; if not, start all members "
                 "with a list of their present addresses"
@@ -231,12 +230,13 @@ class QuorumMonitor:
         missing_members = [self._messenger.address(seat) for seat in missing]
         who = "; ".join(map(self._describe, missing_members))
         verb = "is" if reachable == 1 else "are"
-        count = f"{reachable} of {len(voters)} voters {verb} left, {needed} are"
+        shortfall = f"{reachable} of {len(voters)} voters {verb} left, {needed} are needed"
         own_seat = local.log.configuration.seat(local.name)
         has_moved = own_seat is not None and own_seat.address != self._member.address
+        # Some voters respond, but have lost their data.
         if emptied := [seat.id for seat in missing if seat.id in self._roster.emptied]:
             others = "; ".join(
-                self._describe(each) for each in missing_members if each.id not in emptied
+                self._describe(member) for member in missing_members if member.id not in emptied
             )
             remedy = (
                 f"Start the others: {others}. Then replace the members that lost their data"
@@ -244,7 +244,7 @@ class QuorumMonitor:
                 else "No other voter is left: create a new cluster from this directory with "
                 "clusterconsensus recover, and add them to it"
             )
-            return f"{count} needed; {', '.join(emptied)} started with an empty directory. {remedy}"
+            return f"{shortfall}; {', '.join(emptied)} started with an empty directory. {remedy}"
         # No other voter responds, yet no connection has failed: responses may be misdirected.
         if (
             reachable == 1
@@ -252,7 +252,7 @@ class QuorumMonitor:
             and not any(map(self._messenger.reason, missing_members))
         ):
             return (
-                f"{count} needed, and there is no response from {who}. Responses are sent to "
+                f"{shortfall}, and there is no response from {who}. Responses are sent to "
                 f"{self._member.address}: check that this address reaches this process, then "
                 "check the other members and the network"
             )
@@ -265,7 +265,7 @@ class QuorumMonitor:
                 "(members=, --members)."
             )
         advice = (
-            f"{count} needed.{move_advice} Start those that are missing: {who}. If they are "
+            f"{shortfall}.{move_advice} Start those that are missing: {who}. If they are "
             "running, this member cannot reach them: check the network"
         )
         if not for_operator:
@@ -282,7 +282,7 @@ class QuorumMonitor:
         sought_by = self._parts.envelopes.sought_by
         if sought_by is None:
             return ""
-        return replacement_of(self._member, *sought_by, self._parts.directory)
+        return lost_disk_advice(self._member, *sought_by, self._parts.directory)
 
     def _is_reachable(self, seat: Seat, now: float) -> bool:
         name = seat.incarnation
@@ -305,17 +305,17 @@ class QuorumMonitor:
     def _check(self) -> None:
         """Run all monitors, log a missing master or unreachable members, and schedule a repeat."""
         self._timer = self._loop.call_later(LOOK_SECONDS, self._check)
-        self.certificate.look()
-        self.clocks.look()
-        self.rivals.look()
-        self.transfers.look()
+        self.certificate.check()
+        self.clocks.check()
+        self.rivals.check()
+        self.transfers.check()
         now = self._clock()
-        since = self._leadership.leaderless_since()
-        if since is not None:
-            self._absences.clear()
-            self._log_no_master(now - since)
+        leaderless_since = self._leadership.leaderless_since()
+        if leaderless_since is not None:
+            self._absences.clear()  # only a master tracks them
+            self._log_no_master(now - leaderless_since)
         else:
-            self._contact_at.clear()
+            self._contact_at.clear()  # tracked only while there is no master
             if self._no_master_backoff is not None and self._no_master_backoff.logged:
                 self._logger.warning("there is a master again")
             self._no_master_backoff = None

@@ -102,7 +102,7 @@ class TransferMonitor:
         rate = measured_bytes / seconds if measured_bytes and seconds else self._rate_limit
         return TransferProgress(done_bytes, total_bytes, (total_bytes - done_bytes) / rate)
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Log each transfer when it is first seen, and then at intervals unless it has stalled."""
         for name, progress in self.read().items():
             measured = self._measurements[name]

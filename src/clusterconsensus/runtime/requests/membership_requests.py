@@ -145,17 +145,18 @@ class JoinRequest(AwaitedRequest):
     __slots__ = ("address", "is_confirmed", "learner", "priority")
 
     def __init__(
-        self, address: str, learner: bool, priority: int, belongs: bool, deadline: float
+        self, address: str, learner: bool, priority: int, has_cluster: bool, deadline: float
     ) -> None:
         super().__init__(deadline)
         self.address = address
         self.learner = learner
         self.priority = priority
-        self.is_confirmed = not belongs
+        self.is_confirmed = not has_cluster
         """Whether the local configuration is known to be that of the contacted cluster. Always true
         for a member that had no cluster.
         """
-        self.last_refusal = "no member of its cluster" if belongs else "no member"
+        # Until a response arrives, this text explains a timeout.
+        self.last_refusal = "no member of its cluster" if has_cluster else "no member"
         self.last_refusal += " responded at that address"
 
 
@@ -169,13 +170,13 @@ class JoinRequests(PendingRequests[JoinRequest]):
         self._local = host.parts.replica.local
 
     def join(
-        self, address: str, learner: bool, priority: int, belongs: bool, timeout: float | None
+        self, address: str, learner: bool, priority: int, has_cluster: bool, timeout: float | None
     ) -> asyncio.Future[None]:
         """Request to join, and return a future that completes when this member has been added.
 
-        ``belongs`` is true if it is already a member of a cluster.
+        ``has_cluster`` is true if it is already a member of a cluster.
         """
-        request = JoinRequest(address, learner, priority, belongs, self._expires(timeout))
+        request = JoinRequest(address, learner, priority, has_cluster, self._expires(timeout))
         self._add(request)
         return request.future
 

@@ -49,10 +49,10 @@ class Drain:
             # A master holds back new submits.
             self._master.holding = local.leads
             await self._wait_for(self._has_last_results)
-            acknowledged = local.trust.acknowledged
             # ``acknowledged`` has the checksum of the latest results that a master has
-            # acknowledged. Mark them as those of a clean stop, unless they are an earlier master's,
-            # which may have crashed.
+            # acknowledged. ``is_final`` marks it as saved at a clean stop. The mark is not set for
+            # the results of an earlier master, which may have crashed.
+            acknowledged = local.trust.acknowledged
             results_ballot = local.log.ballot_at(acknowledged.seq)
             if results_ballot in (None, local.master_ballot):
                 local.trust.acknowledged = msgspec.structs.replace(acknowledged, is_final=True)

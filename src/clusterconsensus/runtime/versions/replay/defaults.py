@@ -90,27 +90,18 @@ class ClassDefaults:
         )
         application_owners = list(filter(is_application_code, used_owners))
         records: list[Owner] = [*annotated_records, *application_owners]
-        owners |= {each: fields for each in records if (fields := record_fields(each))}
+        owners |= {record: fields for record in records if (fields := record_fields(record))}
         names = names_of(owners) | {machine_class: ATTRIBUTES}
         # Then come the helper functions that the methods call, and last the class itself.
+        other_owners = [each for each in application_owners if each not in owners]
         helpers = {
-            each: fields
-            for each in application_owners
-            if each not in owners
-            if (fields := _constant_parameters(each, machine_class))
+            helper: fields
+            for helper in other_owners
+            if (fields := _constant_parameters(helper, machine_class))
         }
-        names |= {each: name + HELPER for each, name in names_of(helpers).items()}
+        names |= {helper: name + HELPER for helper, name in names_of(helpers).items()}
         owners |= helpers
-        owners[machine_class] = [
-            Field(
-                name,
-                key=name,
-                annotation=attributes.annotations[name],
-                default=b"",
-                plain_default=value,
-            )
-            for name, value in attributes.initial.items()
-        ]
+        owners[machine_class] = _initial_values(machine_class)
         self._fields = {
             (names[owner], field.key): (owner, field) for owner in owners for field in owners[owner]
         }
@@ -161,6 +152,7 @@ class ClassDefaults:
             for name, method in self._methods.items():
                 for owner, key in legacy.changed_defaults(name, method, previous.machine):
                     changed.add((self.usage.names[owner], key))
+            # A dependent field that is new counts as added, not as changed.
             changed |= self._with_dependent_fields(changed) - added
         return changed, self._with_dependent_fields(added)
 
@@ -301,6 +293,21 @@ def _is_factory_its_record_type(owner: Owner, field: Field) -> bool:
     return factory is field.annotation and record_fields(factory) is not None
 
 
+def _initial_values(machine_class: type[Machine]) -> list[Field]:
+    """Return a class's attributes as ``Field`` objects, with their initial values as defaults."""
+    attributes = attributes_of(machine_class)
+    return [
+        Field(
+            name,
+            key=name,
+            annotation=attributes.annotations[name],
+            default=b"",
+            plain_default=value,
+        )
+        for name, value in attributes.initial.items()
+    ]
+
+
 def _constant_parameters(helper: Owner, machine_class: type) -> tuple[Field, ...]:
     """Return a helper function's parameters that have a constant default, as ``Field`` objects.
 
@@ -308,12 +315,11 @@ def _constant_parameters(helper: Owner, machine_class: type) -> tuple[Field, ...
     empty for a class, a lambda, a special method, or code of another package than
     ``machine_class``.
     """
-    is_ordinary_function = type(helper) is FunctionType and not helper.__name__.startswith(
-        ("__", "<")
-    )
-    if not is_ordinary_function or is_third_party(
-        helper, machine_class.__module__.partition(".")[0]
-    ):
+    # The name of a special method begins with "__", and that of a lambda with "<".
+    if type(helper) is not FunctionType or helper.__name__.startswith(("__", "<")):
+        return ()
+    application_package = machine_class.__module__.partition(".")[0]
+    if is_third_party(helper, application_package):
         return ()
     with suppress(Exception):  # a signature evaluates annotations
         return tuple(

@@ -295,9 +295,9 @@ class DeployGate:
         have_voters_changed = voters_and_quorum != self._voters_and_quorum
         self._voters_and_quorum = voters_and_quorum
         # Otherwise ask only about the new groups. They have no request number yet, and are at the
-        # end of the queue.
+        # end of the queue, so it is searched backwards.
         unasked = takewhile(
-            lambda each: have_voters_changed or not each.number, reversed(self._queue)
+            lambda submission: have_voters_changed or not submission.number, reversed(self._queue)
         )
         for submission in reversed(list(unasked)):
             self._ask(submission)
@@ -306,27 +306,30 @@ class DeployGate:
         while self._queue:
             submission = self._queue[0]
             rejected_calls = _decide(submission, is_complete=not self._awaits_verdict(submission))
-            if (
-                rejected_calls is None and submission.since > oldest_in_time
-            ):  # undecided, and still in time
-                return
+            is_in_time = submission.since > oldest_in_time
+            if rejected_calls is None and is_in_time:
+                return  # it is still undecided, and later groups must not overtake it
             self._queue.popleft()
             self._queued_bytes -= len(submission.message.group.body)
-            group = (
-                None
-                if rejected_calls is None
-                else self._reject(submission.message.group, rejected_calls)
-            )
+            if rejected_calls is None:
+                continue  # it is undecided and overdue, and so is dropped
+            group = self._reject(submission.message.group, rejected_calls)
             if group is not None:
                 self._host.post(_submit_event(submission.source, submission.message, group))
 
     def _awaits_verdict(self, submission: Submission) -> bool:
-        """Return whether a responsive voter runs a program for which no verdict has arrived."""
+        """Return whether a verdict on a queued group is still expected from a responsive voter.
+
+        Voters that run the same program decide alike, so one verdict for each program is enough.
+        """
         master, seconds = self._master, self._host.settings.election_timeout_seconds
         verdicts = submission.verdicts
-        heard = {master.progress[name].program for name in verdicts if verdicts[name] is not None}
+        programs_with_verdict = {
+            master.progress[name].program for name in verdicts if verdicts[name] is not None
+        }
         return any(
-            master.progress[name].program not in heard and master.responded_within(name, seconds)
+            master.progress[name].program not in programs_with_verdict
+            and master.responded_within(name, seconds)
             for name in verdicts
         )
 

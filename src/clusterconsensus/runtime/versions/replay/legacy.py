@@ -60,17 +60,17 @@ def changed_defaults(
     old_signature = previous.methods.get(name, method.signature)
     old_defaults = previous.defaults.get(name, {})
     for key, parameter in method.optional_parameters.items():
-        is_changed = old_signature.defaults.get(key) not in (
-            None,
-            method.signature.defaults.get(key),
-        )
+        old_default = old_signature.defaults.get(key)  # None if the parameter had none
+        is_changed = old_default not in (None, method.signature.defaults.get(key))
         # A default that holds records may differ merely because they have gained a field.
         if is_changed and not fields_in(parameter.annotation):
             yield method.function, key
     for record in record_types_in(*method.annotations.values()):
         for field in record_fields(record) or ():
             old_in_this_record = [
-                each for owner, each in old_defaults.get(field.key, ()) if owner == record.__name__
+                default
+                for owner, default in old_defaults.get(field.key, ())
+                if owner == record.__name__
             ]
             # A signature lists the encoded defaults of all fields with this key, in any record.
             in_old_signature = old_signature.fields.get(field.key)

@@ -90,10 +90,10 @@ class MasterDefaults:
         for only_direct in (False, True):
             reached = defaults.reached_by(methods, only_direct=only_direct)
             # The fields that the methods always pass, so that their defaults go unused.
-            always_passed = reached.difference(
-                *(defaults.used_by(name, reached) for name in methods)
-            )
-            value_checksums = {name: defaults.usage.table[name] for name, _ in sorted(reached)}
+            used_by_each_method = (defaults.used_by(name, reached) for name in methods)
+            always_passed = reached.difference(*used_by_each_method)
+            # A place is the name of a record or function, and the key of one of its fields.
+            value_checksums = {owner: defaults.usage.table[owner] for owner, _ in sorted(reached)}
             declarations = sorted(
                 source_checksums[place] for place in reached & source_checksums.keys()
             )
@@ -129,10 +129,11 @@ class MasterDefaults:
             return set(), False
         if master.table.items() <= self._defaults.usage.table.items():  # as outside a deploy
             return set(), False
-        # ``master.used`` leaves out the fields that the master's code passes explicitly. Those can
-        # be ignored unless the master is older: a newer master passes the old value, but what an
-        # older one passes is unknown.
-        master_checksums = master.table if master.version < self._version else master.used
+        # ``table`` has the checksums of all of the master's defaults. ``used`` leaves out the
+        # fields that its code passes explicitly. A newer master passes the old value, so those can
+        # be ignored. What an older master passes is unknown, so then they count.
+        is_master_older = master.version < self._version
+        master_checksums = master.table if is_master_older else master.used
         # Ignore the defaults whose source code is the same on both members. One such as ``time()``
         # has different values without any deploy.
         master_sources = set(master.declarations)

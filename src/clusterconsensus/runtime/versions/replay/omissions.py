@@ -271,8 +271,9 @@ def _is_record_or_generic(value: Any) -> bool:
 def _loads(code: CodeType) -> tuple[Load, ...]:
     """Return the names that some code loads, including the code that is nested in it.
 
-    Each comes with whether it is an attribute, and with its arguments if it is called. An import
-    counts as ``import_module``, and an operator as all the special methods of operators.
+    Each item is ``(name, is_attribute, arguments)``, where ``arguments`` is None unless the name is
+    called. An import can lead to any class, and so counts as a load of ``import_module``. An
+    operator counts as a load of every special method that implements one, such as ``__add__``.
     """
     instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
     loads: list[Load] = []
@@ -289,7 +290,7 @@ def _loads(code: CodeType) -> tuple[Load, ...]:
             loads += [(name, True, None) for name in _OPERATORS]
     for constant in code.co_consts:
         loads += _loads(constant) if isinstance(constant, CodeType) else ()
-    return tuple(dict.fromkeys(loads))
+    return tuple(dict.fromkeys(loads))  # in order, without duplicates
 
 
 def _is_only_inspected(instructions: list[dis.Instruction], index: int) -> bool:
@@ -297,6 +298,7 @@ def _is_only_inspected(instructions: list[dis.Instruction], index: int) -> bool:
 
     Such a use, as in ``isinstance`` or a class pattern, builds no record, and so needs no default.
     """
+    # The next two instructions decide. Three are read, because Python 3.11 may add a PRECALL.
     following = [each for each in instructions[index + 1 : index + 4] if each.opname != "PRECALL"]
     match [each.opname for each in following[:2]]:
         case ["LOAD_CONST", "MATCH_CLASS"]:  # as in ``case Order():``

@@ -57,6 +57,7 @@ class DefaultsSaver:
         snapshots do not pause them all at once.
         """
         now, settings = self._host.clock(), self._host.settings
+        # ``unsaved_seq`` is the sequence at which data last got a default.
         is_unsaved = self._usage.unsaved_seq >= self._snapshot_seq
         if not (is_unsaved and self._may_save(now)):
             self._due_at = math.inf  # no snapshot is planned
@@ -82,7 +83,11 @@ class DefaultsSaver:
             self._timer.cancel()
 
     def _may_save(self, now: float) -> bool:
-        """Return whether a snapshot that saves new defaults is now safe, and worth its cost."""
+        """Return whether to take a snapshot now, to save the defaults that older data has got.
+
+        The state must be trustworthy, the snapshot must include all such data, and the previous
+        one must not be too recent.
+        """
         local, applier = self._local, self._applier
         # After the code has changed without a new version, a follower's copy may be wrong until it
         # has been compared with the master's.
