@@ -6,7 +6,7 @@ from clusterconsensus.state import Context
 from clusterconsensus.store.base_store import BaseStore
 from clusterconsensus.store.member.housekeeping import HistoryRetention, Housekeeping
 from clusterconsensus.store.member.state import StoreState
-from clusterconsensus.store.model.validation import check, check_question, end_of
+from clusterconsensus.store.model.validation import check, check_question, key_bounds
 
 
 class MemoryStore(BaseStore):
@@ -48,7 +48,7 @@ class MemoryStore(BaseStore):
 
     def watch_range(self, question):
         check_question(question)
-        return self.state.watches.open(*end_of(question), question.revision)
+        return self.state.watches.open(*key_bounds(question), question.revision)
 
 
 class Far(MemoryStore):

@@ -34,7 +34,7 @@ from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.member.watch import Watch
 from clusterconsensus.store.model.codec import StoreCodec
 from clusterconsensus.store.model.errors import BatchLimitError, refusal
-from clusterconsensus.store.model.keys import Text, end_of
+from clusterconsensus.store.model.keys import Text, key_bounds
 from clusterconsensus.store.model.limits import MAX_INTEGER
 from clusterconsensus.store.model.operations import (
     Announce,
@@ -348,7 +348,7 @@ class StoreOnParticipant(BaseStore):
         # "Next" is after every change acknowledged here, even if this member has not applied it
         # yet.
         first_revision = question.revision or self.known_revision + 1
-        watch = self.state.watches.open(*end_of(question), first_revision)
+        watch = self.state.watches.open(*key_bounds(question), first_revision)
         # A member whose copy has diverged must not report its events.
         if self._divergence_error is not None and self.participant.status().diverged:
             watch.fail(self._divergence_error)

@@ -21,7 +21,7 @@ from clusterconsensus.store.client.watches import Subscriptions
 from clusterconsensus.store.model.codec import follow_result
 from clusterconsensus.store.model.errors import CompactedError
 from clusterconsensus.store.model.operations import Event, Follow, FollowResult
-from clusterconsensus.store.model.validation import end_of
+from clusterconsensus.store.model.validation import key_bounds
 
 
 async def poll(
@@ -44,7 +44,7 @@ async def poll(
         return
     # One request covers the smallest range that contains all watches, from the oldest revision that
     # any needs. A watch's bounds are its first key and its end, which is None if it is open.
-    bounds = {id: end_of(cursor.keys) for id, cursor in cursors.items()}
+    bounds = {id: key_bounds(cursor.keys) for id, cursor in cursors.items()}
     starts, ends = zip(*bounds.values(), strict=True)
     oldest_revision = min(cursor.next for cursor in cursors.values())
     last_end = b"\0" if None in ends else max(ends)  # b"\0" means all later keys

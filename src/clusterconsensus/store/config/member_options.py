@@ -35,7 +35,7 @@ class MemberOptions:
     def check(self) -> None:
         """Refuse an unlisted member, two listeners at one address, and a directory of etcd."""
         given = self._given
-        spell = self._spell
+        spell = self._spell  # an option's name as the user writes it: a flag or a variable
         name = given["name"]
         members = given["members"]
         if name not in members:
@@ -43,6 +43,7 @@ class MemberOptions:
                 f"member {name!r} is not among {spell('members')}: {', '.join(members)}; "
                 f"select one of them with {spell('name')}"
             )
+        # Without ``listen``, the member listens for its peers at its address in the member list.
         listeners = (
             {"listen": given["listen"]} if given.get("listen") else {"members": members[name]}
         )
@@ -56,7 +57,8 @@ class MemberOptions:
                     f"{spell(first_option)} and {spell(second_option)} both use {first_address}; "
                     "each needs a port"
                 )
-        # Clients would see an empty store on etcd's data as data loss.
+        # Refuse a directory with etcd's database but without this library's identity file. The
+        # store would start empty there, which would look like data loss.
         path = expand_home(given["directory"])
         if os.path.exists(f"{path}/member/snap/db") and not os.path.exists(f"{path}/{IDENTITY}"):
             raise SettingsError(

@@ -170,7 +170,7 @@ class LeaseExpiry:
 
         A lease has a local timer until it ends, or until a checkpoint gives it a deadline on the
         replicated lease clock. This member estimates that clock as the time since
-        ``_lease_clock_origin``.
+        ``_lease_clock_origin``, so a later origin makes all deadlines come later.
         """
         self._adopt_installed_leases()
         lease = self._leases.by_id.get(id)
@@ -216,8 +216,8 @@ class LeaseExpiry:
         if self._master_since is not None:
             self._rebuild_heap_if_mostly_stale()
             self._update_earliest_deadline()
-            # The master pauses after it proposes a checkpoint. Skip the rest of that pause if
-            # leases are still waiting to get a deadline, or were already overdue at the proposal.
+            # The master waits ``PAUSE_SECONDS`` between checkpoints. Cancel that wait if this
+            # checkpoint has left work undone: ages to log, or leases that were overdue already.
             proposed_at = self._no_checkpoint_before - PAUSE_SECONDS
             has_backlog = (
                 self._ids_left_in_round
@@ -241,8 +241,8 @@ class LeaseExpiry:
             self._master_since = now
             self._next_round_at = now
             self._grace_until = now + GRACE_SECONDS
-            # Leases that were already overdue by a whole grace period get no new one. This is the
-            # deadline, on the replicated lease clock, that separates them from the others.
+            # Only leases whose deadline on the replicated lease clock is after this time are
+            # spared. The others have been overdue for a whole grace period already.
             self._spare_after_ms = self._leases.clock_ms - int(1000 * GRACE_SECONDS)
             self._rebuild_heap()
             self._update_earliest_deadline()
@@ -345,9 +345,10 @@ class LeaseExpiry:
     def checkpoints(self) -> list[CheckpointLeases]:
         """Return a list with the checkpoint that the master should propose now, or an empty list.
 
-        A checkpoint logs the ages of leases, so that a restart does not lose them. It also advances
-        the replicated lease clock, and ends the leases whose deadline on that clock has passed. A
-        *round* of checkpoints goes through all leases that have a local timer, one batch at a time.
+        A checkpoint logs how long leases have gone without a renewal (their ages), so that a
+        restart does not forget it. It also advances the replicated lease clock, which ends the
+        leases that are overdue. The ages are logged in rounds: a round goes through all leases that
+        have a local timer, with one batch per checkpoint.
         """
         now = self._clock()
         master_since = self._master_since
@@ -356,6 +357,7 @@ class LeaseExpiry:
         if master_since is None or self._unscheduled_ids or now < self._no_checkpoint_before:
             return []
 
+        # Start the next round if it is time, or early if too many leases have local timers.
         interval = CHECKPOINT_SECONDS if leases.uses_deadlines else LEVEL_4_CHECKPOINT_SECONDS
         # The next round may have been planned with the longer of the two intervals.
         self._next_round_at = min(self._next_round_at, now + interval)

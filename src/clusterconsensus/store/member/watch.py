@@ -65,7 +65,8 @@ class Watch(AsyncClosing):
         self._backlog: deque[Revision] = deque()
         """The revisions that were delivered, but not read yet."""
         self._resume_at: int | None = revision if revision <= hub.space.revision else None
-        """Where to read the history after the backlog; None while the watch is live."""
+        """The revision from which the watch must catch up from the history, once its backlog is
+        read. None if it has caught up, and gets new revisions as they are committed."""
         self._error: ConsensusError | None = None
         """Why the watch has ended, if it has."""
         self._readers: list[asyncio.Future[None]] = []
@@ -258,7 +259,8 @@ class WatchHub:
         self._trimmed_below = -1
         """The revision below which ``trim`` has freed the backlogs."""
         self._compacted_at_last_trim = -1
-        """The compacted revision when ``trim`` last ran. Its next run frees backlogs below that."""
+        """The compacted revision when ``trim`` last ran; -1 before that. Its next run frees the
+        backlogs below this revision."""
 
     def __len__(self) -> int:
         return len(self._watches_of(tuple(self._watches)))

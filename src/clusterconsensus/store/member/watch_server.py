@@ -27,7 +27,7 @@ from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.member.watch import Watch, WatchHub
 from clusterconsensus.store.model.errors import StoreError
 from clusterconsensus.store.model.operations import Event, Range
-from clusterconsensus.store.model.validation import check_question, end_of
+from clusterconsensus.store.model.validation import check_question, key_bounds
 from clusterconsensus.transport.paths import FRAMES_TYPE
 from clusterconsensus.transport.responder import BadRequestError, Body
 from clusterconsensus.util.clock import CLOCK_DRIFT, duration_clock
@@ -58,9 +58,9 @@ class WatchServer:
         self._budget = _Budget()
         """Counts the watches of all streams against the member's limit."""
         self.streams: dict[tuple[str, str], _Stream] = {}
-        """By caller and name, so that a client can update only its own."""
+        """The open streams by caller and stream name, so that a client can update only its own."""
         self._heartbeats: asyncio.Task[None] | None = None
-        """Runs while there are streams."""
+        """The task that sends heartbeats to all streams; None while there are no streams."""
 
     async def current_revision(self) -> int:
         """Return the local revision, or raise if this member may be stale."""
@@ -169,11 +169,11 @@ class _Stream:
         self._budget = budget
         """Counts the watches of all streams against the member's limit."""
         self._watches: dict[int, Watch] = {}
-        """By the id that the client has given them."""
+        """The open watches, by the id that the client has given them."""
         self._last_id = 0
         """The highest of those ids so far."""
         self._ready_ids: OrderedDict[int, None] = OrderedDict()
-        """The watches that may have events, and the refused ones; served round robin."""
+        """A queue of the ids of watches that may have events to send, or a refusal."""
         self._unsent_frames: Iterator[bytes] = iter(())
         """The unsent part of the current revision."""
         self._unsent_check_result: int | ConsensusError | None = revision
@@ -206,7 +206,7 @@ class _Stream:
             # The stream may have ended during a pause.
             if self._is_closed:
                 return
-            # A heartbeat names only the highest id, and thereby covers all lower ones.
+            # A heartbeat says which watches it covers by naming the highest id, so ids must rise.
             if id <= self._last_id:
                 raise BadRequestError(f"watch ids must increase, but {id} follows {self._last_id}")
             self._last_id = id
@@ -215,7 +215,7 @@ class _Stream:
                 continue
             key_range = Range(key, range_end)
             check_question(key_range)  # raises if a key is empty or too long
-            watch = self._hub.open(*end_of(key_range), revision)
+            watch = self._hub.open(*key_bounds(key_range), revision)
             self._watches[id] = watch
             watch.on_ready = partial(self._on_ready, id)
             self._budget.used += _counted_watches(watch)  # more than 1 if its keys are long
@@ -280,8 +280,10 @@ class _Stream:
     def _encode_chunk(self) -> bytearray:
         """Encode about ``SLICE_BYTES`` of pending frames: events, errors and a heartbeat.
 
-        The watches that may have events take turns, one revision each. The member regularly checks
-        that it is current. The revision of that check becomes the heartbeat; its error is raised.
+        The watches that may have events take turns, one revision each.
+
+        ``_unsent_check_result`` is the outcome of the member's periodic check that it is current.
+        A revision is sent as a heartbeat, and an error is raised to end the stream.
         """
         if isinstance(self._unsent_check_result, ConsensusError):
             raise self._unsent_check_result
@@ -295,8 +297,8 @@ class _Stream:
 
             # Send the heartbeat only between revisions, because it must not overtake an event.
             if self._unsent_check_result is not None:
-                # It reports the revision that even the slowest watch has reached. A refused watch
-                # is None here, and counts as 0 until its refusal is sent.
+                # The heartbeat has the revision that even the slowest watch has reached. An id
+                # without a watch was refused, and holds it at 0 until the client has been told.
                 ready_watches = map(self._watches.get, self._ready_ids)
                 progress = (watch.progress if watch else 0 for watch in ready_watches)
                 revision = min([self._unsent_check_result, *progress])
@@ -321,6 +323,7 @@ class _Stream:
                 continue
             if polled is not None:
                 number, events = polled
+                # After the release of a lock, this saves the client a read of who is next.
                 next_waiter = first_waiter(self._hub, self._watches[id], events[0])
                 self._unsent_frames = wire.encode_events(id, number, events, next_waiter)
                 # The watch may have further revisions, so it goes to the back of the queue.

@@ -79,7 +79,7 @@ def _check_comparison(comparison: object) -> None:
         )
 
 
-def end_of(request: Question | Delete | Compare) -> tuple[bytes, bytes | None]:
+def key_bounds(request: Question | Delete | Compare) -> tuple[bytes, bytes | None]:
     """Return the first key and the exclusive end of a range, as ``SortedMap`` takes them."""
     if not request.range_end:
         return request.key, request.key + b"\0"

@@ -11,7 +11,7 @@ from clusterconsensus.store.model.validation import changes_something, walk
 _READ = frozenset({Permission.READ})
 _SUBMIT = frozenset({Permission.SUBMIT})
 
-_NEEDED: dict[type, frozenset[Permission]] = {
+_PERMISSIONS_BY_TYPE: dict[type, frozenset[Permission]] = {
     op.Range: _READ,
     op.Follow: _READ,
     op.Put: _SUBMIT,
@@ -54,7 +54,7 @@ def required_permissions(request: op.Change | op.Question) -> frozenset[Permissi
         DeniedError: only members may send the request.
         InvalidOperationError: a transaction is too large or too deeply nested.
     """
-    if (needed := _NEEDED.get(type(request))) is None:
+    if (needed := _PERMISSIONS_BY_TYPE.get(type(request))) is None:
         raise DeniedError(f"only members may submit the change {type(request).__name__}")
     if isinstance(request, (op.Put, op.Delete)) and request.want_previous:
         return needed | _READ

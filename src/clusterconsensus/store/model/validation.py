@@ -16,7 +16,7 @@ from clusterconsensus.store.model.errors import (
     InvalidOperationError,
     TooManyOperationsError,
 )
-from clusterconsensus.store.model.keys import end_of as end_of
+from clusterconsensus.store.model.keys import key_bounds as key_bounds
 from clusterconsensus.store.model.limits import (
     MAX_DEPTH,
     MAX_INTEGER,

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from clusterconsensus.feature_levels import DEADLINES_LEVEL, LIMITS_LEVEL
 from clusterconsensus.store.model.atomic_operations import CacheReplace, CacheWrite
 from clusterconsensus.store.model.errors import KeyNotFoundError
-from clusterconsensus.store.model.keys import end_of
+from clusterconsensus.store.model.keys import key_bounds
 from clusterconsensus.store.model.limits import MAX_SWEPT_BYTES, MAX_SWEPT_KEYS
 from clusterconsensus.store.model.operations import (
     CheckpointLeases,
@@ -46,7 +46,7 @@ def _put(draft: Draft, put: Put) -> PutResult:
     if put.ignore_value or put.ignore_lease:
         if lease:
             # Raises for a missing lease, which etcd reports before a missing key.
-            draft.lease(lease)
+            draft.require_lease(lease)
         existing = _require_key(draft, put.key)
         value = existing.value if put.ignore_value else value
         lease = existing.lease if put.ignore_lease else lease
@@ -75,7 +75,7 @@ def _delete(draft: Draft, delete: Delete) -> DeleteResult:
         # Reading them as a range counts them against the size limit of the result.
         previous = draft.range(Range(delete.key, delete.range_end)).kvs
     if delete.range_end:
-        deleted = len(draft.delete_range(*end_of(delete)))
+        deleted = len(draft.delete_range(*key_bounds(delete)))
     else:
         deleted = int(draft.delete(delete.key) is not None)
     return DeleteResult(draft.revision, deleted, previous)
@@ -126,7 +126,7 @@ def _check_plan(draft: Draft, operations: list[Put | Delete | Range]) -> None:
             if operation.ignore_value or operation.ignore_lease:
                 _require_key(draft, operation.key, all_deleted_from)
             if operation.lease:
-                draft.lease(operation.lease)  # raises unless it exists
+                draft.require_lease(operation.lease)
         elif isinstance(operation, Delete) and operation.range_end == b"\0":
             # This range has no end. Other deletions need no tracking here, because validation
             # refuses a transaction that also puts one of their keys.

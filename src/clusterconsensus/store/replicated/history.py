@@ -199,8 +199,8 @@ class History:
         start = bisect_left(self._tail, since, key=_revision_of_event)
         tail_event_count = len(self._tail) - start
         self._tail_events_searched += tail_event_count
-        # Indexing the tail costs a pass over it. So scan a short part, and scan longer ones until
-        # the searches since the last append have added up to one such pass.
+        # An index of the tail costs a pass over all of it, and lasts only until the next append. So
+        # build one only for a long search, once the searches have cost more than that pass.
         if tail_event_count <= SCANNED_EVENTS or self._tail_events_searched <= len(self._tail):
             events = events_in(self._tail[start:], first, end)
         else:

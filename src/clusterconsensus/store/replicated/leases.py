@@ -197,8 +197,9 @@ class Leases(Mapping[int, LeaseRecord]):
         later deadline are omitted. That does not apply to ``Kind.KEY``, whose leases only expire a
         key, and so have no holder.
         """
-        # The keys of ``dated`` are (priority, deadline, id), so the due leases of each priority
-        # form one range. All leases of one priority have the same kind.
+        # ``dated`` has the leases with a deadline, sorted by (priority, deadline, id). The priority
+        # follows from a lease's kind and TTL. So each priority has one kind, and its due leases are
+        # one range of that index.
         for earliest in self.earliest_per_priority():
             until_ms = self.clock_ms
             if spare_after_ms is not None and earliest.kind is not Kind.KEY:

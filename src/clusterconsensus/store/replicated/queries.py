@@ -13,7 +13,7 @@ from itertools import chain, islice, repeat
 from operator import attrgetter
 from typing import Any
 
-from clusterconsensus.store.model.keys import end_of
+from clusterconsensus.store.model.keys import key_bounds
 from clusterconsensus.store.model.limits import BYTES_PER_STEP, Cost
 from clusterconsensus.store.model.operations import (
     Compare,
@@ -99,8 +99,7 @@ class RangeView:
             # A key's first later event has replaced the entry that the key had at the revision.
             earlier_entries.setdefault(event.kv.key, event.previous)
             was_created = event.previous is None
-            # Undoing a deletion adds a key, and undoing a creation removes one. Each flag is 0 or
-            # 1.
+            # Undoing a deletion adds one key to the range, and undoing a creation removes one.
             self.count += event.deleted - was_created
 
     def entries(self, reverse: bool, cost: Cost) -> Iterator[KeyValue]:
@@ -191,9 +190,9 @@ def holds(keys: SortedMap[KeyValue], compare: Compare, cost: Cost) -> bool:
     if not compare.range_end:
         if (kv := keys.get(compare.key)) is not None:
             return compare_with(field_of(kv), operand)
-    elif count := keys.count(*end_of(compare)):
+    elif count := keys.count(*key_bounds(compare)):
         cost.charge(count * (1 + len(compare.value) // BYTES_PER_STEP))
-        fields = map(field_of, keys.values(*end_of(compare)))
+        fields = map(field_of, keys.values(*key_bounds(compare)))
         return all(map(compare_with, fields, repeat(operand)))
     # The key is missing, or the range is empty. As in etcd, a comparison of the value then fails,
     # and the version, the revisions and the lease count as 0.
