@@ -44,9 +44,9 @@ def test_recipe_makes_progress_on_members_and_clients_under_faults(workload):
 
 @pytest.mark.slow
 def test_clients_send_changes_on_lines_to_the_master(monkeypatch):
-    async def record(self, connection, request, turn):
+    async def record(self, connection, request, *seconds):
         is_own = connection.address == self._channel.failover.address
-        response = await ask(self, connection, request, turn)
+        response = await ask(self, connection, request, *seconds)
         if isinstance(request, line.Write) and response not in (line.REFUSED, line.UNKNOWN):
             routes.add((is_own, connection.is_at_follower))
         return response

@@ -19,10 +19,14 @@ class End(asyncio.Transport):
         self.on_write, self.is_closed = on_write, False
         self.peer = self.on_data = None
         self.on_lost = lambda: None
+        self.part_bytes = lambda: None
 
     def write(self, data):
         if (delay := self.on_write(data)) is not None:
-            asyncio.get_running_loop().call_later(delay, self.peer.receive, data)
+            size = self.part_bytes() or len(data)
+            for index, start in enumerate(range(0, len(data), size)):
+                part = data[start : start + size]
+                asyncio.get_running_loop().call_later(delay + index / 2, self.peer.receive, part)
 
     def receive(self, data):
         if not self.is_closed:
@@ -83,6 +87,7 @@ class LineWires(Wires):
 
         near, far = End(on_request), End(on_response)
         near.peer, far.peer = far, near
+        far.part_bytes = lambda: client.line_part_bytes
         far.on_data, far.on_lost = reply.line.receive, reply.line.drain
         reply.line.attach(far, lambda: None)
         return RigUpgrade(near, reply.headers)
@@ -93,6 +98,8 @@ class LineRigClient(RigClient):
 
     def __init__(self, *arguments, **options):
         self.upgrades, self.frames, self.line_delay = [], [], 0.001
+        self.line_part_bytes = None
+        """If set, a response on a line arrives in parts of this size, two each second."""
         self.silent = set()
         """The addresses that execute the requests on a line, but do not respond."""
         super().__init__(*arguments, **options)

@@ -58,8 +58,11 @@ class LineConnection(ABC):
         """Return whether it is open, and has responded recently."""
 
     @abstractmethod
-    async def ask(self, request: line.Request, seconds: float) -> bytes:
-        """Send a request, and wait for its response."""
+    async def ask(self, request: line.Request, seconds: float, max_seconds: float = 0.0) -> bytes:
+        """Send a request, and wait ``seconds`` for its response.
+
+        Each part of an incomplete response renews the wait, up to ``max_seconds`` in total.
+        """
 
     @abstractmethod
     def retire(self) -> None:
@@ -104,7 +107,7 @@ class LoopConnection(LineConnection, asyncio.Protocol):
     def abort(self) -> None:
         self._transport.abort()
 
-    async def ask(self, request: line.Request, seconds: float) -> bytes:
+    async def ask(self, request: line.Request, seconds: float, max_seconds: float = 0.0) -> bytes:
         """Send a request, and wait for its response.
 
         Returns ``REFUSED`` if the request was not sent, and ``UNKNOWN`` if it got no response.
@@ -127,7 +130,9 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         response: asyncio.Future[tuple[bool, bytes]] = self._loop.create_future()
         self._waiting[id] = response
         # The timeout gets the time of the latest data, to see whether any has arrived since.
-        timer = self._loop.call_later(seconds, self._on_timeout, id, self._received_at)
+        timer = self._loop.call_later(
+            seconds, self._on_timeout, id, self._received_at, seconds, began + max_seconds
+        )
         try:
             # A member that leaves this much unread is frozen. Aborting ends the wait below.
             if transport.get_write_buffer_size() > line.MAX_RESPONSE_BYTES:
@@ -141,10 +146,22 @@ class LoopConnection(LineConnection, asyncio.Protocol):
             if self._is_retired:
                 self.retire()  # closes the connection if this was its last request
 
-    def _on_timeout(self, id: int, received_at: float) -> None:
-        """End a request, and retire the connection if nothing has arrived since it was sent."""
+    def _on_timeout(self, id: int, received_at: float, seconds: float, deadline: float) -> None:
+        """End a request, unless a frame is still arriving. Retire a connection that is silent.
+
+        ``received_at`` is when data had last arrived as the timer started. Each part of a frame
+        renews the wait by ``seconds``, but not beyond ``deadline``.
+        """
+        if id not in self._waiting:  # ``ask`` cancels only the first timer
+            return
+        renewed_until = min(self._received_at + seconds, deadline)
         if received_at == self._received_at:  # TCP can break without notice
             self._is_retired = True
+        elif self._buffer and renewed_until > self._loop.time():
+            self._loop.call_at(
+                renewed_until, self._on_timeout, id, self._received_at, seconds, deadline
+            )
+            return
         self._on_response(id, line.UNKNOWN)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -211,7 +228,7 @@ class ThreadConnection(LineConnection):
             with suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)  # wakes the thread that waits for a response
 
-    async def ask(self, request: line.Request, seconds: float) -> bytes:
+    async def ask(self, request: line.Request, seconds: float, max_seconds: float = 0.0) -> bytes:
         """Send a request, and block until its response arrives.
 
         Returns ``REFUSED`` if the request was not sent in full, and ``UNKNOWN`` if it got no
@@ -253,6 +270,8 @@ class ThreadConnection(LineConnection):
                     # The data is corrupt, or the member has closed the connection.
                     if frames is None or not chunk or (cipher and cipher.has_ended):
                         break
+                    # A part of the response has arrived, which renews the wait.
+                    deadline = max(deadline, min(time.monotonic() + seconds, began + max_seconds))
         except OSError as error:
             # A signal handler can raise ``OSError`` too, and that must reach the caller. An error
             # from Python code has a deeper traceback than one from the socket. TLS and a tracing
