@@ -93,9 +93,10 @@ class Collector:
         bytes_before = self._memory_bytes
         try:
             self._measure()
-            if is_building():
-                # A state is being loaded. Its new containers are large, and none of them is
-                # garbage, so only young objects are collected.
+            is_loading_state = is_building()
+            if is_loading_state:
+                # Its new containers are large, and none of them is garbage, so only young objects
+                # are collected.
                 self._has_loaded_state = True
                 self._full_collection = None  # abandon a full collection in progress
                 if _count_tracked(generation=0) >= YOUNG_OBJECTS:
@@ -133,17 +134,18 @@ class Collector:
             self._baseline_objects = _count_tracked()
             self._counted_at = now
         memory_change = self._highest_bytes - self._lowest_bytes
-        is_due = memory_change > _tolerated_change(self._lowest_bytes)
+        is_full_due = memory_change > _tolerated_change(self._lowest_bytes)
         # Counting the blocks takes a millisecond in a large heap, so it is skipped without a limit.
         if self._max_blocks < math.inf:
-            is_due |= sys.getallocatedblocks() > self._max_blocks
+            is_full_due |= sys.getallocatedblocks() > self._max_blocks
         # Counting the objects is slow too, so the remaining checks are made only now and then.
         if now - self._counted_at >= COUNT_SECONDS:
             self._counted_at = now
-            is_due |= _count_tracked() > 2 * self._baseline_objects + SPARE_OBJECTS
-            is_due |= now - self._collected_at >= FULL_SECONDS
+            max_objects = 2 * self._baseline_objects + SPARE_OBJECTS
+            is_full_due |= _count_tracked() > max_objects
+            is_full_due |= now - self._collected_at >= FULL_SECONDS
             self._trim_if_due(now)
-        if is_due:
+        if is_full_due:
             self._full_collection = self._collect()
             self._lowest_bytes = self._memory_bytes  # the baseline for growth during the collection
 

@@ -53,22 +53,21 @@ class ResultLimiter:
         if self._cached_bytes + size <= limit:
             self._cached_bytes += size
             return outcome
-        # The XOR is what turns the CRC of ``size`` zeros into the CRC of the outcome.
+        # The checksum is later fed ``size`` zeros in place of the outcome, and then corrected.
+        crc_correction = crc32(outcome) ^ crc32(bytes(size))
         return outcomes.named_failure(
             _TOO_LARGE_KIND,
             f"the change was applied, but unacknowledged results exceed the limit of {limit} bytes "
-            f"({size} {DROPPED_MARKER.decode()} {crc32(outcome) ^ crc32(bytes(size)):08x})",
+            f"({size} {DROPPED_MARKER.decode()} {crc_correction:08x})",
         )
 
 
 def checksum_parts(outcome: bytes, level: int) -> Iterator[tuple[bytes, int]]:
-    """Yield what an outcome adds to the rolling CRC, as pairs of data and a correction.
+    """Yield pairs of data to feed into the rolling CRC, and a number to XOR it with afterwards.
 
-    The caller feeds the data into the CRC, and then XORs the CRC with the correction, usually 0.
-
-    A result that was dropped to save memory must still give the same CRC as on a member that kept
-    it. The error that replaced it records its size and a correction. Zeros of that size, followed
-    by that correction, have the same effect as the result, because a CRC is linear.
+    That number is 0, except for a result that was dropped to save memory. All members must get the
+    same CRC whether or not they have dropped it. So the error in its place records its size, and
+    the number that turns the CRC of that many zeros into the CRC of the result.
     """
     kind = outcome[:1]
     if kind == outcomes.BATCH:
@@ -76,11 +75,12 @@ def checksum_parts(outcome: bytes, level: int) -> Iterator[tuple[bytes, int]]:
         for part in outcomes.parts_of(outcome):
             yield from checksum_parts(part, level)
         return
-    compared = outcomes.comparable(outcome, level)
+    compared = outcomes.comparable(outcome, level)  # an error counts without its text
     is_too_large = compared == outcomes.FAILURE + _TOO_LARGE_KIND.encode()
     if is_too_large and (dropped := _SIZE_AND_CORRECTION.search(outcome)):
         dropped_size = int(dropped[1])
         correction = int(dropped[2], 16)
-        yield bytes(dropped_size), correction
+        zeros = bytes(dropped_size)
+        yield zeros, correction
     else:
         yield compared, 0

@@ -102,8 +102,9 @@ class InitialState:
             elif self._store.has_initial:  # an earlier start has saved the state
                 await call(self._worker, self._install_saved)
             elif self._is_just_restored(log) and not data.is_encoded_in_steps:
-                # A restored directory has nothing saved, and nothing is applied yet. So it saves
-                # the state like a new one, except for a Machine with the standard encoding.
+                # The command ``restore`` or ``recover`` has made this directory, without a saved
+                # state. Nothing is applied yet, so it can be saved as in a new directory. A Machine
+                # without its own ``snapshot`` method (``is_encoded_in_steps``) is not saved here.
                 await self._save_new()
         except ReplayError as error:
             data.abandon_install(0, error)  # marks the state as undefined

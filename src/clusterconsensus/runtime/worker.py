@@ -54,7 +54,9 @@ class ThreadWorker:
         self._idle_seconds = idle_seconds
         self._loop = asyncio.get_running_loop()
         self._log_sink = current_sink()
-        """A blocking call can wait for this worker, so it must avoid handlers as its loop does."""
+        """Where the event loop's thread sends its log records instead of running the handlers, if
+        anywhere. The worker does the same, because a blocking call can be waiting for it.
+        """
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._lock = threading.Lock()
         """Makes queueing a job atomic with respect to the thread's decision to exit."""

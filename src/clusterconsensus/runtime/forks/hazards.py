@@ -28,17 +28,16 @@ def fork_hazard() -> str:
         return "it needs Linux"
     thread_ids = set(map(int, os.listdir("/proc/self/task")))
     expected_count = count_python_threads() + count_disk_threads()
-    # There is a foreign thread if more threads run than expected, not counting those that are known
-    # to be harmless. Recognising those means reading their names, and each read can lose the
-    # interpreter lock to a busy thread, so the loop stops as early as possible.
-    unidentified = thread_ids - {thread.native_id for thread in threading.enumerate()}
-    relevant_count = len(thread_ids) - len(unidentified)  # begins with Python's threads
-    for thread_id in unidentified:
-        if relevant_count > expected_count:
-            break
+    # Count Python's threads, and then each other thread whose name does not show it to be harmless.
+    # A total above the expected count proves that there is a foreign thread.
+    other_thread_ids = thread_ids - {thread.native_id for thread in threading.enumerate()}
+    counted = len(thread_ids) - len(other_thread_ids)
+    for thread_id in other_thread_ids:
+        if counted > expected_count:
+            break  # read no more names: each read can lose the interpreter lock to a busy thread
         if not _is_harmless(thread_id):
-            relevant_count += 1
-    if relevant_count > expected_count:
+            counted += 1
+    if counted > expected_count:
         return "a library such as numpy or gRPC runs native threads, beside which a fork can hang"
     return ""
 

@@ -86,21 +86,8 @@ def restore(
         journal = open_journal(files, path, identity, settings, newest)
     except DamagedError as error:
         _check_may_recover(files, path, identity, settings, store, newest, error)
-        logger.error(
-            "%s: %s; this member starts, but cannot become master until it has recovered",
-            identity.member_id,
-            error,
-            extra={"cluster": identity.cluster, "member": identity.member_id},
-        )
         damage.append(str(error))
-        journal = Journal.salvage(
-            files,
-            path,
-            disk_id=identity.disk_id,
-            segment_bytes=settings.segment_bytes,
-            base=newest.position if newest is not None else NOWHERE,
-            paranoid=settings.paranoid,
-        )
+        journal = _replace_corrupt_journal(files, path, identity, settings, newest, error)
     scan = journal.recovered  # what the journal was found to contain
     if newest is not None:
         scan = _align_with_snapshot(journal, scan, newest, path)
@@ -167,6 +154,31 @@ def _remains(files: Files, path: str, identity: Identity) -> SalvageResult:
     with contextlib.suppress(OSError):  # best effort: the corruption is reported either way
         return read_remains(files, path, identity.disk_id)
     return SalvageResult()
+
+
+def _replace_corrupt_journal(
+    files: Files,
+    path: str,
+    identity: Identity,
+    settings: Settings,
+    newest: SnapshotId | None,
+    error: DamagedError,
+) -> Journal:
+    """Log the corruption, and return a new journal that begins after the ``newest`` snapshot."""
+    logger.error(
+        "%s: %s; this member starts, but cannot become master until it has recovered",
+        identity.member_id,
+        error,
+        extra={"cluster": identity.cluster, "member": identity.member_id},
+    )
+    return Journal.salvage(
+        files,
+        path,
+        disk_id=identity.disk_id,
+        segment_bytes=settings.segment_bytes,
+        base=newest.position if newest is not None else NOWHERE,
+        paranoid=settings.paranoid,
+    )
 
 
 def open_journal(
