@@ -89,7 +89,7 @@ def test_failed_handover_does_not_fail_the_close(error):
 def test_failure_to_store_a_chunk_is_reported_once_or_stops_the_member(error, is_fatal):
     async def main():
         host, listener = MagicMock(), MagicMock()
-        host.parts.archiver.call.side_effect = lambda keep, done: done(None, example(error))
+        host.parts.snapshot_worker.call.side_effect = lambda keep, done: done(None, example(error))
         transfers = SnapshotTransfers(host, MagicMock(), listener)
         for _ in range(2):
             transfers.keep_chunk(MagicMock())

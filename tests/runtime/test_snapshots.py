@@ -73,7 +73,7 @@ class Stand:
             store=self.store,
             logger=logging.getLogger("clusterconsensus.runtime"),
             applier=self.applier,
-            archiver=worker or self.hand,
+            snapshot_worker=worker or self.hand,
             environment=SimpleNamespace(
                 pause=self.pauses.append, cpu_seconds=lambda: next(self.cpu)
             ),

@@ -38,7 +38,7 @@ class Stand:
         self.installed = 0
         self.troubles: list[str] = []
         self.host = FakeHost(
-            store=self.store, applier=self.applier, archiver=self.worker, reader=self.reader
+            store=self.store, applier=self.applier, snapshot_worker=self.worker, reader=self.reader
         )
         self.failures = self.host.failures
         self.snapshots = Snapshotter(self.host.parts, self)

@@ -39,7 +39,7 @@ SILENT_ELECTIONS = 4
 """The minimum silence in election timeouts: without a master, voters send messages only during
 elections.
 """
-GOES_ON = "this member is waiting and will resume automatically"
+WILL_RESUME_TEXT = "this member is waiting and will resume automatically"
 REFUSED = os.strerror(errno.ECONNREFUSED)
 AWAY_SECONDS = 10.0
 """Delay before the first warning about an unreachable member."""
@@ -154,7 +154,7 @@ class QuorumMonitor:
         if trouble := self.certificate.trouble or self.rivals.trouble:
             return trouble
         if shortage := self._host.shortage:
-            return f"{shortage}; {GOES_ON}"
+            return f"{shortage}; {WILL_RESUME_TEXT}"
         voters = [seat for seat in seats if seat.is_voter]
         missing = [seat for seat in voters if not self._is_reachable(seat, now)]
         if len(voters) - len(missing) >= majority_size(len(voters)):

@@ -37,7 +37,7 @@ class SnapshotTransfers:
         self._store = host.parts.store
         self._applier = host.parts.applier
         self._reader = host.parts.reader
-        self._worker = host.parts.archiver
+        self._worker = host.parts.snapshot_worker
         self._snapshotter = snapshotter
         self._listener = listener
         self._stopped = False
