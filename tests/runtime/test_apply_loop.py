@@ -27,7 +27,7 @@ def test_entries_that_commit_in_one_iteration_share_one_time_slice(seconds, at_o
         host.parts.settings, host.parts.applier = Settings(), member.applier
         local = host.parts.replica.local
         local.quarantined, local.log.entry = False, member.log.__getitem__
-        apply_loop = ApplyLoop(host, *(MagicMock() for _ in range(8)), MagicMock(seq=math.inf))
+        apply_loop = ApplyLoop(host, *(MagicMock() for _ in range(8)), MagicMock(stop_seq=math.inf))
         for number in range(1, 21):  # as the driver does after each read of a socket
             local.apply_asked = seq = number + 1
             member.log[seq] = changes(seq, group(1, number, request(number)))
@@ -54,7 +54,7 @@ def test_trial_snapshot_is_skipped_if_a_real_one_came_first(ids, is_busy, trials
         host.parts.configure_mock(settings=Settings(), applier=member.applier)
         host.parts.replica.local.configure_mock(quarantined=False, apply_asked=2)
         host.parts.store.ids = []
-        others = MagicMock(seq=math.inf)
+        others = MagicMock(stop_seq=math.inf)
         others.snapshotter.is_busy = is_busy
         apply_loop = ApplyLoop(host, *[others] * 9)
         host.parts.store.ids = ids
