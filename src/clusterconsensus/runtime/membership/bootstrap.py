@@ -47,6 +47,7 @@ class ExpectedMember:
     __slots__ = ("answered_probe_at", "asked_at", "last_contact_at", "member", "response", "source")
 
     def __init__(self, member: Member) -> None:
+        """Track the probes of one address at which ``member`` is expected, and their responses."""
         self.member = member
         self.source = NO_MEMBER
         """The sender of the latest response."""
@@ -134,6 +135,7 @@ class Bootstrap:
         others: tuple[ExpectedMember, ...],
         max_response_age: float,
     ) -> None:
+        """Prepare to create the cluster once all members on the initial list have responded."""
         self._parts = host.parts
         self._messenger = host.messenger
         self._membership = membership

@@ -29,6 +29,7 @@ class Roster:
     """
 
     def __init__(self, host: Host, membership: MembershipTracker) -> None:
+        """Prepare to probe peers, first to bootstrap the cluster and later to find moved ones."""
         parts = self._parts = host.parts
         self._clock = host.clock
         self._messenger = host.messenger

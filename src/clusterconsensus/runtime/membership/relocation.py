@@ -59,6 +59,7 @@ class Relocation:
     def __init__(
         self, host: Host, min_search_seconds: float, probe: Callable[[ExpectedMember], None]
     ) -> None:
+        """Prepare to find members that have moved; ``probe`` asks an address who is there."""
         self._host = host
         self._parts = host.parts
         self._local = host.parts.replica.local

@@ -70,6 +70,7 @@ class QuorumMonitor:
     def __init__(
         self, host: Host, leadership: Leadership, joins: JoinRequests, roster: Roster
     ) -> None:
+        """Prepare to report a missing master or unreachable members, and to run other monitors."""
         self.certificate = CertificateMonitor(host)
         self.clocks = ClockMonitor(host)
         self.rivals = RivalMonitor(host)

@@ -19,10 +19,10 @@ LOOK_AFTER_SECONDS = 5.0
 def look_for_handler(logger: MemberLog) -> None:
     """Schedule a warning if this process is PID 1 and has no SIGTERM handler."""
     if os.getpid() == 1:
-        asyncio.get_running_loop().call_later(LOOK_AFTER_SECONDS, _look, logger)
+        asyncio.get_running_loop().call_later(LOOK_AFTER_SECONDS, _warn_if_unhandled, logger)
 
 
-def _look(logger: MemberLog) -> None:
+def _warn_if_unhandled(logger: MemberLog) -> None:
     """Log a warning if SIGTERM still has no handler."""
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         logger.warning(

@@ -25,6 +25,7 @@ class BusyPolling:
     """
 
     def __init__(self, clock: Callable[[], float], limit_seconds: float) -> None:
+        """Prepare to keep the event loop awake while a fast response is expected."""
         self._loop = asyncio.get_running_loop()
         self._clock = clock
         self._limit_seconds = limit_seconds

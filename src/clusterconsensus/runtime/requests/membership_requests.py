@@ -147,6 +147,7 @@ class JoinRequest(AwaitedRequest):
     def __init__(
         self, address: str, learner: bool, priority: int, has_cluster: bool, deadline: float
     ) -> None:
+        """Create this member's request to join the cluster of the member at ``address``."""
         super().__init__(deadline)
         self.address = address
         self.learner = learner
@@ -186,7 +187,7 @@ class JoinRequests(PendingRequests[JoinRequest]):
             return
         local = self._local
         _, configuration = local.log.committed_configuration(local.commit)
-        seat = configuration.seat(local.name)
+        seat = configuration.seat(local.name)  # this member's entry, if it is listed
         if seat is not None:
             for number, request in tuple(self._waiting.items()):
                 # Until the contacted cluster has confirmed the join, the configuration may be that

@@ -19,13 +19,22 @@ from contextvars import Context
 class SharedFuture:
     """An awaitable shared by many tasks of one event loop."""
 
-    __slots__ = ("_asyncio_future_blocking", "_is_waking", "_loop", "_waiters", "done", "error")
+    __slots__ = (
+        "_asyncio_future_blocking",
+        "_is_wake_scheduled",
+        "_loop",
+        "_waiters",
+        "done",
+        "error",
+    )
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._asyncio_future_blocking = False
+        """Create a future that many tasks can await, and that stays usable if one is cancelled."""
+        self._asyncio_future_blocking = False  # by this attribute, asyncio recognizes a future
         self._loop = loop
         self._waiters: deque[tuple[Callable[[SharedFuture], object], Context]] = deque()
-        self._is_waking = False
+        """The callback that resumes each waiting task, with the context in which it must run."""
+        self._is_wake_scheduled = False
         self.done = False
         self.error: Exception | None = None
         """The exception raised in every waiter, if any."""
@@ -54,13 +63,13 @@ class SharedFuture:
                 del self  # or the traceback would form a cycle that keeps the waiter's frames
 
     def _wake_soon(self) -> None:
-        if self._waiters and not self._is_waking:
-            self._is_waking = True
+        if self._waiters and not self._is_wake_scheduled:
+            self._is_wake_scheduled = True
             self._loop.call_soon(self._wake)
 
     def _wake(self) -> None:
         """Resume each task that is waiting now, in its own context."""
-        self._is_waking = False
+        self._is_wake_scheduled = False
         waiters = self._waiters
         try:
             for _ in range(len(waiters)):  # tasks that wait again are appended after these

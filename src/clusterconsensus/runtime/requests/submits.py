@@ -79,10 +79,14 @@ class SubmitQueue:
     """
 
     def __init__(self, host: Host, window: SendWindow, *, is_signed: bool = False) -> None:
+        """Prepare to send this member's own changes to the master, and resend them until answered.
+
+        ``is_signed`` says whether each group is sent with the signatures of the methods it calls.
+        """
         settings = self._settings = host.settings
         self._max_group_bytes = settings.max_batch_bytes
         if is_signed:
-            # The group is sent with the signatures of its methods, so leave half the room for them.
+            # Leave half of the room for the signatures.
             signed_bytes = max(settings.max_batch_bytes, settings.max_change_bytes)
             self._max_group_bytes = min(self._max_group_bytes, signed_bytes // 2)
         clock = self._clock = host.clock
@@ -232,7 +236,11 @@ class SubmitQueue:
         return future
 
     def _acked_below(self) -> int:
-        """Return the lowest request number whose outcome this member may still need."""
+        """Return the lowest request number whose outcome this member may still need.
+
+        That is the lowest one that is pending, or has timed out with an unknown outcome and may be
+        retried. The members may discard their cached results below it.
+        """
         lowest = self._next_number
         if self._pending:
             # Pending numbers ascend, except the retried ones, which are checked below.

@@ -73,35 +73,19 @@ class ClassDefaults:
         An *owner* is a method, record or helper function with defaults, or the class itself with
         its initial values. A *place* is an owner's name together with the key of one of its fields.
         """
-        machine_class = self._kind = type(machine)
+        machine_class = self._machine_class = type(machine)
         self._methods, attributes = methods_of(machine_class), attributes_of(machine_class)
-        # Collect the owners. First come the methods, with their optional parameters.
         annotations = list(attributes.annotations.values())
-        owners: dict[Owner, Iterable[Field]] = {}
         for method in self._methods.values():
             annotations += method.annotations.values()
-            owners[method.function] = method.optional_parameters.values()
         annotated_records = record_types_in(*annotations)
         self._classes = [machine_class, *annotated_records]
         """The machine's class, followed by the records that its annotations name."""
-        # Then come the records: those in annotations, and those that the methods' code uses.
+        # These are the records and functions that the code of the methods uses.
         used_owners = omissions(
             [getattr(machine_class, name) for name in self._methods], self._classes
         )
-        application_owners = list(filter(is_application_code, used_owners))
-        records: list[Owner] = [*annotated_records, *application_owners]
-        owners |= {record: fields for record in records if (fields := record_fields(record))}
-        names = names_of(owners) | {machine_class: ATTRIBUTES}
-        # Then come the helper functions that the methods call, and last the class itself.
-        other_owners = [each for each in application_owners if each not in owners]
-        helpers = {
-            helper: fields
-            for helper in other_owners
-            if (fields := _constant_parameters(helper, machine_class))
-        }
-        names |= {helper: name + HELPER for helper, name in names_of(helpers).items()}
-        owners |= helpers
-        owners[machine_class] = _initial_values(machine_class)
+        owners, names = self._collect_owners(annotated_records, used_owners)
         self._fields = {
             (names[owner], field.key): (owner, field) for owner in owners for field in owners[owner]
         }
@@ -124,13 +108,47 @@ class ClassDefaults:
         self.is_reached_by_methods = bool(self._places_of(used_owners))
         """Whether the code of any method names a record or function that has a default."""
 
+    def _collect_owners(
+        self, annotated_records: Iterable[type], used_owners: Iterable[Owner]
+    ) -> tuple[dict[Owner, Iterable[Field]], dict[Owner, str]]:
+        """Return the fields of each *owner* of defaults, and the name under which it is recorded.
+
+        The owners are the methods, the records, the helper functions, and the machine's class.
+
+        Arguments:
+            annotated_records: The records that the class's annotations name.
+            used_owners: The records and functions that the code of its methods uses.
+        """
+        machine_class = self._machine_class
+        # The fields of a method are its optional parameters.
+        owners: dict[Owner, Iterable[Field]] = {
+            method.function: method.optional_parameters.values()
+            for method in self._methods.values()
+        }
+        application_owners = list(filter(is_application_code, used_owners))
+        records: list[Owner] = [*annotated_records, *application_owners]
+        owners |= {record: fields for record in records if (fields := record_fields(record))}
+        names = names_of(owners) | {machine_class: ATTRIBUTES}
+        # The fields of a helper function are its parameters that have a constant default.
+        other_owners = [each for each in application_owners if each not in owners]
+        helpers = {
+            helper: fields
+            for helper in other_owners
+            if (fields := _constant_parameters(helper, machine_class))
+        }
+        names |= {helper: name + HELPER for helper, name in names_of(helpers).items()}
+        owners |= helpers
+        # The fields of the class are its attributes, whose initial values are their defaults.
+        owners[machine_class] = _initial_values(machine_class)
+        return owners, names
+
     def declarations(self) -> dict[Place, int]:
         """Return a checksum of the source code of each default that the methods' code can reach.
 
         Members compare these to tell an edited default from one that merely has another value on
         each host. A default whose source cannot be read is left out.
         """
-        source_reader = Declarations(self._kind.__module__.partition(".")[0])
+        source_reader = Declarations(self._machine_class.__module__.partition(".")[0])
         checksums = {}
         for place in self._reachable_defaults:
             owner, field = self._fields[place]
@@ -257,7 +275,9 @@ class ClassDefaults:
         return ", ".join(texts)
 
     def _search_method(self, name: str, *, only_direct: bool) -> _MethodDefaults:
-        passed = omissions([getattr(self._kind, name)], self._classes, only_direct=only_direct)
+        passed = omissions(
+            [getattr(self._machine_class, name)], self._classes, only_direct=only_direct
+        )
         return _MethodDefaults(self._reached_defaults(passed), self._omitted_defaults(passed))
 
     def _search_factory(self, place: Place) -> set[Place]:

@@ -55,6 +55,7 @@ class Submission:
     """A group that waits at the master for the verdicts of other voters."""
 
     def __init__(self, source: Incarnation, message: messages.Submit, since: float) -> None:
+        """Hold a group of calls from ``source`` on the master, until enough voters accept it."""
         self.source = source
         self.message = message
         self.since = since
@@ -79,6 +80,11 @@ class DeployGate:
     def __init__(
         self, host: Host, receive: Callable[[events.Event], None], defaults: MasterDefaults | None
     ) -> None:
+        """Prepare to keep calls out of the log that a majority could not apply during a deploy.
+
+        ``receive`` passes an incoming message to the consensus core. ``defaults`` describes this
+        member's default values for the log; it is None if no method reaches a default.
+        """
         self._defaults = defaults
         self._host = host
         self._receive = receive
@@ -127,13 +133,14 @@ class DeployGate:
             self._host.messenger.send(master, message)
 
     def _sign(self, group: Group) -> bytes:
-        """Return this member's encoded signatures of the methods that a group calls.
+        """Return this member's encoded Python signatures of the methods that a group calls.
 
+        With them, a member that runs other code can check whether it understands those calls.
         The result is empty with a custom codec, or if it would make the group too large.
         """
         if type(self._codec) is not MsgpackCodec:
             return b""
-        names: dict[str, None] = {}
+        names: dict[str, None] = {}  # an ordered set of the called methods
         for data in _calls(group.body):
             # A change that is not a method call has no signature.
             with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
@@ -198,7 +205,10 @@ class DeployGate:
     # -- the master's side
 
     def on_submit(self, source: Incarnation, message: messages.Submit) -> None:
-        """Check a group of another member, and pass it to the core."""
+        """On the master, check a group of calls that another member submits, and admit it.
+
+        A call that the master's class does not accept is replaced by a change that is rejected.
+        """
         # There is nothing to check without a ``Machine``. The core deals with a group that is
         # malformed, or has reached a member that does not lead.
         if not self.is_active or not self._local.leads or not is_well_formed(message.group):
@@ -206,14 +216,12 @@ class DeployGate:
             return
         # Older versions send no signatures, and run the same class during an upgrade.
         signatures = message.signatures or self._sign(message.group)
-        # Replace the calls that this member's class does not accept. If even that fails, the group
-        # is dropped.
         own = self._objections(message.group.body, signatures)
         group = self._reject(
             message.group,
             {index: _rejection_text(self._local.name, why) for index, why in own.items()},
         )
-        if group is not None:
+        if group is not None:  # None: the calls could not be replaced, so the group is dropped
             self._admit(source, messages.Submit(message.attempt, group, signatures), self._receive)
 
     def _admit(

@@ -65,17 +65,22 @@ class MasterDefaults:
     """Both sides of the check, for a class with the given defaults, version and methods."""
 
     def __init__(self, defaults: ClassDefaults, version: int, methods: Collection[str]) -> None:
+        """Prepare to log checksums of defaults as master, and to check those that others logged.
+
+        ``version`` is the declared version of this member's class, and ``methods`` are its methods.
+        """
         self._defaults = defaults
         self._version = version
         self._methods = frozenset(methods)
-        self._declarations = defaults.declarations()  # now, before a deploy replaces the files
-        self._item_for = lru_cache(maxsize=256)(self._encode)
-        # By item and not by call, because each mix of methods in a group has its own item.
-        self._differences_from = lru_cache(maxsize=1024)(self._compare)
+        self._declarations = defaults.declarations()
+        """A checksum of each default's source, read before a deploy can replace the files."""
+        self._encode_cached = lru_cache(maxsize=256)(self._encode)
+        # Comparisons are cached by the logged bytes, which differ for each mix of methods.
+        self._compare_cached = lru_cache(maxsize=1024)(self._compare)
 
     def describe(self, names: Collection[str]) -> bytes:
         """Return the item for calls of the methods among some names, or without names of any."""
-        return self._item_for(self._methods.intersection(names) if names else self._methods)
+        return self._encode_cached(self._methods.intersection(names) if names else self._methods)
 
     def _encode(self, methods: frozenset[str]) -> bytes:
         """Encode the checksums of the defaults that the code of some methods can reach.
@@ -87,7 +92,7 @@ class MasterDefaults:
         """
         defaults = self._defaults
         source_checksums = self._declarations
-        for only_direct in (False, True):
+        for only_direct in (False, True):  # the full description, and then the smaller one
             reached = defaults.reached_by(methods, only_direct=only_direct)
             # The fields that the methods always pass, so that their defaults go unused.
             used_by_each_method = (defaults.used_by(name, reached) for name in methods)
@@ -113,21 +118,23 @@ class MasterDefaults:
 
     def check(self, method: str, item: bytes) -> None:
         """Raise ``ReplayError`` if a method may use a default that differs from a master's."""
-        changed, only_direct = self._differences_from(item)
+        changed, only_direct = self._compare_cached(item)
         if changed:
             conflicts = self._defaults.used_by(method, changed, only_direct=only_direct)
             self._defaults.check_method(method, conflicts)
 
     def _compare(self, logged_checksums: bytes) -> tuple[set[Place], bool]:
-        """Return the defaults that differ from the master's, and whether only direct calls count.
+        """Compare this member's defaults with those that a master has logged with a group of calls.
 
-        ``logged_checksums`` holds the checksums that the master has logged with a group of calls.
+        Return the defaults that differ, and a flag for the check that follows. If it is True, a
+        method counts as using such a default only if it calls the record or function directly.
         """
         master = decode_logged(logged_checksums)
         # The checksum of a factory depends on the interpreter, so nothing can be compared.
         if master.python != _PYTHON:
             return set(), False
-        if master.table.items() <= self._defaults.usage.table.items():  # as outside a deploy
+        # This member has all of the master's checksums, as it does outside a deploy.
+        if master.table.items() <= self._defaults.usage.table.items():
             return set(), False
         # ``table`` has the checksums of all of the master's defaults. ``used`` leaves out the
         # fields that its code passes explicitly. A newer master passes the old value, so those can

@@ -84,9 +84,11 @@ class _Search:
         """Each record or function that the code uses, with the parameters that every use passes."""
         self._namespace_ids: set[int] = set()
         """The classes and modules in which the name of an attribute is looked up."""
-        self._members: defaultdict[str, list[tuple[type | ModuleType, Any]]] = defaultdict(list)
+        self._attributes_by_name: defaultdict[str, list[tuple[type | ModuleType, Any]]] = (
+            defaultdict(list)
+        )
         """For each name, those classes and modules that have it, each with its value."""
-        self._readers: defaultdict[str, list[FunctionType]] = defaultdict(list)
+        self._functions_by_attribute: defaultdict[str, list[FunctionType]] = defaultdict(list)
         """For each name, the functions that have looked it up since it last gained a value."""
         self._visited_ids: set[int] = set()
         """The objects that need no further visit."""
@@ -143,8 +145,8 @@ class _Search:
                 continue
             self._namespace_ids.add(id(each))
             for name, member in list(vars(each).items()):
-                self._members[name].append((each, member))
-                for function in self._readers.pop(name, ()):
+                self._attributes_by_name[name].append((each, member))
+                for function in self._functions_by_attribute.pop(name, ()):
                     self._visited_ids.discard(id(function))
                     self._pending.append(function)
 
@@ -186,7 +188,7 @@ class _Search:
         for name, is_attribute, arguments in _loads(code):
             yield from self._indirect_uses(name, is_attribute, variables)
             if is_attribute:
-                self._readers[name].append(function)
+                self._functions_by_attribute[name].append(function)
             for target in self._attribute_targets(name) if is_attribute else [variables.get(name)]:
                 passed_names = _passed_names(unwrapped(target), arguments, is_method=is_attribute)
                 _, calls = uses.setdefault(id(target), (unwrapped(target), []))
@@ -213,7 +215,7 @@ class _Search:
             for field_name, record_class in self._defaultdict_records
             if field_name == name
         )
-        for namespace, member in self._members.get(name, ()):
+        for namespace, member in self._attributes_by_name.get(name, ()):
             yield member
             # A class method can build any record that inherits it, by calling ``cls``.
             if type(member) is classmethod:

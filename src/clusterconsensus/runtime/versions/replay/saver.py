@@ -85,8 +85,9 @@ class DefaultsSaver:
     def _may_save(self, now: float) -> bool:
         """Return whether to take a snapshot now, to save the defaults that older data has got.
 
-        The state must be trustworthy, the snapshot must include all such data, and the previous
-        one must not be too recent.
+        Stored data that lacks a new field gets the field's default, and a snapshot makes that value
+        permanent. The state must be trustworthy, the snapshot must include all such data, and the
+        previous one must not be too recent.
         """
         local, applier = self._local, self._applier
         # After the code has changed without a new version, a follower's copy may be wrong until it
