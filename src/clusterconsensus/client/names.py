@@ -111,7 +111,9 @@ class Names:
     ) -> None:
         self._connector = connector
         self._addresses = addresses
+        """The owner's list of addresses, which lookups update in place."""
         self._on_changed = on_changed
+        """Called with the former addresses after each such update."""
         self._names = _names_to_look_up(connector, addresses)
         """The listed addresses that have a host name to look up."""
         self._lookups: dict[str, asyncio.Task[None]] = {}
@@ -132,7 +134,8 @@ class Names:
         if self.lookup_due_at == -math.inf:  # no lookup was awaited yet
             self._start(self._names)
             # A slow lookup must not keep a call from the other listed addresses.
-            await self._wait(deadline, math.inf if len(self._addresses) == 1 else REFRESH_SECONDS)
+            max_wait_seconds = math.inf if len(self._addresses) == 1 else REFRESH_SECONDS
+            await self._wait(deadline, max_wait_seconds)
         else:
             # Only the names that were replaced by the addresses of several hosts need a refresh.
             self._start(name for name in self._names if name not in self._addresses)
@@ -185,9 +188,10 @@ class Names:
         new = [each for each in found if each not in self._addresses]
         updated = []
         for address in self._addresses:
+            # Keep an address that was found again, or that belongs to another name.
             if address in found or split_resolved(address)[0] != name:
                 updated.append(address)
-            elif new:
+            elif new:  # this one has gone, so a new one takes its place
                 updated.append(new.pop(0))
         if (former := self._addresses.copy()) != updated + new:
             self._addresses[:] = updated + new

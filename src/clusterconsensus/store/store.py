@@ -161,8 +161,9 @@ class Store(LocalStore):
         """
         from clusterconsensus.store.config.from_env import create
 
-        member: Callable[..., Any] = cls  # which returns a SharedStore if it is shared
-        make: Callable[[], BaseStore] = functools.partial(create, member, _client, shared)
+        # The type is loose because calling the class returns a ``SharedStore`` if it is shared.
+        make_member: Callable[..., Any] = cls
+        make: Callable[[], BaseStore] = functools.partial(create, make_member, _client, shared)
         if not lazy:
             return make()
         return LazyStore(make, may_run_member=shared != "process")

@@ -32,6 +32,8 @@ SLICE_BYTES = 256 * 1024
 """Roughly how much is encoded or decoded in one iteration of the event loop."""
 ENTRY_BYTES = 64
 """The overhead in bytes that an entry adds to a slice, besides its key and value."""
+LENGTH_BYTES = 4
+"""The size of the length with which each frame begins."""
 MAX_FRAME_BYTES = 64 * 1024 * 1024
 MAX_WATCHES = 100_000
 """Watches of one client."""
@@ -98,7 +100,7 @@ class Progress(_Frame, frozen=True):
 
 Frame = Failed | Keys | Results | Events | Progress
 
-_WITH_RANGES = frozenset({RangeResult, TransactionResult})
+_TYPES_WITH_RANGES = frozenset({RangeResult, TransactionResult})
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Frame).decode
@@ -107,7 +109,7 @@ _decode = msgspec.msgpack.Decoder(Frame).decode
 def encode(frame: Frame) -> bytes:
     """Return a frame with its length."""
     data = _encode(frame)
-    return len(data).to_bytes(4, "big") + data
+    return len(data).to_bytes(LENGTH_BYTES, "big") + data
 
 
 def _decode_frame(data: bytes | bytearray) -> Frame:
@@ -128,13 +130,13 @@ class FrameReader:
         """Yield the frames that a chunk completes; raises ``ResponseLostError`` if corrupt."""
         buffer = self._buffer
         buffer += chunk
-        while len(buffer) >= 4:
-            end = 4 + int.from_bytes(buffer[:4], "big")
+        while len(buffer) >= LENGTH_BYTES:
+            end = LENGTH_BYTES + int.from_bytes(buffer[:LENGTH_BYTES], "big")
             if end > MAX_FRAME_BYTES:
                 raise ResponseLostError(f"a frame of {end} bytes exceeds {MAX_FRAME_BYTES}")
             if len(buffer) < end:
                 return
-            frame = _decode_frame(buffer[4:end])
+            frame = _decode_frame(buffer[LENGTH_BYTES:end])
             del buffer[:end]
             yield frame
 
@@ -152,7 +154,7 @@ def event_bytes(event: Event) -> int:
 def slices(
     items: tuple[ItemT, ...], size_of: Callable[[ItemT], int]
 ) -> Iterator[tuple[ItemT, ...]]:
-    """Split items into runs of about ``SLICE_BYTES``."""
+    """Split items into runs of about ``SLICE_BYTES``, so that no frame blocks the event loop."""
     start = 0
     size = 0
     for end, item_size in enumerate(map(size_of, items), 1):
@@ -171,7 +173,11 @@ def encode_events(
     events: tuple[Event, ...],
     first_waiter: tuple[bytes, int] | None = None,
 ) -> Iterator[bytes]:
-    """Yield the frames of one revision."""
+    """Yield the frames that send one revision's events to the watch with the id ``watch``.
+
+    All but the last are marked with ``more``. ``first_waiter`` is the key and the token that are
+    now first in a wait queue, if the watched key has left that queue.
+    """
     events_left = len(events)
     for part in slices(events, event_bytes):
         events_left -= len(part)
@@ -184,12 +190,13 @@ def encode_results(results: Sequence[Any]) -> Iterator[bytes]:
     Ranges can be large, so their keys come first, in slices that carry the number of their range.
     The last frame has the results without those keys.
     """
-    if _WITH_RANGES.isdisjoint(map(type, results)):
+    if _TYPES_WITH_RANGES.isdisjoint(map(type, results)):  # no keys, so one frame is enough
         yield encode(Results(list(results)))
         return
     ranges: list[tuple[KeyValue, ...]] = []
 
     def detach(result: RangeResult) -> RangeResult:
+        """Move a range's keys to ``ranges``, and return the range without them."""
         ranges.append(result.kvs)
         return replace(result, kvs=())
 
@@ -206,23 +213,25 @@ async def decode_results(body: bytes) -> list[Any]:
     The keys of ranges arrive in frames of their own, and are put back into the results of the last
     frame. Raises ``ResponseLostError`` if the response is corrupt or incomplete.
     """
-    # The usual response is one small frame: a 4-byte length, and results without any keys.
-    is_one_frame = int.from_bytes(body[:4], "big") + 4 == len(body) and len(body) <= SLICE_BYTES
-    if is_one_frame and type(only_frame := _decode_frame(body[4:])) is Results:
+    # The usual response is one small frame: its length, and results without any keys.
+    first_frame_end = LENGTH_BYTES + int.from_bytes(body[:LENGTH_BYTES], "big")
+    is_one_frame = first_frame_end == len(body) and len(body) <= SLICE_BYTES
+    if is_one_frame and type(only_frame := _decode_frame(body[LENGTH_BYTES:])) is Results:
         return only_frame.results
     reader = FrameReader()
     range_numbers = count()
-    ranges: dict[int, list[KeyValue]] = {}
+    keys_by_range: dict[int, list[KeyValue]] = {}
 
     def attach(result: RangeResult) -> RangeResult:
-        return replace(result, kvs=tuple(ranges.get(next(range_numbers), ())))
+        """Give a range its keys back. Ranges are visited in the order of their numbers."""
+        return replace(result, kvs=tuple(keys_by_range.get(next(range_numbers), ())))
 
     for start in range(0, len(body), SLICE_BYTES):
-        if start:
+        if start:  # let other tasks run between two slices
             await asyncio.sleep(0)
         for frame in reader.feed(body[start : start + SLICE_BYTES]):
             if type(frame) is Keys:
-                ranges.setdefault(frame.range, []).extend(frame.kvs)
+                keys_by_range.setdefault(frame.range, []).extend(frame.kvs)
             elif type(frame) is Results:
                 return [_map_ranges(result, attach) for result in frame.results]
     raise ResponseLostError("the response is incomplete")

@@ -98,7 +98,7 @@ class WatchFeed:
         self._poll_until: dict[str, float] = {}
         """For each address whose last stream did not start, until when it is long-polled instead.
         Each gets at least one poll."""
-        self._polled_address: str | None = None
+        self._just_polled_address: str | None = None
         """The address that answered a poll just before the current attempt."""
         self._restart = asyncio.Event()
         """Set to drop the current stream and open a new one."""
@@ -128,7 +128,7 @@ class WatchFeed:
         self._report_outage_at = self._current_at + self._outage_seconds
         if self._has_reported_outage:
             self._has_reported_outage = False
-            self.subscriptions.report_outage(None)
+            self.subscriptions.report_outage(None)  # withdraws the error where it is still unread
 
     @property
     def _patience_seconds(self) -> float:
@@ -212,8 +212,9 @@ class WatchFeed:
         """
         subscriptions = self.subscriptions
         failover = self._failover
-        just_polled_address = self._polled_address
-        self._polled_address = None
+        # Set only if the previous attempt ended with a successful poll. It counts only once.
+        just_polled_address = self._just_polled_address
+        self._just_polled_address = None
         if address in self._poll_until:
             # An earlier stream to this address did not start.
             await self._poll(address)
@@ -273,7 +274,9 @@ class WatchFeed:
         subscriptions.removed = []
         self._requested_at = self._now()
         return msgspec.json.encode(
-            wire.WatchRequest(name, open, additions, removals, self._requested_at)
+            wire.WatchRequest(
+                stream=name, open=open, add=additions, remove=removals, sent_at=self._requested_at
+            )
         )
 
     @property
@@ -394,7 +397,8 @@ class WatchFeed:
             # A member that reports no cluster id is too old for streams.
             if is_stream_due and failover.info is not None and failover.info.cluster_id:
                 self._poll_until.pop(address, None)
-                self._polled_address = address
+                # If the next stream does not start either, a proxy is at fault, not the member.
+                self._just_polled_address = address
                 return
 
 

@@ -51,7 +51,7 @@ class Charges:
         self.lease = lease
         """The lease under which the queue entry ``name`` is claimed."""
         self._store = store
-        self._token = token
+        self._claim_revision = token
         """The revision of that claim."""
         self._record_key = keys.tries + name
         """The key of the entry's record, which counts its deliveries or holds its failure."""
@@ -87,11 +87,12 @@ class Charges:
                 # The count never falls below the tries that consumers have reported as failed.
                 fewer_tries = max(deliveries.tries - 1, deliveries.failed)
                 return replace(deliveries, tries=fewer_tries, alone=blame_flag).encode()
-            # The record is either a dead letter's failure, or a plain count of tries.
+            # Otherwise the record is a dead letter's failure, which stays as it is, or a plain
+            # count of tries, which is lowered.
             is_dead = layout.parse_failure(record) is not None
             return None if is_dead else layout.refunded(record, layout.tries_of(record))
 
-        await self._correct(refund)
+        await self._release_and_rewrite(refund)
 
     async def explain(self, tries: int, max_tries: int, error: str) -> None:
         """Make ``error`` the reason of the dead letter, if the entry becomes one through this try.
@@ -113,21 +114,22 @@ class Charges:
                 return None
             return msgspec.json.encode(replace(failure, error=error))
 
-        await self._correct(explained)
+        await self._release_and_rewrite(explained)
 
-    async def _correct(self, change: Callable[[KeyValue], bytes | None]) -> None:
-        """End the claim, and then rewrite the entry's record with a compare-and-set.
+    async def _release_and_rewrite(self, new_value_of: Callable[[KeyValue], bytes | None]) -> None:
+        """End the claim on the entry, and then correct its record with a compare-and-set.
 
-        ``change`` returns the record's new value, or None to keep it. The read outlasts an outage.
+        The record counts the entry's tries. ``new_value_of`` returns its new value, or None to keep
+        it. If the store is unavailable, the read waits until it is back.
         """
         await asyncio.wait([self.lease.end_soon()])
         with contextlib.suppress(ConsensusError):  # the try then counts as a consumer's death
             while True:
                 # With revision 0, any state will do. This function is used because it retries.
                 [found] = await read_at_least(self._store, [Range(self._record_key)], revision=0)
-                if not found.kvs or (record := found.kvs[0]).create_revision > self._token:
+                if not found.kvs or (record := found.kvs[0]).create_revision > self._claim_revision:
                     return  # the entry is done, or its record is newer than this claim
-                if (value := change(record)) is None:
+                if (value := new_value_of(record)) is None:
                     return
                 is_unchanged = Compare(
                     self._record_key, CompareTarget.MOD, CompareResult.EQUAL, record.mod_revision
@@ -152,11 +154,16 @@ async def excused_losses(
     # Read the records that have changed since then. A queue's timers have the same prefix, but sort
     # after all records, and so end the range.
     ranges = [
-        Range(keys.tries, keys.timers, MAX_EXAMINED, min_mod_revision=first_delivery_revision)
+        Range(
+            key=keys.tries,
+            range_end=keys.timers,
+            limit=MAX_EXAMINED,
+            min_mod_revision=first_delivery_revision,
+        )
         for keys in map(QueueKeys, queues)
     ]
-    for found in await store.ask_all(ranges, timeout=timeout):
-        for other in found.kvs:
+    for queue_records in await store.ask_all(ranges, timeout=timeout):
+        for other in queue_records.kvs:
             excused += _losses_explained_by(other, first_delivery_revision)
     return min(excused, MAX_EXCUSED)
 

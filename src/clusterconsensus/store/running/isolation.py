@@ -222,7 +222,7 @@ class Isolation:
         It gets a *window*, a period in which no other work starts. Its job may start when the
         running jobs have ended, after ``WAIT_SECONDS``, or at the deadline.
         """
-        window = await self._begin(suspect)
+        window = await self._open_window(suspect)
         is_alone = await self._wait_for_running(window, deadline)
         # Record in advance that a death now counts against the entry: it runs alone, or has lost so
         # many consumers that it is blamed even beside other jobs.
@@ -232,7 +232,7 @@ class Isolation:
         remaining = window.began + WINDOW_SECONDS - _now()
         suspect.lease.while_alive(remaining, lambda: self._give_way(window, is_alone))
 
-    async def _begin(self, suspect: Suspect) -> Window:
+    async def _open_window(self, suspect: Suspect) -> Window:
         """Open and return the window in which a suspect runs and no other work starts.
 
         A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
@@ -260,7 +260,8 @@ class Isolation:
         """Give the running jobs time to end, and return whether the suspect is alone.
 
         A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
-        Only if it runs alone does another death prove that.
+        Only if it runs alone does another death prove that, so no new work starts during its
+        ``window``.
         """
         # The running jobs that have claimed the suspect. They do not count as other work.
         enclosing = enclosing_work.get() & self._running
@@ -270,7 +271,8 @@ class Isolation:
         self._was_wait_cancelled = True  # until this wait has ended normally
         if may_wait and self._running and window.suspect.lease.alive and not deadline.has_passed:
             self._idle.clear()  # it is set when the last running job ends
-            await _wait(self._idle, window.began + WAIT_SECONDS - _now(), deadline)
+            seconds_left = window.began + WAIT_SECONDS - _now()
+            await _wait(self._idle, seconds_left, deadline)
             window.has_delayed_work = True  # the entries after the suspect have waited too
         self._was_wait_cancelled = False
         return self._running <= enclosing  # no other job is running
