@@ -42,12 +42,15 @@ def resolved_addresses(listed: str, found: Addresses) -> list[str]:
     """
     families = dict.fromkeys(family for family, _ in found)
     # Sort within each family, so that a name server that rotates its records changes no pair.
-    by_family = [sorted(each for each in found if each[0] == family) for family in families]
+    by_family = [
+        sorted((family, address) for family, address in found if family == wanted_family)
+        for wanted_family in families
+    ]
     # A host is a list with up to one address of each family. ``zip_longest`` pads with None.
     hosts = [sorted(filter(None, pair), key=found.index) for pair in zip_longest(*by_family)]
     if len(hosts) == 1:
         return [listed]
-    hosts.sort(key=lambda host: found.index(host[0]))
+    hosts.sort(key=lambda host: found.index(host[0]))  # by where each first occurs in the lookup
     return [f"{listed} ({_OR.join(_text_of(each) for _, each in host)})" for host in hosts]
 
 

@@ -10,6 +10,8 @@ from contextlib import suppress
 from functools import cache
 
 _STATUS_BYTES = 16 * 1024
+_MACOS_RUSAGE_INFO_V0 = 0
+_MACOS_RUSAGE_WORDS = 12
 _MACOS_FOOTPRINT = 9
 """The index of ``ri_phys_footprint`` among the twelve words of ``rusage_info_v0``."""
 
@@ -17,8 +19,8 @@ _MACOS_FOOTPRINT = 9
 def current_bytes() -> int:
     """Return the memory in use, including what is swapped out.
 
-    On other systems than Linux and macOS, return the size of all pages that were ever mapped in.
-    That figure never falls, but unlike the peak it rises whenever the memory does.
+    On other systems than Linux and macOS, return a substitute: one page for each minor page fault
+    so far. That figure never falls, but unlike the peak usage it rises whenever the memory does.
 
     Raises:
         OSError: the process is out of file descriptors.
@@ -26,12 +28,12 @@ def current_bytes() -> int:
     with suppress(FileNotFoundError, PermissionError):  # Linux
         status = os.pread(_status_file(os.getpid()), _STATUS_BYTES, 0)
         if sizes := re.findall(rb"Vm(?:RSS|Swap):\s*(\d+)", status):
-            return 1024 * sum(map(int, sizes))
+            return 1024 * sum(map(int, sizes))  # they are in KiB
     with suppress(ImportError, AttributeError):  # macOS
         import ctypes
 
-        usage = (ctypes.c_uint64 * 12)()
-        if ctypes.pythonapi.proc_pid_rusage(os.getpid(), 0, usage) == 0:
+        usage = (ctypes.c_uint64 * _MACOS_RUSAGE_WORDS)()
+        if ctypes.pythonapi.proc_pid_rusage(os.getpid(), _MACOS_RUSAGE_INFO_V0, usage) == 0:
             return int(usage[_MACOS_FOOTPRINT])
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt * mmap.PAGESIZE
 

@@ -170,7 +170,8 @@ def _followers(driver: Driver) -> dict[str, Progress]:
     current_incarnations = {seat.id: seat.incarnation for seat in configuration.seats}
     return {
         member_id: follower
-        for name, follower in progress.items()
+        for name, follower in progress.items()  # a name identifies one incarnation
+        # A follower whose id is not in the configuration at all is kept too.
         if current_incarnations.get(member_id := member_id_of(name), name) == name
     }
 

@@ -15,6 +15,11 @@ class JobTask(asyncio.Task[None]):
     """
 
     def __init__(self, work: Coroutine[Any, Any, None], context: Context | None) -> None:
+        """Start a job's ``work`` on behalf of the current task, and under that task's name.
+
+        ``context`` holds the job's context variables. Without one, a nested job shares those of the
+        enclosing job, if that was given any.
+        """
         caller = asyncio.current_task()
         assert caller is not None
         if context is None and isinstance(caller, JobTask):

@@ -103,8 +103,9 @@ def default_of(field: Field, *, assume_constant: bool = False) -> Default:
         value = field.factory() if callable(field.factory) else field.plain_default
         data = encode_value(value)
         options = tuple(options_in(value))
-        # Other factories' results are normally added to each call's data, and not needed here. If
-        # passing the value would change it, it counts as constant if a second result is the same.
+        # A default that may vary is normally added to each call's data, and so is not needed here.
+        # That is impossible if decoding the call would change the value (``cannot_be_given``). Such
+        # a default counts as constant if the factory returns the same value a second time.
         if not is_constant and cannot_be_given(field, value):
             is_constant = data == encode_value(field.factory())
         if is_constant:
@@ -118,9 +119,9 @@ def defaults_in(*annotations: Any) -> tuple[Defaults, Defaults]:
     """Return the defaults of all records in some annotations, and the subset that must be logged.
 
     Both map a field key to the name and the default of each record type with that key. A method's
-    signature already holds simple defaults. The subset is logged beside it, and has the optional
-    fields that it does not describe fully: for example, decoding would not restore the default
-    exactly, or several record types have that key.
+    logged signature already holds simple defaults. So an optional field is in the subset only if
+    the signature does not describe it fully: for example, if decoding would not restore its default
+    exactly, or if several record types have its key.
     """
     all_defaults: Defaults = {}
     in_signature = fields_in(*annotations)
@@ -182,8 +183,10 @@ def may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
         return False
     preceding_record_then = preceding_record([*written])
     preceding_record_now = preceding_record([*own])
-    # The field has stayed if it followed a field of its own record, or follows the same record now.
-    return preceding_record_then not in (name, preceding_record_now)
+    followed_own_record = preceding_record_then == name
+    follows_same_record = preceding_record_then == preceding_record_now
+    has_stayed = followed_own_record or follows_same_record
+    return not has_stayed
 
 
 def _may_be_omitted(kind: type, field: Field) -> bool:

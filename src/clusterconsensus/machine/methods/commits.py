@@ -37,6 +37,8 @@ class MethodCall(list[Any]):
     def arguments(self) -> dict[str, Any]:
         """The typed arguments by parameter name, with defaults; empty if the call was invalid."""
         try:
+            # ``resolve`` finds the method and converts the logged arguments to their types. The
+            # clean context keeps the caller's context variables from affecting that.
             method, (args, named) = clean_context().run(resolve, self._machine, self)
         except Exception:  # the call was invalid, which its result already reports
             return {}

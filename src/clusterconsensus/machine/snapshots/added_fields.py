@@ -40,19 +40,21 @@ class AddedFields:
         ``writer`` describes the version that wrote it. If that does not show which record types had
         the key, ``history`` decides, which has the order in which deploys have added fields.
         """
-        writer, history, names = self._writer, self._usage.history, self._usage.names
+        writer = self._writer
+        history = self._usage.history
+        name_by_type = self._usage.names
         if record.name in writer.defaults_by_record:  # that version has listed this record's fields
             return key not in writer.defaults_by_record[record.name]
         if writer.record_count_change(key) <= 0:
             return False  # no more records have this key now than had it then
         if key not in writer.defaults_by_key or history is None:
             return True  # no record had it, or nothing shows which ones did
-        # Some records had this key, but which ones is not stored. They are those that got it first,
-        # so the field is new here if enough other records got it earlier.
-        old_kinds = set(filter(self._may_have_existed, types_in(*self._annotations)))
-        other_kinds = old_kinds - {record.kind}
-        other_names = [names.get(kind, "") for kind in other_kinds]
-        earlier_owner_count = history.count_older(names.get(record.kind, ""), other_names, key)
+        # The writer had this key in N record types, its owners, but did not store which. They are
+        # the N that got it first, so the field is new here if N other types got it earlier.
+        possible_owners = set(filter(self._may_have_existed, types_in(*self._annotations)))
+        other_names = [name_by_type.get(kind, "") for kind in possible_owners - {record.kind}]
+        own_name = name_by_type.get(record.kind, "")
+        earlier_owner_count = history.count_older(own_name, other_names, key)
         former_owner_count = len(writer.defaults_by_key[key])
         return earlier_owner_count >= former_owner_count
 

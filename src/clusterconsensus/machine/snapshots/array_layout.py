@@ -136,7 +136,8 @@ class _FieldOrderInference:
         """
         lowest_index = 0
         highest_index = len(layout)
-        had_default = all(self._writer.former_defaults(key))  # empty bytes stand for none
+        # Each record type that has lost this key has an encoded default, or b"" if it had none.
+        had_default = all(self._writer.former_defaults(key))
         if had_default:
             # A positional field with a default follows the required ones.
             fields = self._record.fields.values()
@@ -206,15 +207,16 @@ class _FieldOrderInference:
 
         ``candidates`` has the most likely key first. The chosen keys are removed from it.
         """
-        names = []
+        chosen_keys = []
         for item in items[: len(candidates)]:
-            # Prefer a field whose default the item holds.
-            fitting = [
+            # Prefer a field whose default equals the item. Otherwise take the most likely one.
+            keys_with_equal_default = [
                 key for key in candidates if self._writer.holds_default(self._record, key, item)
             ]
-            names.append((fitting or candidates)[0])
-            candidates.remove(names[-1])
-        return names
+            best_key = (keys_with_equal_default or candidates)[0]
+            chosen_keys.append(best_key)
+            candidates.remove(best_key)
+        return chosen_keys
 
     def _ambiguous(self, key: str) -> TypeError:
         return TypeError(

@@ -123,7 +123,9 @@ class Leadership:
         future: asyncio.Future[None] = self._loop.create_future()
         # Drop finished and cancelled waiters, which would otherwise pile up.
         self._successor_waiters = [
-            waiter for waiter in self._successor_waiters if not waiter[1].done()
+            (earlier_ballot, waiter)
+            for earlier_ballot, waiter in self._successor_waiters
+            if not waiter.done()
         ]
         self._successor_waiters.append((ballot, future))
         self._wake_waiters()  # such a master may be known already
@@ -217,9 +219,11 @@ class Leadership:
             logger.info("became master with ballot %s", effect.ballot)
         elif has_leader_changed and was_leader:
             logger.info("stepped down as master: %s", effect.reason)
-        follows = has_leader_changed and effect.master and effect.role is not Role.PENDING_MASTER
+        follows_new_master = (
+            has_leader_changed and effect.master and effect.role is not Role.PENDING_MASTER
+        )
         # Log once per ballot: with a one-way link, a follower loses its master repeatedly.
-        if follows and effect.ballot != self._logged_ballot:
+        if follows_new_master and effect.ballot != self._logged_ballot:
             self._logged_ballot = effect.ballot
             logger.info(
                 "following master %s with ballot %s", member_id_of(effect.master), effect.ballot

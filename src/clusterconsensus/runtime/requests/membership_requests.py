@@ -79,6 +79,7 @@ class MembershipRequests(PendingRequests[MembershipRequest]):
         leader = self._host.leader
         action = change.action
         member = change.member
+        # A transfer without a target is complete once the master differs from this first one.
         if request.first_master is None:
             request.first_master = leader
         if leader == ITSELF:

@@ -91,7 +91,10 @@ class PendingRequests(ABC, Generic[RequestT]):
         self._host.wake()
 
     def _expires(self, timeout: float | None) -> float:
-        """Return the deadline of a call that starts now."""
+        """Return the deadline of a call that starts now, and may take ``timeout`` seconds.
+
+        The default is the setting ``read_timeout_seconds``, which also covers membership changes.
+        """
         seconds = self._settings.read_timeout_seconds if timeout is None else timeout
         try:
             return self._clock() + seconds

@@ -164,10 +164,12 @@ class WatchFeed:
         clock = asyncio.get_running_loop().time
         self._failures[address] = failure
         self._failure_count += 1
-        if failover.are_all_foreign(self._failures):  # the addresses may be out of date
+        # If every address leads to another cluster, the results of DNS may be out of date.
+        if failover.are_all_foreign(self._failures):
             await failover.names.refresh(self._report_outage_at)
         failover.note_failure(address, failure)
         failover.move_on_from(address)
+        # If the failures show that the cluster was restored from a backup, switch to the new one.
         failover.follow_restore(self._failures)
         if isinstance(failure, ConsensusError) and self._is_permanent(failure):
             self.subscriptions.end_all(failure)
@@ -393,6 +395,7 @@ class WatchFeed:
             if not self._has_updates.is_set():
                 await _race(poll_once(failover.election_seconds / 2), self._has_updates.wait())
             now = asyncio.get_running_loop().time()
+            # ``ONE_POLL_ONLY`` is a time in the past, so a stream is then due after this one pass.
             is_stream_due = now >= self._poll_until.get(address, ONE_POLL_ONLY)
             # A member that reports no cluster id is too old for streams.
             if is_stream_due and failover.info is not None and failover.info.cluster_id:

@@ -57,7 +57,7 @@ class QueueChecks:
     def __init__(self) -> None:
         self._consumers = 0
         """The number of consumers that are waiting."""
-        self._began = 0.0
+        self._first_wait_at = 0.0
         """When the first of them began to wait. Checks follow at multiples of ``CHECK_SECONDS``."""
         self._batch: _Batch | None = None
         """The latest batch, which further consumers join while it has room."""
@@ -69,7 +69,7 @@ class QueueChecks:
         The checks are timed from the start of the first wait, so a short wait needs no check.
         """
         if not self._consumers:
-            self._began = asyncio.get_running_loop().time()
+            self._first_wait_at = asyncio.get_running_loop().time()
         self._consumers += 1
         try:
             yield
@@ -79,8 +79,9 @@ class QueueChecks:
     async def next_summary(self, store: KeyStore, keys: QueueKeys) -> QueueSummary:
         """Wait for the consumers' next shared, periodic read, and return one queue's summary."""
         if self._batch is None or not self._batch.has_room:
-            elapsed = asyncio.get_running_loop().time() - self._began
+            elapsed = asyncio.get_running_loop().time() - self._first_wait_at
             until_next_check = CHECK_SECONDS - elapsed % CHECK_SECONDS
+            # Start a batch for the next check. Its pause lets other consumers join it.
             self._batch = _Batch(store, pause=max(LEAST_SECONDS, until_next_check))
         summary = await self._batch.summary_of(keys)
         # None means that the shared read failed, perhaps because of its size or of another queue.
@@ -97,29 +98,33 @@ class _Batch:
         self._store = store
         self._queues: list[QueueKeys] = []
         self._summaries: dict[QueueKeys, QueueSummary] = {}
-        self._is_open = True
-        self._task = store.spawn(self._read_after(pause))
+        self._accepts_queues = True
+        self._read_task = store.spawn(self._read_after(pause))
 
     @property
     def has_room(self) -> bool:
-        return self._is_open and len(self._queues) < MAX_OPERATIONS
+        return self._accepts_queues and len(self._queues) < MAX_OPERATIONS
 
     async def summary_of(self, keys: QueueKeys) -> QueueSummary | None:
-        """Add a queue, and return its summary, or None if the read has failed."""
+        """Add a queue to this batch, wait for the shared read, and return the queue's summary.
+
+        Returns None if that read has failed.
+        """
         self._queues.append(keys)
         try:
-            await asyncio.wait([self._task])  # a cancelled consumer leaves the task to the others
+            # Unlike a plain ``await``, this does not cancel the shared read with one consumer.
+            await asyncio.wait([self._read_task])
             return self._summaries.get(keys)
         finally:
             self._queues.remove(keys)
             if not self._queues:  # no consumer needs the read any more
-                self._is_open = False
-                self._task.cancel()
+                self._accepts_queues = False
+                self._read_task.cancel()
 
     async def _read_after(self, pause: float) -> None:
         """Sleep, and then read the summaries of all queues that were added."""
         await asyncio.sleep(pause)
-        self._is_open = False
+        self._accepts_queues = False
         queues = list(self._queues)
         with contextlib.suppress(ConsensusError):  # each consumer then reads its own queue
             if len(queues) > FEW_QUEUES:  # one cheap request rules out the empty ones

@@ -167,15 +167,16 @@ def network() -> str:
 def _library() -> str:
     """Return a text that identifies this installation of the library.
 
-    Its checksum covers the folders, the versions of the packages beside our dependencies, and our
-    file sizes, which distinguish most builds that have the same version.
+    Its checksum covers where the library and its dependencies are installed, the versions of all
+    packages in the latter folder, and the sizes of the library's source files. The sizes
+    distinguish most builds that have the same version.
     """
     package = os.path.realpath(os.path.dirname(version.__file__))
-    site = os.path.realpath(os.path.dirname(msgspec.__path__[0]))
-    versions = sorted(glob.glob("*.dist-info", root_dir=site))
-    checksum = zlib.crc32(json.dumps([package, site, versions]).encode())
-    for folder, folders, names in os.walk(package):
-        folders[:] = sorted(set(folders) - {"__pycache__"})
+    site_packages = os.path.realpath(os.path.dirname(msgspec.__path__[0]))
+    versions = sorted(glob.glob("*.dist-info", root_dir=site_packages))
+    checksum = zlib.crc32(json.dumps([package, site_packages, versions]).encode())
+    for folder, subfolders, names in os.walk(package):
+        subfolders[:] = sorted(set(subfolders) - {"__pycache__"})  # the same order in every process
         for name in sorted(name for name in names if name.endswith(".py")):
             size = os.path.getsize(os.path.join(folder, name))
             checksum = zlib.crc32(f"{name} {size}".encode(), checksum)
