@@ -96,6 +96,7 @@ class Founder:
         """Save the initial state and the cluster id, and then let the core bootstrap."""
         parts = self._parts
         if source is None:
+            # Without a file, the cluster starts from a snapshot of this member's present state.
             await parts.initial.capture(self._raise_if_aborted)
         else:
             await parts.initial.replace(source, self._raise_if_aborted)
@@ -109,6 +110,7 @@ class Founder:
         event_without_state = events.Bootstrap(
             parts.environment.wall_seconds(), parts.member.address, initial=None
         )
+        # Add the initial state to the event. That does disk I/O, so it runs on the writer thread.
         event = await call(
             parts.writer,
             lambda: parts.initial.attach_to(event_without_state, parts.cluster, cluster_id),

@@ -213,8 +213,9 @@ class JournalWriter:
             self.flush()  # only wakes ``aclose``
         elif seconds is not None and error is None:
             self.sync_seconds.add(seconds)
-            self._host.note_shortage(None)
+            self._host.note_shortage(None)  # an earlier lack of disk space is over
             self._persisted_commit = max(self._persisted_commit, batch[-1].commit)
+            # Prepare the journal's next segment in advance, unless the disk was full just now.
             should_preallocate = self._journal.prepare_due and not self._is_preallocating
             if should_preallocate and self._loop.time() >= self._preallocate_at:
                 self._preallocate()

@@ -53,9 +53,9 @@ class UnvalidatedCalls:
     def check(self) -> None:
         """Raise ``ReplayError`` if the old calls that the class refuses show that it has changed.
 
-        Early releases logged the calls of clients without validation. So a refused call, a
-        *suspect*, may also have been invalid from the start. If all suspects can be explained in
-        that way, they are forgotten.
+        A *suspect* is a logged call that the class refuses. Either the class has changed, or the
+        call was always invalid, because early releases logged clients' calls without validation.
+        If nothing points to a change, the suspects are forgotten.
         """
         methods = methods_of(type(self._machine))
         without_valid_calls = [

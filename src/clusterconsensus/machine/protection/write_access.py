@@ -39,8 +39,8 @@ class Check:
     def restore(self, undo: Iterable[Callable[[], None]]) -> bool:
         """Run the steps that undo a checked call's changes, and return whether they were run.
 
-        They are not if the check was cancelled: another thread may then have changed the machine
-        legitimately.
+        A *check* watches a call that must not change the machine. If the check was cancelled,
+        nothing is undone, because another thread may have changed the machine legitimately.
         """
         self._undo += undo  # kept where ``cancel`` can clear it, to stop a stalled restoration
         # This method and ``cancel`` each set their own flag first, so one sees that of the other.

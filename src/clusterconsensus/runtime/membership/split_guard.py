@@ -43,8 +43,8 @@ class SplitGuard:
         """Updates the status with the other cluster, just before this member stops."""
         self._log = host.parts.replica.local.log
         self._yields_until = -math.inf if self._log.last_seq else host.clock() + YOUNG_SECONDS
-        """Until when this member also stops in favour of a cluster that has no master. That holds
-        only for a short time after a start with an empty log.
+        """Until this time, responses from another cluster can stop this member, even if that
+        cluster has no master. It is shortly after a start with an empty log, and otherwise past.
         """
         self._foreign_members: set[tuple[str, str]] = set()
         """Cluster id and member id of each peer that knows this member with another disk."""

@@ -55,8 +55,8 @@ class TransferMonitor:
         """
         replica = self._parts.replica
         now = self._clock()
-        # An outgoing transfer counts only once the receiver has acknowledged data. Until then, the
-        # receiver may have exited.
+        # An outgoing transfer counts if its receiver is still in the configuration (``seats``), and
+        # has acknowledged data. Until it has, the receiver may have exited.
         offsets = {
             member_id_of(name): (sending.snapshot, sending.acked)
             for name, sending in replica.master.catch_up.sending.items()
@@ -82,7 +82,11 @@ class TransferMonitor:
         return transfers
 
     def _update(self, measured: Measurement, done_bytes: int, now: float) -> TransferProgress:
-        """Record a transfer's offset, and return its progress with an estimate of the time left."""
+        """Record a transfer's offset, and return its progress with an estimate of the time left.
+
+        The rate is the average since ``measured.began_at``, when the offset was ``first_bytes``.
+        The estimate is None if the offset has not moved for too long.
+        """
         total_bytes = measured.snapshot.size_bytes
         is_stalled = now - measured.moved_at >= self._stalled_seconds
         if done_bytes != measured.done_bytes:

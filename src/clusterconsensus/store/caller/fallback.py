@@ -274,7 +274,7 @@ class Fallback:
         [current] = await self._read([Range(queue.entries, count_only=True)])
         name = layout.entry_name(change.priority, current.revision, self._rng.getrandbits(64))
         puts = [Put(queue.entries + name, change.value)]
-        if isinstance(change, AppendWith):
+        if isinstance(change, AppendWith):  # it sets further keys, and one may hold the new name
             puts += [Put(key, value) for key, value in change.writes(name)]
         if change.delay:
             puts.append(await self._delay(queue, name, change.delay))

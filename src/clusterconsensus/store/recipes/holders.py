@@ -119,8 +119,9 @@ class Holders:
     def fail(self, hold: Hold) -> None:
         """Record an ``acquire`` that timed out, failed or was cancelled.
 
-        A hold whose own tasks have ended can be adopted, and then released, by another task. A task
-        that acts for the failed caller must not do that, so this also notes all such tasks.
+        If a helper task acquires the lock and ends, another task may adopt its hold, and release
+        it. A caller whose ``acquire`` has failed must not get another caller's hold in that way. So
+        this notes the tasks that were waiting for the failed call, and those that may have been.
         """
         self.failures += 1
         hold.has_failed = True
@@ -163,9 +164,11 @@ class Holders:
     def known(self, task: asyncio.Task[Any] | None) -> list[Hold]:
         """Return the holds that certainly are the caller's, with the most relevant last.
 
-        A *hold* is one call of ``acquire``. The result has, in this order: the current and the
-        failed holds that the caller has inherited through its context variables; the holds of ended
-        tasks that ``task`` was awaiting; and the holds that ``task`` has acquired itself.
+        A *hold* is one call of ``acquire``. The result has, in this order:
+
+        1. The current and the failed holds in the caller's context variables.
+        2. The *orphans*: holds whose tasks have ended, and whose ``acquire`` the caller awaited.
+        3. The holds that the caller, ``task``, has acquired itself.
         """
         inherited = [
             hold
@@ -231,7 +234,7 @@ class Holders:
             if caller in self._possibly_failed_tasks:
                 orphans = [hold for hold in orphans if hold.failure_count_at_start == self.failures]
 
-        # No caller is an heir, so a hold can only be adopted.
+        # No caller has awaited any of these holds. Take one only if that cannot be a mix-up.
         if follows_failure:
             return None
         for hold in orphans:

@@ -224,6 +224,7 @@ class Leases(Mapping[int, LeaseRecord]):
         """Return the same leases, each with its full TTL left. Yields only to allow a pause."""
         leases = Leases()
         for count, lease in enumerate(self.by_id.values(), 1):
+            # An age of 0 is a fresh renewal, and a deadline of 0 means that there is none yet.
             leases.set(lease.id, replace(lease, age_ms=0, deadline_ms=0))
             if count % STEP_LEASES == 0:
                 yield

@@ -121,7 +121,8 @@ class Isolation:
     def add(self, lease: Acquisition) -> None:
         """Count an entry or tick as running until its lease stops.
 
-        Work that the calling task claims meanwhile counts as part of it.
+        A suspect, an entry that may be killing its consumers, waits for such work in order to run
+        alone. Work that the calling task claims meanwhile counts as part of this one.
         """
 
         def remove() -> None:
@@ -161,18 +162,20 @@ class Isolation:
         It gets a *window*, a period in which no other work starts. If another suspect's window is
         open, note that this one waits, so that the window ends on time.
         """
-        if self._is_excluded_by_other(suspect):
+        # After many losses, suspects no longer run side by side, even outside their windows.
+        if self._must_avoid_other_suspect(suspect):
             return False
         if self._window is None:
             # Other work gets time between two windows.
             return _now() >= self._next_window_at
+        # ``enclosing_work`` has the lease ids of the jobs that the calling task is part of.
         is_claimed_by_running_suspect = self._window.suspect.lease.id in enclosing_work.get()
         if is_claimed_by_running_suspect:  # a job must not wait for its own window
             return True
         self._window.has_waiter.set()
         return False
 
-    def _is_excluded_by_other(self, suspect: Suspect) -> bool:
+    def _must_avoid_other_suspect(self, suspect: Suspect) -> bool:
         """Return whether another suspect is running beside which this one must not run."""
         return any(
             max(suspect.losses, other.losses) >= APART_LOSSES and _now() < began + APART_SECONDS
@@ -184,14 +187,14 @@ class Isolation:
         """Hold a suspect entry until it could run alone, and then return it to its queue.
 
         A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
-        The wait lasts at most ``WAIT_SECONDS``. The delivery is taken back from the entry's tries
-        first, so that a death of this process meanwhile does not count against the entry.
+        The wait lasts at most ``WAIT_SECONDS``. First, ``refund`` decrements the entry's count of
+        tries, so that a death of this process meanwhile does not count against the entry.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS):
                 if await suspect.refund():
-                    # ``undo`` is the change that ends the claim. The usual one would take the try
-                    # back a second time, so only revoke the lease.
+                    # ``undo`` is the change that will end the claim. The usual one would decrement
+                    # the tries a second time, so only revoke the lease.
                     suspect.lease.undo = RevokeLease(suspect.lease.id)
                 await self._wait_for_turn(suspect)
         suspect.lease.end_soon()  # returns the entry to its queue
@@ -203,14 +206,14 @@ class Isolation:
         """
         # A running suspect may keep this one out. That also ends with time, which sets no event, so
         # poll.
-        while self._is_excluded_by_other(suspect):  # noqa: ASYNC110
+        while self._must_avoid_other_suspect(suspect):  # noqa: ASYNC110
             await asyncio.sleep(RECORD_SECONDS)
         # Only one suspect can start, so they return to their queues one by one, with a pause.
         async with self._suspects_in_line:
             await asyncio.sleep(TURN_SECONDS)
             # Wait for the end of the current window, and of the pause between windows. Stop waiting
             # if a running suspect excludes this one again, so that it does not hold up the others.
-            while not (self.admits_suspect(suspect) or self._is_excluded_by_other(suspect)):
+            while not (self.admits_suspect(suspect) or self._must_avoid_other_suspect(suspect)):
                 if self._window is not None:
                     await self._window.ended.wait()
                 await asyncio.sleep(max(self._next_window_at - _now(), LEAST_SECONDS))
@@ -265,8 +268,8 @@ class Isolation:
         """
         # The running jobs that have claimed the suspect. They do not count as other work.
         enclosing = enclosing_work.get() & self._running
-        # A job must not wait for its own end. After a cancelled wait, the next one is skipped, or a
-        # consumer that cancels every wait would block its queue.
+        # If there is such a job, skip the wait: that job would wait for its own end. Also skip it
+        # after a cancelled wait, or a consumer that always cancels would block its queue.
         may_wait = not enclosing and not self._was_wait_cancelled
         self._was_wait_cancelled = True  # until this wait has ended normally
         if may_wait and self._running and window.suspect.lease.alive and not deadline.has_passed:
@@ -281,14 +284,14 @@ class Isolation:
         """Let other work start again when a suspect's time alone is over but its job still runs.
 
         A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
-        From now on a death could be another job's fault, so the store is told to stop blaming the
-        suspect, unless that has lost too many consumers. A suspect that runs alone keeps its window
-        until other work waits.
+        Its *window* is the period in which no other work starts. After that, a death of the process
+        could be another job's fault, so this first records that the suspect is not to blame.
         """
-        if is_alone:
+        if is_alone:  # let it stay alone until other work wants to start
             await window.has_waiter.wait()
         # An outage could delay the write below, so the window ends soon even without it.
         asyncio.get_running_loop().call_later(RECORD_SECONDS, self._end, window)
+        # A suspect that has lost too many consumers stays to blame for as long as it runs.
         if not window.suspect.is_always_blamed:
             # Retry until the write succeeds. The lease's end cancels this task.
             while not await window.suspect.record_blame(is_blamed=False):  # noqa: ASYNC110

@@ -40,6 +40,7 @@ class Roster:
         self._generation = generation
         """The installation and settings with which the member's process was started."""
         self._network = messages.network()
+        """The id of this process's network namespace; "" if unknown."""
         self.workers: dict[asyncio.StreamWriter, Hello] = {}
         """The first message of each worker, by its connection, oldest first."""
         self.awaited_hellos = 0
@@ -58,8 +59,8 @@ class Roster:
         """Register a worker. If it has other settings or code, log that a restart is pending."""
         self.workers[writer] = hello
         self._changed.set()
-        # This worker may be the one that replaces the member's process. That counts as its offer to
-        # start the next one, for which a stopping process waits.
+        # Before the member's process exits, it waits until a worker offers to start the next one.
+        # If this worker's arrival means that the process is replaced, that wait can end.
         if self.is_superseded:
             self.offered.set()
         # Schedule a warning, in case workers with the old settings or code delay the restart.
@@ -119,7 +120,7 @@ class Roster:
         )
 
     @property
-    def _successor(self) -> Generation:
+    def _successor_generation(self) -> Generation:
         """The generation that should start the next process."""
         if self._chosen_successor is not None:
             return self._chosen_successor.generation
@@ -162,7 +163,7 @@ class Roster:
         if not asked or not all(hello.can_offer for hello in asked.values()):
             return True
         self.offered.clear()
-        # This asks "is your code still installed?". A worker responds with an offer if it is.
+        # Ask for a worker whose code has not been uninstalled. Its response sets ``offered``.
         for writer in asked:
             tell(writer, messages.Wanted(messages.Problem.UNINSTALLED))
         with contextlib.suppress(TimeoutError):
@@ -197,7 +198,7 @@ class Roster:
         That is the chosen worker if there is one, and otherwise any worker in this network. The
         others are told to yield, which means to wait a moment before they try.
         """
-        successor = self._successor
+        successor = self._successor_generation
         for writer, hello in self.workers.items():
             is_preferred = (
                 self.is_in_same_network(hello)
