@@ -72,7 +72,8 @@ class LazyStore(BaseStore):
             await (self.started.aclose() if self.started else self.settle())
         finally:
             self.started = None
-            # Recipes refer to this object again, and get no new leases until the next ``start``.
+            # Recipes find their store through ``internals``, so point that back from the real store
+            # to this object. Their lease keeper grants nothing until the next ``start``.
             self.internals.store = self
             self.internals.keeper.is_closing = True
 

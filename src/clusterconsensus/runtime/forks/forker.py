@@ -47,6 +47,7 @@ class Forker:
         self._retry_at = -math.inf
         """No child is forked before this time."""
         self._hazards_in_a_row = 0
+        """How many checks in a row have found a reason not to fork, such as a native thread."""
         self._report_hazard_at = -math.inf
         """The earliest time for the next warning about a reason not to fork."""
         self._logged: set[Logged] = set()

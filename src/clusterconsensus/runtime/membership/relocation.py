@@ -174,9 +174,9 @@ class Relocation:
     def on_probe_response(self, target: ExpectedMember, now: float) -> None:
         """Record what a probe's response shows, and redirect messages if the member has moved.
 
-        A response from the known address ends the search. One from a candidate address wins only
-        after the known address has had time to respond. The response also shows whether the peer
-        has an empty directory, and which addresses it uses for this member and the others.
+        ``target`` is the probed address, with its response. The search for a member probes both its
+        known address and candidate addresses. A response from the known one ends the search. A
+        candidate wins only after the known address has had time to respond.
         """
         response = target.response
         if response is None:
@@ -204,12 +204,13 @@ class Relocation:
         ):
             del self._searches[target.source]
             self._redirect(seat, target.member)
-            # Notify the member that it was found at its new address.
+            # Tell the member that it was found at its new address. Nonce 0 awaits no response.
             self._messenger.answer(target.source, target.member, FormAsk(nonce=0, found=True))
 
     def _learn_addresses(self, response: FormTell) -> None:
         """Note the addresses that a peer of this cluster uses for this member and the others."""
         own = self._parts.member
+        # This member as the peer lists it. A peer that does not list it raises no doubt.
         own_as_seen = next((member for member in response.members if member.id == own.id), own)
         # If the peer has another address for this member's id, a second process may run there.
         self.own_id_elsewhere = None if own_as_seen == own else own_as_seen

@@ -50,6 +50,9 @@ LEVEL_4_CHECKPOINT_SECONDS = 300.0
 PAUSE_SECONDS = 0.05
 """The minimum time between checkpoints, unless the last one left a backlog."""
 
+_LeaseAge = tuple[int, int, int, int]
+"""A lease's id, the sequence of its grant, its renewals, and milliseconds since the last one."""
+
 
 class _Timer(msgspec.Struct, gc=False):
     """The local timing of one renewal of an undated lease."""
@@ -216,8 +219,8 @@ class LeaseExpiry:
         if self._master_since is not None:
             self._rebuild_heap_if_mostly_stale()
             self._update_earliest_deadline()
-            # The master waits ``PAUSE_SECONDS`` between checkpoints. Cancel that wait if this
-            # checkpoint has left work undone: ages to log, or leases that were overdue already.
+            # After it proposes a checkpoint, the master waits ``PAUSE_SECONDS``. Cancel that wait
+            # if work is left: ages to log, or leases that were overdue before the proposal.
             proposed_at = self._no_checkpoint_before - PAUSE_SECONDS
             has_backlog = (
                 self._ids_left_in_round
@@ -357,7 +360,8 @@ class LeaseExpiry:
         if master_since is None or self._unscheduled_ids or now < self._no_checkpoint_before:
             return []
 
-        # Start the next round if it is time, or early if too many leases have local timers.
+        # Start the next round if it is time, or early if too many leases have local timers. Feature
+        # level 4 has no deadlines and must log each age again in every round, so rounds are rare.
         interval = CHECKPOINT_SECONDS if leases.uses_deadlines else LEVEL_4_CHECKPOINT_SECONDS
         # The next round may have been planned with the longer of the two intervals.
         self._next_round_at = min(self._next_round_at, now + interval)
@@ -376,7 +380,7 @@ class LeaseExpiry:
             # The lease with that deadline may have been renewed or revoked, so look again.
             self._update_earliest_deadline()
         has_overdue_lease = self._earliest_deadline_at <= now
-        # Even without ages, each round logs the lease clock while any lease has a deadline on it.
+        # ``dated`` has the leases with deadlines. While there are any, each round logs the clock.
         if ages or has_overdue_lease or (starts_round and leases.dated):
             return [self._make_checkpoint(now, ages)]
         return []
@@ -387,17 +391,20 @@ class LeaseExpiry:
         self._next_round_at = now + min(max(1.0, now - master_since), longest_interval)
         self._ids_left_in_round = list(self._timers)[::-1]  # batches are taken from the end
 
-    def _make_checkpoint(
-        self, now: float, ages: tuple[tuple[int, int, int, int], ...]
-    ) -> CheckpointLeases:
-        """Return a checkpoint with these ages and the current lease clock, and begin a pause."""
+    def _make_checkpoint(self, now: float, ages: tuple[_LeaseAge, ...]) -> CheckpointLeases:
+        """Return a checkpoint for the master to propose, and hold back the next one for a moment.
+
+        The checkpoint logs the current lease clock and ``ages``: how long some leases have gone
+        without a renewal. It names the previous checkpoint, and is void if another comes between.
+        """
         self._no_checkpoint_before = now + PAUSE_SECONDS
         # During a new master's grace period, leases with a deadline after this time are not ended.
         spare_after_ms = self._spare_after_ms if now < self._grace_until else None
         clock_ms = int(1000 * (now - self._lease_clock_origin))
-        return CheckpointLeases(ages, clock_ms, self._leases.checkpoint, spare_after_ms)
+        previous_checkpoint_seq = self._leases.checkpoint
+        return CheckpointLeases(ages, clock_ms, previous_checkpoint_seq, spare_after_ms)
 
-    def _next_ages(self, now: float, cutoff: float) -> tuple[tuple[int, int, int, int], ...]:
+    def _next_ages(self, now: float, cutoff: float) -> tuple[_LeaseAge, ...]:
         """Take the next batch of leases to checkpoint, and return their ages for the log.
 
         A lease is left out if it has no timer any longer, or was renewed after the time ``cutoff``.

@@ -229,7 +229,9 @@ class Claim:
     ) -> None:
         """Start ``count`` tasks, each of which claims one entry under a lease of its own.
 
-        Where possible, each of those requests also removes one of the entries ``removing``.
+        Arguments:
+            waits: Whether each task waits for an entry if none is available.
+            removing: Finished entries. To save a request, each claim also removes one if it can.
         """
         self.has_left_entries = False
         """Whether the queue had further available entries. ``entries`` sets it."""
@@ -243,9 +245,8 @@ class Claim:
             task for task, name in queue_by_return_task.items() if name == self._queue
         ]
         """The tasks that are giving entries back to this queue. The claims wait for them."""
-        # ``HeldEntry.remove`` sends a request of its own for the entries that are left out here.
-        # Claims that wait for returns would delay a removal, and no claim can delete an ``id_key``,
-        # which is a separate key that holds the entry's id.
+        # A claim cannot delete an entry's separate ``id_key``, and would delay the removal while it
+        # waits for earlier returns. In both cases, ``HeldEntry.remove`` sends its own request.
         removable = (entry for entry in removing if not (entry.id_key or self._earlier_returns))
         leases = [Acquisition(store, ttl) for _ in range(count)]
         self._claim_tasks = {lease: self._begin(lease, next(removable, None)) for lease in leases}

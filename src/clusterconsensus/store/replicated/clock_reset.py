@@ -63,8 +63,9 @@ def _record_in(kv: KeyValue | None) -> ScheduleRecord | None:
 def _dismiss_runner(draft: Draft, kv: KeyValue, setback: float) -> None:
     """After a clock reset, delete a schedule's waiting runner, so that it claims no wrong tick.
 
-    ``kv`` is a key in the schedule's wait queue. The runner that is running the current tick keeps
-    its key. ``setback`` is unused: all steps of ``adjust_times`` take the same arguments.
+    A *runner* is a process that queues for the right to run a schedule's job at its next due time
+    (*tick*). ``kv`` is its key in that queue. The runner that has claimed the latest tick keeps its
+    key. ``setback`` is unused: all steps of ``adjust_times`` take the same arguments.
     """
     name, _, waiter = kv.key.removeprefix(RUNNERS).rpartition(b"/")
     # A runner's key is named after its lease. Any other key is left alone.
@@ -110,7 +111,7 @@ def _move_timer(draft: Draft, kv: KeyValue, setback: float) -> None:
         due, entry_name = queue.parse_timer(kv.key)
         # A timer delays an entry only if it is well formed, and the entry has a claim.
         if entry_name and draft.get(queue.claims + entry_name):
-            start = min(layout.timer_start(kv) - setback, draft.time)
+            start = min(layout.timer_start(kv) - setback, draft.time)  # an unknown one becomes now
             # The due time is part of the key.
             draft.delete(kv.key)
             draft.put(queue.timer(due - setback, entry_name), layout.timer_value(start))

@@ -7,22 +7,21 @@ from clusterconsensus.runtime.host import Host
 
 
 def check_acknowledged(host: Host) -> bool:
-    """Return whether this member's state has the results that a master has acknowledged.
+    """Return False if this copy of the state contradicts results that a master has acknowledged.
 
-    Members pass on the checksum of those results, with its sequence. If the local checksum there
-    differs, the core is asked to quarantine the local copy of the state. The only voter and that
-    master itself always pass: there is no better copy to wait for.
+    ``trust.acknowledged`` has the checksum of those results, and its sequence. If the local
+    checksum at that sequence differs, the core is also asked to quarantine this copy.
     """
     local = host.parts.replica.local
     acknowledged = local.trust.acknowledged
-    # No check is needed if the copy is quarantined already, has matched since those results, or
-    # runs the program that computed them.
+    # A quarantined copy already awaits its repair. A copy need not reproduce the results if it runs
+    # the same code that computed them, or has passed a comparison at that sequence or a later one.
     if local.quarantined or not local.trust.must_reproduce(local.program, local.build.packages):
         return True
     ballot = local.log.ballot_at(acknowledged.seq)
     is_only_voter = local.log.voters == (local.name,)
     was_master = ballot is not None and ballot.owner == local.name
-    if is_only_voter or was_master:
+    if is_only_voter or was_master:  # there is no better copy to wait for
         return True
     # None means that the copy has not reached that sequence, or its checksum there is unknown.
     if host.parts.applier.checksum_at(acknowledged.seq) in (None, acknowledged.checksum):
