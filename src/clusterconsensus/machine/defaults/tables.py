@@ -73,8 +73,8 @@ def differences(saved: Table, own: Table) -> tuple[set[Place], set[Place]]:
     changed, added = set(), set()
     for name, fields in own.items():
         old_checksums = counterpart(saved, own, name)  # also if the owner has been renamed
-        # A table of an earlier release, which lacks ``ATTRIBUTES``, does not list all owners. If
-        # one is missing there, that does not show that its fields are new.
+        # Only a complete table has the entry ``ATTRIBUTES``. Earlier releases left some owners out,
+        # so an owner that is missing from their tables need not be new.
         are_old_keys_known = old_checksums or ATTRIBUTES in saved
         for key, checksum in fields.items():
             if checksum == _NO_CHECKSUM:
@@ -84,5 +84,6 @@ def differences(saved: Table, own: Table) -> tuple[set[Place], set[Place]]:
                 changed.add((name, key))
             elif key not in old_checksums and are_old_keys_known:
                 added.add((name, key))
-    # Helper functions have no saved calls, so no data is older than their parameters.
+    # ``HELPER`` marks a function that only methods call. Its calls are never logged, so no stored
+    # data can lack its new parameters.
     return changed, {(name, key) for name, key in added if not name.endswith(HELPER)}

@@ -87,16 +87,16 @@ class Column:
         return child
 
     def layout_dependent_child(self) -> Column:
-        """Return the child column for values whose hashes may differ between versions of a class.
+        """Return the column that sums the contents of dicts and sets, apart from this column's sum.
 
-        These are the contents of dicts and sets, and the fields that get no column of their own.
-        Their hashes may depend on which fields a record type has (its *layout*). Keeping them apart
-        lets all versions still compare this column's sum. If no layout turns out to be involved,
-        the child has this column's key, and their sums are added.
+        Their hashes may depend on which fields a record type has (its *layout*), so two versions of
+        a class may be unable to compare them. Keeping them apart leaves this column comparable.
+        The same holds for the fields of records that get no column of their own.
         """
-        if self._is_layout_dependent:
+        if self._is_layout_dependent:  # this column is such a child already
             return self
-        contents = self._children.get("")  # the empty label adds nothing to the key
+        # The label is empty, so the two sums share a key unless a layout turns out to be involved.
+        contents = self._children.get("")
         if contents is None:
             contents = Column(self._depth, is_flat=self.is_flat)
             self._children[""] = contents
@@ -144,9 +144,11 @@ def attribute_sources(kind: Any) -> tuple[Source, ...]:
 
 @lru_cache(maxsize=1024)
 def field_sources(kind: Any) -> tuple[Source, ...]:
-    """Describe each field of a record class for a digest: its name, and its part of the key.
+    """Return a description of each field of a record class, for the digest of a state.
 
-    A class without fields gets one nameless entry, so that the class still has a key.
+    Each field is hashed separately, under a key such as ``orders/Order.item``. Its ``label`` is its
+    part of that key. Its ``layouts`` are the lists of fields that two versions of the class must
+    share to compare that hash. A class without fields gets one nameless entry, to have a key too.
     """
     layout_text, names = record_layout(kind) or ("", ())  # the text is like ``Order(count,item)``
     annotations = {field.name: field.annotation for field in record_fields(kind) or ()}

@@ -123,7 +123,10 @@ def encode_scalar(value: Any) -> bytes:
 
 
 def representative(value: Any) -> Any:
-    """Return the same value for all scalars that compare equal, such as 1, 1.0 and True."""
+    """Return a canonical form of a scalar, so that equal scalars get the same digest.
+
+    For example, 1, 1.0 and True all become 1.
+    """
     if isinstance(value, Enum) and isinstance(value, int | float | str):
         value = value.value
     if isinstance(value, bool) or (isinstance(value, float) and value.is_integer()):

@@ -34,9 +34,8 @@ class WriterSchema:
     ) -> None:
         """Describe the version of a class that wrote some data, for comparison with this version.
 
-        ``fields``, ``records`` and ``computed`` belong to that version, and ``current`` to this
-        one. ``retired`` has names such as ``Order.note``. An empty encoded default stands for a
-        field without a known default.
+        All defaults are encoded, and empty bytes stand for a field without a known default.
+        ``retired`` names the removed fields whose data may be dropped, such as ``Order.note``.
         """
         self.is_known = fields is not None
         """Whether the other version's fields are known at all."""
@@ -47,7 +46,8 @@ class WriterSchema:
         self.defaults_by_record = records or {}
         """The other version's encoded defaults by record name and key, if it has stored them."""
         self._factory_results = computed or {}
-        """By record name and key, an encoded result of the factory of a field that it has added."""
+        """For each field that the other version has added, by record name and key, a value that its
+        default factory returned. After a rollback, a field with that value may be dropped."""
         self._retired = {
             (owner, _spelling(key)) for owner, _, key in (each.rpartition(".") for each in retired)
         }
@@ -102,17 +102,17 @@ class WriterSchema:
         )
 
     def changed_defaults(self, record: Record, field: Field) -> list[bytes]:
-        """Return the candidates for a field's default in the other version, if it has changed.
+        """Return the default that a field had in the version that wrote the data, if it differs.
 
-        They are encoded. There can be several if that version has not stored which record type each
-        default belongs to. The result is [] if the default is unchanged, or if the field had none.
+        The result lists encoded defaults. It is empty if the default is unchanged, or the field had
+        none. It can have several candidates if that version stored its defaults only by field key,
+        without the record type.
         """
         if (written_fields := self.defaults_by_record.get(record.name)) is not None:
             default = written_fields.get(field.key)
             return [default] if default and default != field.full_default else []
-        # That version has stored the defaults of all records with this key, but not whose they are.
-        # This record can have changed to today's default only if more records have that default now
-        # than had it then.
+        # Only the defaults of all fields with this key are known, so count them. If this field has
+        # changed to today's default, more fields have that default now than had it then.
         old_defaults = self.defaults_by_key.get(field.key, [])
         own_defaults = self.own_defaults_by_key.get(field.key, [])
         if own_defaults.count(field.default) <= old_defaults.count(field.default):

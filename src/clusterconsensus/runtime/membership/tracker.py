@@ -208,7 +208,7 @@ class MembershipTracker:
         ``make_durable`` runs on the writer thread, and ``message`` is logged after it has
         succeeded. Does nothing while another id is being persisted.
         """
-        if self.is_joining:
+        if self.is_joining:  # set while any cluster id is being persisted, also in a bootstrap
             return
         self.is_joining = True
 

@@ -323,7 +323,8 @@ class _Stream:
                 continue
             if polled is not None:
                 number, events = polled
-                # After the release of a lock, this saves the client a read of who is next.
+                # If the event is the release of a lock, also send the lock's next waiter, which
+                # saves the client a read. Otherwise this is None.
                 next_waiter = first_waiter(self._hub, self._watches[id], events[0])
                 self._unsent_frames = wire.encode_events(id, number, events, next_waiter)
                 # The watch may have further revisions, so it goes to the back of the queue.

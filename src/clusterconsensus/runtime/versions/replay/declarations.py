@@ -58,7 +58,8 @@ class Declarations:
         the owner's definition is not in its module's source.
         """
         owner_module = sys.modules[owner.__module__]
-        # If the module was imported again since, its source says nothing about this owner.
+        # If the module was imported again since, its source says nothing about this owner. It then
+        # counts as empty, so that the search for the owner raises ``KeyError``.
         is_module_current = (
             owner.__globals__ is vars(owner_module)
             if isinstance(owner, FunctionType)
@@ -78,6 +79,7 @@ class Declarations:
             for module, used_name in references:
                 if (module, used_name) not in seen:
                     seen.add((module, used_name))
+                    # In the owner's module, any enclosing scope may bind the name.
                     for scope in scopes if module is owner_module else [self._top_level(module)]:
                         # A star import may bind any name.
                         nodes = [*scope.get(used_name, ()), *scope.get("*", ())]

@@ -35,8 +35,8 @@ class DefaultsSaver:
         self._version_at_snapshot = -1
         """The version that was in force at the latest such snapshot; -1 before the first."""
         self._timer: asyncio.TimerHandle | None = None
-        # ``usage`` notes this sequence whenever data gets a default. Only a later snapshot saves
-        # it.
+        # Whenever stored data lacks a field and gets its default, ``usage`` calls this to note the
+        # current sequence. Only a snapshot after that sequence contains the value.
         usage.position = lambda: max(self._applier.applied, self._snapshot_seq)
 
     @property
@@ -50,11 +50,11 @@ class DefaultsSaver:
             self._check()
 
     def _check(self) -> None:
-        """Take a snapshot if the copy has unsaved defaults, and set the timer for the next check.
+        """Take a snapshot if the state holds unsaved defaults, and schedule the next check.
 
-        A default is unsaved if older data has got it since the newest snapshot, so that a replay
-        with another class could give that data another value. The members take turns, so that their
-        snapshots do not pause them all at once.
+        Stored data that lacks a new field gets the field's default when it is loaded. Until a
+        snapshot saves that value, a replay after the next deploy could fill in another one. The
+        members take turns, so that their snapshots do not pause them all at once.
         """
         now, settings = self._host.clock(), self._host.settings
         # ``unsaved_seq`` is the sequence at which data last got a default.
@@ -74,6 +74,7 @@ class DefaultsSaver:
             self._paused_until = now + pause_seconds
             # The error is only marked as retrieved: the snapshotter reports it, and retries.
             self._snapshotter.request().add_done_callback(lambda done: done.exception())
+        # Check more often while a snapshot is needed.
         seconds = settings.heartbeat_seconds if is_unsaved else settings.election_timeout_seconds
         self._timer = asyncio.get_running_loop().call_later(seconds, self._check)
 
@@ -99,8 +100,9 @@ class DefaultsSaver:
             return False  # it must follow the previous snapshot (S5), and the last unsaved default
         if applier.applied < min(self._last_seq_at_start, local.log.last_seq):
             return False  # the rest of the log from before the start may need defaults too
-        # Older members send calls without the new fields until this member's version is in force.
-        # Until then, take only one snapshot for each version in force.
+        # During a rolling upgrade, older members keep sending calls without the new fields, so take
+        # only one snapshot each time that the cluster's version rises. Once the cluster has reached
+        # this member's version, take them at intervals. A version of 0 (none logged) counts as 1.
         is_own_version_in_force = max(1, applier.version) >= local.build.version
         has_version_risen = applier.version > self._version_at_snapshot
         return has_version_risen or (is_own_version_in_force and now >= self._paused_until)
