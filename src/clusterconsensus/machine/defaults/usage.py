@@ -49,11 +49,11 @@ class DefaultUsage:
         return DefaultUsage, ()  # a copy of a machine does not belong to its member
 
     def on_snapshot(self, saved: Table, attributes: Collection[str]) -> None:
-        """Compare the class's defaults with those of a snapshot that is about to be decoded.
+        """Note which of this class's defaults the state gets when a snapshot is decoded next.
 
-        ``saved`` has the checksums of the snapshot's defaults, and ``attributes`` the names of its
-        attributes. If this class differs, the state depends on its defaults until a new snapshot
-        saves the values, which ``on_unsaved`` notes.
+        ``saved`` has the checksums of the defaults of the class that wrote the snapshot, and
+        ``self.table`` those of this class. ``attributes`` names the attributes in the snapshot. If
+        the classes differ, ``on_unsaved`` notes that a new snapshot must save the resulting values.
         """
         self.saved = saved
         # The defaults that release 0.11.0 has recorded matter only until a snapshot has the values.
@@ -77,10 +77,11 @@ class DefaultUsage:
         self.unsaved_seq, self.is_uncompared = self.position(), True
 
     def computed_defaults(self) -> Records:
-        """Return an encoded result of each added field's factory, by record name and key.
+        """Return what the default factory of each newly added field produces, encoded.
 
-        Snapshots store these. After a rollback, the older class may then drop such a field if it
-        holds just that value, because no data is lost.
+        The result is keyed by record name and field key, and is stored in snapshots. After a
+        rollback, the older class lacks such a field. It may drop the field's value if that equals
+        the stored default, because no data is lost then.
         """
         results: Records = {}
         # These fields were missing from an installed snapshot, or from other older data.
@@ -95,11 +96,11 @@ class DefaultUsage:
         return results
 
     def note_missing(self, owner: Owner, missing: Field) -> SavedValue | None:
-        """Note that older data lacks a field or parameter, and therefore gets a default.
+        """Note that older data lacks a field or parameter of ``owner``, a record type or a method.
 
-        The state then depends on that default until the next snapshot. ``owner`` is the record type
-        or the method. Return None if the data gets the current default. If release 0.11.0 has
-        already given it another one, which ``history`` shows, return that value.
+        The data gets a default, and ``on_unsaved`` notes that no snapshot has that value yet.
+        Returns None if the current default applies. If release 0.11.0 has already given the data
+        another default, returns that value from ``history``.
 
         Raises:
             TypeError: the data had another default, which is unknown or no longer fits.
@@ -109,8 +110,8 @@ class DefaultUsage:
         if self.history is not None and self.history.has(place):
             self.on_unsaved()
             return self.history.earlier_default(place, owner, missing)
-        # A default without a checksum is unknown. Its changes cannot be detected, so it is not
-        # noted.
+        # Track the default as filled in only if the class's table has a checksum of it. Without
+        # one, a later change of the default could not be detected anyway.
         checksum = self.table.get(owner_name, {}).get(missing.key)
         if checksum:
             self.filled.add(place)

@@ -32,11 +32,12 @@ def encode_owners(*annotations: Any) -> bytes:
 
 
 def records_of(fields: Fields, owners: bytes) -> Records:
-    """Regroup the encoded defaults of a signature by record name and key.
+    """Return the defaults of the record types in a method's signature, by type name and field key.
 
-    ``fields`` lists for each key the defaults of all record types that have it. ``owners`` is an
-    encoded list of those record types in the same order, each with the indexes of its keys in
-    ``fields``. Record types that share a name are left out, because they cannot be told apart.
+    For ``Order(id, count=1)`` and ``Refund(count=0)``, ``fields`` has one encoded default for
+    ``id`` and two for ``count``, without the types. ``owners`` supplies those: it encodes
+    ``[("Order", [0, 1]), ("Refund", [1])]``, each type with the indexes of its keys in ``fields``.
+    Types that share a name are left out, because they cannot be told apart.
     """
     keys = list(fields)
     unassigned = {key: list(defaults) for key, defaults in fields.items()}

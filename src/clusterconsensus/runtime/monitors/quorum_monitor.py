@@ -171,7 +171,7 @@ class QuorumMonitor:
         known_obstacle = (
             self._joins.obstacle or self._roster.obstacle or self._advice_if_disk_lost()
         )
-        # With an initial member list, the cluster forms by itself.
+        # ``expected`` is the initial member list. If there is one, the cluster forms by itself.
         if known_obstacle or self._parts.expected:
             return known_obstacle or "the cluster forms when all of its members are there"
         if cluster_id := self._parts.envelopes.cluster_id:
@@ -189,6 +189,7 @@ class QuorumMonitor:
         ``missing`` are the voters that are not reachable.
         """
         reachable = len(voters) - len(missing)
+        # The others know this member under another address, where a second process may be running.
         if as_seen := self._roster.own_id_elsewhere:
             return (
                 f"the others reach member {as_seen.id!r} at {as_seen.address}, and this process is "
@@ -206,6 +207,7 @@ class QuorumMonitor:
         if misaddressed := [seat for seat in voters if self._is_misaddressed(seat, now)]:
             who = "; ".join(self._describe(self._messenger.address(seat)) for seat in misaddressed)
             return f"messages do not reach {who}. Check those addresses and their host names"
+        # Only a voter with a priority above 0 starts elections.
         if any(seat.priority for seat in voters if seat not in missing):
             return f"{summary} have not elected a master yet: check their disks and logs"
         eligible = "; ".join(
@@ -258,6 +260,7 @@ class QuorumMonitor:
                 "check the other members and the network"
             )
         move_advice = ""
+        # ``expected`` is the initial member list, which is empty if none was given.
         if own_seat is not None and has_moved and not self._parts.expected:
             move_advice = (
                 f" This member has moved from {own_seat.address} to {self._member.address}: tell "

@@ -48,6 +48,7 @@ class Charges:
     def __init__(
         self, store: KeyStore, keys: QueueKeys, name: bytes, lease: Acquisition, token: int
     ) -> None:
+        """Prepare to update the count of tries of a queue entry that a consumer has claimed."""
         self.lease = lease
         """The lease under which the queue entry ``name`` is claimed."""
         self._store = store
@@ -59,15 +60,18 @@ class Charges:
         """The key that exists while the entry is claimed."""
 
     async def write(self, deliveries: Deliveries) -> bool:
-        """Replace the entry's record if it is still claimed under this lease.
+        """Store ``deliveries`` as the entry's count of tries, if this lease still has the claim.
 
-        Returns False only if the request failed. An entry that is no longer claimed yields True.
+        Returns whether the request was completed, even if it found the claim gone and wrote
+        nothing. False means that the request failed.
         """
-        is_mine = Compare(self._claim_key, CompareTarget.LEASE, CompareResult.EQUAL, self.lease.id)
+        is_still_claimed = Compare(
+            self._claim_key, CompareTarget.LEASE, CompareResult.EQUAL, self.lease.id
+        )
         with contextlib.suppress(ConsensusError):
             timeout = min(self.lease.ttl / 2, WRITE_SECONDS)
             write = Put(self._record_key, deliveries.encode())
-            await self._store.transaction([is_mine], [write], timeout=timeout)
+            await self._store.transaction([is_still_claimed], [write], timeout=timeout)
             return True
         return False
 
@@ -95,18 +99,18 @@ class Charges:
         await self._release_and_rewrite(refund)
 
     async def explain(self, tries: int, max_tries: int, error: str) -> None:
-        """Make ``error`` the reason of the dead letter, if the entry becomes one through this try.
+        """Record why a consumer has lost its lease, if that makes its queue entry a dead letter.
 
-        The consumer has lost its lease during try number ``tries``, and knows why. Without this,
-        the dead letter would only say that its consumer was lost.
+        ``tries`` is the number of the interrupted try. The dead letter then shows ``error`` instead
+        of the generic text ``CONSUMER_LOST``.
         """
 
         def explained(record: KeyValue) -> bytes | None:
             """Return the record's value with ``error``, or None if this try is not the last."""
             failure = layout.parse_failure(record)
             deliveries = layout.parse_deliveries(record)
-            # The entry is not a dead letter yet. If it is to blame for the loss (``alone``) and has
-            # no try left, the next claim would make it one, so write that failure now.
+            # A record of deliveries means that the entry is not a dead letter yet. It is about to
+            # become one if it is blamed for the loss (``alone``) and has no try left.
             if deliveries is not None and deliveries.alone and deliveries.tries >= max_tries:
                 failure = Failure(deliveries.tries, CONSUMER_LOST, deliveries.host)
             # Replace only the generic error, and only that of this try.
@@ -125,10 +129,10 @@ class Charges:
         await asyncio.wait([self.lease.end_soon()])
         with contextlib.suppress(ConsensusError):  # the try then counts as a consumer's death
             while True:
-                # With revision 0, any state will do. This function is used because it retries.
+                # ``read_at_least`` retries during an outage. Revision 0 accepts any state.
                 [found] = await read_at_least(self._store, [Range(self._record_key)], revision=0)
                 if not found.kvs or (record := found.kvs[0]).create_revision > self._claim_revision:
-                    return  # the entry is done, or its record is newer than this claim
+                    return  # this try is no longer counted: the record is gone, or is a new one
                 if (value := new_value_of(record)) is None:
                     return
                 is_unchanged = Compare(
@@ -175,8 +179,9 @@ def _losses_explained_by(other: KeyValue, first_delivery_revision: int) -> int:
     first delivered in ``first_delivery_revision``.
     """
     if (dead := layout.parse_failure(other)) and dead.error == CONSUMER_LOST:
-        # The other entry was dead-lettered for losing consumers. It is a known culprit only if it
-        # has run alone, which an entry does after ``SUSPECT_LOSSES`` losses.
+        # The other entry was dead-lettered for losing consumers. After ``SUSPECT_LOSSES`` losses an
+        # entry runs alone, so a further loss proves it guilty. Each of its tries may then have
+        # killed a consumer.
         return dead.tries if dead.tries > SUSPECT_LOSSES else 0
     is_newer = other.create_revision > first_delivery_revision
     if (live := layout.parse_deliveries(other)) and is_newer:

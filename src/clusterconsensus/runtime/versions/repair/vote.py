@@ -35,14 +35,14 @@ def takes_part(local: ReplicaState, own: Summary, progress: Progress, report: Su
 
 
 def outvoters(local: ReplicaState, copies: Copies, loser: Incarnation) -> list[Incarnation]:
-    """Return a majority of the voters whose equal copies differ from that of ``loser``, or [].
+    """Return a majority of voters whose copies of the state agree, but differ from ``loser``'s.
 
-    A copy's ``trust`` is its rank: up to which sequence it is known to be right, and whether that
-    is certain. Only copies that are right at least as far as the loser's may vote. Others may have
-    recomputed changes that another program acknowledged.
+    The result is [] if there is no such majority. A copy may vote only if its ``trust`` shows that
+    it is right at least as far into the log as the loser's. Any other copy may have computed new
+    results for changes that another version of the program has acknowledged.
     """
-    # ``uncertain`` keeps the sequence of a rank, but drops the certainty. The library's own states
-    # need no minimum, because all their versions compute the same.
+    # ``uncertain`` lowers the bar from "certainly right that far" to "likely right that far". Only
+    # an application's program needs a bar: all versions of the library's own compute the same.
     min_rank = uncertain(copies[loser].trust) if local.program > LIBRARY_PROGRAM else 0
     others = {
         name: copy.digests

@@ -97,8 +97,10 @@ class DeployGate:
         self._machine = state if isinstance(state, Machine) and applier.guarded_apply else None
         """The state if it is a ``Machine`` whose calls can be checked; otherwise None."""
         self.is_active = self._machine is not None
+        """Whether this gate checks calls at all."""
         methods = {} if self._machine is None else methods_of(type(self._machine))
         self._signatures = {name: signatures_of(name, method) for name, method in methods.items()}
+        """By method, the encoded description of its parameters, which is sent with its calls."""
         self._logged_defaults = {
             name: logged_defaults_of(method) for name, method in methods.items()
         }
@@ -140,21 +142,29 @@ class DeployGate:
         """
         if type(self._codec) is not MsgpackCodec:
             return b""
-        names: dict[str, None] = {}  # an ordered set of the called methods
+        called_names: dict[str, None] = {}  # used as an ordered set
         for data in _calls(group.body):
             # A change that is not a method call has no signature.
             with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
-                names[_split_call(data)[0]] = None
-        own = self._signatures
-        items = {key: data for name in names if name in own for key, data in own[name]}
+                called_names[_split_call(data)[0]] = None
+        items_by_method = self._signatures
+        # Each method is described by a few items, such as its signature and its defaults. The items
+        # of all called methods share one map.
+        items = {
+            key: data
+            for name in called_names
+            if name in items_by_method
+            for key, data in items_by_method[name]
+        }
         signatures = msgspec.msgpack.encode(items)
         return signatures if len(group.body) + len(signatures) <= self._max_bytes else b""
 
     def _sign_with_attachments(self, group: Group) -> tuple[Group, bytes]:
-        """Return a group without the attachments of its calls, and signatures that hold them.
+        """Move the attachments of a group's calls into its signatures; return both for the log.
 
-        An attachment has the values of the defaults that a caller has omitted, so that all members
-        apply the call with the same ones. If they would make the group too large, the attachments
+        The *signatures* describe the called methods, and are logged beside the group. An
+        *attachment* holds the default values of the arguments that a caller has omitted, so that
+        all members apply the call with the same ones. Attachments that would exceed the size limit
         are dropped with a warning.
         """
         detached_calls: dict[int, bytes] = {}
@@ -214,12 +224,16 @@ class DeployGate:
         if not self.is_active or not self._local.leads or not is_well_formed(message.group):
             self._receive(events.Received(source, message))
             return
-        # Older versions send no signatures, and run the same class during an upgrade.
+        # The signatures describe the methods as the submitter knows them. An older release sends
+        # none. It runs the same class during an upgrade, so the master uses its own.
         signatures = message.signatures or self._sign(message.group)
-        own = self._objections(message.group.body, signatures)
+        own_objections = self._objections(message.group.body, signatures)
         group = self._reject(
             message.group,
-            {index: _rejection_text(self._local.name, why) for index, why in own.items()},
+            {
+                index: _rejection_text(self._local.name, why)
+                for index, why in own_objections.items()
+            },
         )
         if group is not None:  # None: the calls could not be replaced, so the group is dropped
             self._admit(source, messages.Submit(message.attempt, group, signatures), self._receive)
@@ -296,7 +310,7 @@ class DeployGate:
         A group that stays undecided for ``retry_seconds`` is dropped, and its submitter resends it.
         """
         if self._local.role is not Role.MASTER:
-            return  # the programs of the voters are not known yet
+            return  # only an established master knows which code each voter runs
         # If the voters to ask have changed, ask again about every group: the voters that were asked
         # may have stopped.
         voters_and_quorum = self._voters_to_ask()
@@ -313,6 +327,7 @@ class DeployGate:
         oldest_in_time = self._host.clock() - self._host.settings.retry_seconds
         while self._queue:
             submission = self._queue[0]
+            # This is None while the group is undecided, and empty if all its calls are accepted.
             rejected_calls = _decide(submission, is_complete=not self._awaits_verdict(submission))
             is_in_time = submission.since > oldest_in_time
             if rejected_calls is None and is_in_time:

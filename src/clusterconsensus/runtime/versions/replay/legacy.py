@@ -59,15 +59,18 @@ def changed_defaults(
     # A new method is compared with itself, and so shows no change.
     old_signature = previous.methods.get(name, method.signature)
     old_defaults = previous.defaults.get(name, {})
+    # First compare the defaults of the parameters.
     for key, parameter in method.optional_parameters.items():
         old_default = old_signature.defaults.get(key)  # None if the parameter had none
         is_changed = old_default not in (None, method.signature.defaults.get(key))
         # A default that holds records may differ merely because they have gained a field.
         if is_changed and not fields_in(parameter.annotation):
             yield method.function, key
+    # Then compare those of the record fields. For each, there are two sources of the old default:
+    # one that names its record, and the signature, which does not.
     for record in record_types_in(*method.annotations.values()):
         for field in record_fields(record) or ():
-            old_in_this_record = [
+            old_defaults_of_field = [
                 default
                 for owner, default in old_defaults.get(field.key, ())
                 if owner == record.__name__
@@ -75,7 +78,7 @@ def changed_defaults(
             # A signature lists the encoded defaults of all fields with this key, in any record.
             in_old_signature = old_signature.fields.get(field.key)
             in_new_signature = method.signature.fields.get(field.key)
-            match old_in_this_record, in_old_signature, in_new_signature:
+            match old_defaults_of_field, in_old_signature, in_new_signature:
                 # The previous class has recorded the exact default under this record's name.
                 case [old], _, _ if old.is_exact and old.data and old != default_of(field):
                     yield record, field.key

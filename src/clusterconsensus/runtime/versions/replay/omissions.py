@@ -76,7 +76,10 @@ class _Search:
     """The uses that have been found, and the places in which an attribute's name is looked up."""
 
     def __init__(self, classes: Sequence[type], *, only_direct: bool) -> None:
-        """Prepare a search of bytecode; ``classes`` has the machine's class, then its records."""
+        """Prepare to search a machine's bytecode for calls that rely on default values.
+
+        ``classes`` has the machine's class, and then its record types, such as dataclasses.
+        """
         self._only_direct = only_direct
         """Whether only a direct call counts as a use."""
         machine, *self._records = classes
@@ -93,13 +96,16 @@ class _Search:
         self._visited_ids: set[int] = set()
         """The objects that need no further visit."""
         self._package = machine.__module__.partition(".")[0]
+        """The application's top-level package, to tell its code from third-party code."""
         self._pending: list[Any] = []
         """The objects that the search has reached, in the order of their visits."""
         fields = [field for kind in self._records for field in record_fields(kind) or ()]
         annotations = [*attributes_of(machine).annotations.items()]
         annotations += [(field.name, field.annotation) for field in fields]
         self._defaultdict_records = [
-            (name, kind) for name, each in annotations for kind in _built_on_demand(each)
+            (name, kind)
+            for name, annotation in annotations
+            for kind in _built_on_demand(annotation)
         ]
         """The name of each ``defaultdict`` field, with the record for its missing keys."""
         for kind in classes:
@@ -133,44 +139,47 @@ class _Search:
                 self._record_uses((unwrapped(part), None) for part in parts_of(value))
             elif is_application_code(value):
                 self._add_namespace(value)
-                self._pending += _hooks_of(value)  # such as ``__init__``, which run unnamed
+                # A class's hooks, such as ``__init__``, run although no code names them.
+                self._pending += _hooks_of(value)
 
     def _add_namespace(self, holder: type | ModuleType) -> None:
-        """Look up attributes also in a module, or in a class and its bases, from now on.
+        """Add a module, or a class and its bases, to the places where ``x.name`` is looked up.
 
-        Functions that have already looked up one of its names are queued for another visit.
+        A function that was already searched, and uses one of the new names, may now reach more
+        code. It is therefore queued for another visit.
         """
-        for each in holder.__mro__ if isinstance(holder, type) else [holder]:
-            if id(each) in self._namespace_ids or not is_application_code(each):
+        for namespace in holder.__mro__ if isinstance(holder, type) else [holder]:
+            if id(namespace) in self._namespace_ids or not is_application_code(namespace):
                 continue
-            self._namespace_ids.add(id(each))
-            for name, member in list(vars(each).items()):
-                self._attributes_by_name[name].append((each, member))
+            self._namespace_ids.add(id(namespace))
+            for name, member in list(vars(namespace).items()):
+                self._attributes_by_name[name].append((namespace, member))
                 for function in self._functions_by_attribute.pop(name, ()):
                     self._visited_ids.discard(id(function))
                     self._pending.append(function)
 
     def _record_uses(self, uses: Iterable[Use]) -> None:
-        """Record which parameters are passed to functions and classes, and queue each for a visit.
+        """Update ``passed``, the parameters that are always passed to each function or class.
 
-        A use is an object with the names of the parameters that are passed to it. The names are
-        None if the use is no direct call, and so may omit every parameter.
+        Each use is an object, which is queued for a visit, and the names of the parameters that the
+        use passes. None in place of the names means that the object is mentioned but not called
+        directly, so that any parameter may be omitted.
         """
-        for value, names in uses:
+        for value, passed_names in uses:
             self._pending.append(value)
-            if names is None and self._only_direct:
+            if passed_names is None and self._only_direct:
                 continue
             if type(value) is FunctionType or issubclass(type(value), type):
                 # Keep only the parameters that every use passes.
-                passed_here = names or set()
+                passed_here = passed_names or set()
                 self.passed[value] = self.passed.get(value, passed_here) & passed_here
             # A pydantic model builds its nested records from plain data, and so may a type that is
             # handed to other code, such as a decoder. Any field of those records may then be
             # omitted.
-            is_decoded = _is_record_or_generic(value) and (
-                names is None or hasattr(value, "__pydantic_fields__")
+            may_build_nested_records = _is_record_or_generic(value) and (
+                passed_names is None or hasattr(value, "__pydantic_fields__")
             )
-            if is_decoded and not self._only_direct:
+            if may_build_nested_records and not self._only_direct:
                 nested = [kind for kind in record_types_in(value) if kind is not value]
                 self.passed |= {kind: set() for kind in nested}
 
@@ -184,24 +193,26 @@ class _Search:
             with suppress(ValueError):  # an empty cell
                 variables[name] = cell.cell_contents
         # By the id of each object: the object, and the parameters that each of its uses passes.
-        uses: dict[int, tuple[Any, list[set[str] | None]]] = {}
+        uses_by_id: dict[int, tuple[Any, list[set[str] | None]]] = {}
         for name, is_attribute, arguments in _loads(code):
             yield from self._indirect_uses(name, is_attribute, variables)
             if is_attribute:
                 self._functions_by_attribute[name].append(function)
             for target in self._attribute_targets(name) if is_attribute else [variables.get(name)]:
                 passed_names = _passed_names(unwrapped(target), arguments, is_method=is_attribute)
-                _, calls = uses.setdefault(id(target), (unwrapped(target), []))
-                calls.append(passed_names)
-        # A function that reads ``context.version`` is trusted to pass the old value in its branch
-        # for older versions. So a parameter counts as passed if any of its calls passes it.
+                _, names_per_use = uses_by_id.setdefault(id(target), (unwrapped(target), []))
+                names_per_use.append(passed_names)
+        # Normally each use is yielded by itself. But a function that reads ``context.version`` has
+        # branches for different versions, and is trusted to pass the old default explicitly where
+        # it is needed. Its calls of one object are merged, so that a parameter counts as passed if
+        # any of them passes it.
         reads_version = {"context", "version"} <= {*names_in(code), *code.co_freevars}
-        for target, calls in uses.values():
-            direct_calls = [names for names in calls if names is not None]
+        for target, names_per_use in uses_by_id.values():
+            direct_calls = [names for names in names_per_use if names is not None]
             if direct_calls and reads_version:
                 yield target, set.union(*direct_calls)
             else:
-                yield from ((target, names) for names in calls)
+                yield from ((target, names) for names in names_per_use)
 
     def _attribute_targets(self, name: str) -> Iterator[Any]:
         """Yield every object that an attribute access such as ``x.name`` may refer to, or build.
@@ -321,6 +332,7 @@ def _is_only_inspected(instructions: list[dis.Instruction], index: int) -> bool:
         for each in instructions[index + 1 :]
         if _source_position(each) == _source_position(instructions[index])
     ]
+    # The type is only inspected if it is compared with ``is``, or its name is read.
     return any(each.opname == "IS_OP" or each.argval in _CLASS_NAMES for each in same_expression)
 
 
