@@ -261,8 +261,8 @@ class StoreOnParticipant(BaseStore):
         try:
             return self._acknowledged(await self.participant.submit(change, timeout=timeout))
         except ApplyError as error:
-            # ``refusal`` returns the store's own error. Only a batch over its cost limit is
-            # retried.
+            # ``refusal`` unwraps the store's own error. ``BatchLimitError`` means that the change
+            # had no effect because its batch cost too much, so it is submitted again below.
             if not isinstance(refusal(error), BatchLimitError):
                 # The error is not kept in a variable: its reference cycle would retain the change.
                 raise refusal(error) from None

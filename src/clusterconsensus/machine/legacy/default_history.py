@@ -75,11 +75,14 @@ class DefaultHistory:
         if self.loss:  # the file with those defaults is corrupt
             raise TypeError(f"the value of {owner.__name__}.{field.key} is unknown: {self.loss}")
         earlier = self._value(place)
-        with suppress(Exception):  # factories and validators may raise anything
+        # Try three cases in turn. Factories and validators may raise anything, which only rules out
+        # that case.
+        with suppress(Exception):
             if earlier == save(default_value(owner, field), field.annotation):
                 return None  # the default has not changed
         with suppress(Exception):
-            earlier.load(field.annotation)  # raises if the value no longer fits the annotation
+            # The default has changed. The earlier value is usable if it still fits the annotation.
+            earlier.load(field.annotation)  # raises if it does not
             return earlier
         with suppress(Exception):
             # It does not fit, but today's default may differ only by added or removed fields.
@@ -121,14 +124,15 @@ def set_exact_defaults(
     """
     for key, saved in defaults.items():
         field = record.fields[key]
-        # A hook is a validator or ``__post_init__``, which may have changed the value. Its result
-        # may stay only if it would have done the same to a real default. That is doubtful if it saw
-        # an inexact form of the value, or belongs to a model, which validates only given values.
+        # A *hook*, which is a validator or ``__post_init__``, may have changed the value.
         is_untouched = not has_hook(record.kind) or saved.resembles(getattr(built, field.name))
         is_inexact_as_plain_data = bool(saved.corrections)
         if is_untouched:
             force_setattr(built, field.name, saved.load(field.annotation, adapt))
         elif is_inexact_as_plain_data or is_model(record.kind):
+            # The hook's change can stay only if a real default would have got it too. That is
+            # doubtful if the hook saw an inexact value, or if the record is a pydantic model, which
+            # validates only given values.
             raise lost_default_error(record.name, key)
         if is_model(record.kind):
             built.model_fields_set.discard(field.name)

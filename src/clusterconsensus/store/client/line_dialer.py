@@ -163,6 +163,7 @@ class Slot(Generic[ConnectionT]):
             return
         if (upgraded := await self._dialer.open(address)) is None:
             return
+        # Even if this connection ends at once, the slot must not open the next before this time.
         self._next_connect_at = self._dialer.now() + RECONNECT_SECONDS
         try:
             self._connection = await self._connection_type.adopt(address, upgraded)

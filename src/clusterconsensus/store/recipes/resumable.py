@@ -74,7 +74,11 @@ class Resumable(AsyncGenerator[ItemT, None], AsyncClosing):
             await asyncio.wait([task])
 
     async def _read(self, value: None) -> ItemT:
-        """Return the next item. Replace the generator after a cancellation or retryable error."""
+        """Return the next item of the wrapped generator, or raise its error.
+
+        Any exception finishes a generator. After a cancellation or a retryable error, a new one
+        therefore takes its place, and the next read continues after the last item.
+        """
         try:
             return await self._generator.asend(value)
         except (asyncio.CancelledError, ConsensusError) as error:

@@ -195,7 +195,8 @@ def _checkpoint(draft: Draft, checkpoint: CheckpointLeases) -> Done:
         return Done(draft.revision)
     # Ignore this checkpoint if another was applied since the master made it. The other may have set
     # deadlines that this one's clock does not allow for, so leases could end early.
-    follows_latest_checkpoint = checkpoint.follows == draft.leases.checkpoint
+    latest_checkpoint_seq = draft.leases.checkpoint
+    follows_latest_checkpoint = checkpoint.follows == latest_checkpoint_seq
     if follows_latest_checkpoint:
         draft.set_clock(checkpoint.clock_ms)
         for lease, age_ms in _current_ages(draft, checkpoint):

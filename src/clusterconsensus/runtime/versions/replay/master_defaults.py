@@ -97,7 +97,7 @@ class MasterDefaults:
             # The fields that the methods always pass, so that their defaults go unused.
             used_by_each_method = (defaults.used_by(name, reached) for name in methods)
             always_passed = reached.difference(*used_by_each_method)
-            # A place is the name of a record or function, and the key of one of its fields.
+            # Each reached default is a pair: its owner (a record or function), and its field.
             value_checksums = {owner: defaults.usage.table[owner] for owner, _ in sorted(reached)}
             declarations = sorted(
                 source_checksums[place] for place in reached & source_checksums.keys()
@@ -126,8 +126,9 @@ class MasterDefaults:
     def _compare(self, logged_checksums: bytes) -> tuple[set[Place], bool]:
         """Compare this member's defaults with those that a master has logged with a group of calls.
 
-        Return the defaults that differ, and a flag for the check that follows. If it is True, a
-        method counts as using such a default only if it calls the record or function directly.
+        Return ``(changed, only_direct)``. ``changed`` holds the defaults that differ, which the
+        called methods must not use. With ``only_direct``, a method counts as using a default only
+        if it directly calls the record or function that has it.
         """
         master = decode_logged(logged_checksums)
         # The checksum of a factory depends on the interpreter, so nothing can be compared.
@@ -150,4 +151,5 @@ class MasterDefaults:
         changed, _ = self._defaults.differences_from(_without(master_checksums, unedited))
         # Between equal versions only a direct call counts as a use, because a use that is merely
         # possible must not quarantine a healthy member.
-        return changed, master.version == self._version
+        only_direct = master.version == self._version
+        return changed, only_direct
