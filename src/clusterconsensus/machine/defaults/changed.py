@@ -89,9 +89,10 @@ class CallAdapter(Adapter):
         self._old_defaults: dict[tuple[type, str], Default | None] = {}
         """The cached results of ``_old_default``, by record type and field key."""
         self._finish_record: Callable[[Record, Data, dict[str, bytes]], object] = _build
-        """Builds a record with its old defaults. The trials of ``is_unnoticed`` replace it."""
-        self._are_trials_equal = is_strictly_equal
-        """Compares the results of those trials."""
+        """Turns the data of a record whose defaults have changed into the value to pass on.
+        Normally that is the record, built with its old defaults; ``is_unnoticed`` tests others."""
+        self._are_conversions_equal = is_strictly_equal
+        """Compares the arguments from the two test conversions of ``is_unnoticed``."""
         self.refusal: TypeError | None = None
         """An error that names a changed default, if the call relies on one. It is set even if the
         old value was restored, so that a later check can raise it."""
@@ -112,9 +113,7 @@ class CallAdapter(Adapter):
         """Return a record's data, with the defaults that its omitted fields had when it was logged.
 
         ``records`` are the record types that fit the data, of which the first is used. The result
-        is plain data if that can carry the old defaults, and otherwise the built record. Any
-        changed default also sets ``refusal``, an error that the caller raises if validators could
-        notice the substitution.
+        is plain data if that can carry the old defaults, and otherwise the built record.
 
         Raises:
             TypeError: an omitted field had another default, which cannot be reproduced.
@@ -126,6 +125,8 @@ class CallAdapter(Adapter):
             old = None if key in data else self._old_default(record, key)
             if old is None:
                 continue  # the field is given, or its default is unchanged
+            # Keep an error ready even if the default can be restored. The caller raises it if it
+            # later finds that validators could notice the restoration.
             self.refusal = changed_default_error(record.name, key)
             if self._can_add_to_data(record, key, old):
                 if old.data:  # empty for a ``TypedDict`` whose key had no default then either
@@ -151,18 +152,21 @@ class CallAdapter(Adapter):
         # the caller may really have given this one. But data cannot carry options like ``maxlen``.
         if omits_defaults(record.kind) and not old.options and old.data:
             return True
-        # A ``TypedDict`` has no defaults, so the old one can only become an ordinary item.
+        # A record that is now a ``TypedDict`` has no defaults, so the old one can only become an
+        # ordinary item. A default that was logged beside the signature names its record; one from
+        # the signature alone may be another record's, unless it is marked as exact.
         is_old_default_certain = old.is_exact or key in self._logged_defaults
         return is_typeddict(record.kind) and is_old_default_certain
 
     def is_unnoticed(self, bind: Callable[[], object]) -> bool:
         """Return whether a call's validators cannot notice that some records were built in advance.
 
-        To restore an old default, this adapter passes a built record where the original validators
-        saw a dict without the field. Their original code is not available, so the difference is
-        tested with this version's code and defaults: ``bind`` converts the call through this
-        adapter once with built records, and once with dicts. The results must be equal, and two
-        failures count as equal.
+        To restore an old default, this adapter builds a record itself. A validator then receives
+        that record instead of a dict, and might act differently. To find out, convert the call once
+        with built records and once with dicts, and compare the results. Two failures are equal.
+
+        ``bind`` converts the call's arguments through this adapter. It uses this version's
+        validators and defaults, because the code that logged the call is not available.
 
         This changes how the adapter builds records, so it must not adapt a real call afterwards.
         """
@@ -174,7 +178,7 @@ class CallAdapter(Adapter):
         self._finish_record = self._as_plain_dict
         with suppress(Exception):
             result_with_dicts = bind()
-        return self._are_trials_equal(result_with_records, result_with_dicts)
+        return self._are_conversions_equal(result_with_records, result_with_dicts)
 
     def check_models(self, arguments: Data) -> None:
         """Raise ``TypeError`` if a pydantic model has got another default than the call meant.
@@ -213,19 +217,19 @@ class CallAdapter(Adapter):
         return _build(record, data, changed | exact)
 
     def _as_plain_dict(self, record: Record, data: Data, changed: dict[str, bytes]) -> Data:
-        """Return a record's data for a trial in which validators receive it as a dict.
+        """Return a record's data for a test, and relax the test's comparison if necessary.
 
-        ``is_unnoticed`` compares this trial with one in which they receive the built record, so
-        both must use the same defaults. ``changed`` has the encoded old defaults of the omitted
-        fields, by key. These fields normally stay omitted, and so get this version's defaults.
+        The test shows whether validators treat a dict like a record that was built in advance. It
+        converts a call in both ways, with the same defaults, and compares the results. This method
+        supplies the dict. ``changed`` has the encoded old defaults of the omitted fields, by key.
         """
         for key, default in changed.items():
             if not default_of(record.fields[key]).is_exact:
-                # This version's default cannot be restored from its encoding, so the built record
-                # has the old one, and the dict must have it too. The record may convert that value,
-                # so compare leniently.
+                # Normally both ways use this version's default. This one cannot be restored from
+                # its encoding, so the built record gets the old default, and the dict must too.
                 data = data | {key: _decode(default)}
-                self._are_trials_equal = is_loosely_equal  # takes 1 for 1.0
+                # A value in the dict may be converted, so from now on 1 must equal 1.0.
+                self._are_conversions_equal = is_loosely_equal
         return data
 
     def _old_default(self, record: Record, key: str) -> Default | None:
@@ -291,14 +295,15 @@ class CallAdapter(Adapter):
     def _equals_own_default(self, old: Default, field: Field) -> bool:
         """Return whether an old default equals this version's default of a field.
 
-        Both the encoded values and the *options* must agree, which are the ``maxlen`` of deques and
-        the factories of defaultdicts.
+        Two things must agree: the encoded values, and their *options*. Options are what an encoding
+        leaves out: the ``maxlen`` of a deque, and the factory of a defaultdict.
         """
         # A default with options comes from a factory. Treat that as constant, so that it is called
         # and its result can be compared.
         own = default_of(field, assume_constant=bool(old.options))
         has_same_value = old.data == own.data
         if old.options and not has_same_value:
+            # The factory's result may be the same value in other bytes, such as in another order.
             has_same_value = self._are_equivalent_encodings(old.data, own.data, field)
         # Options are compared only in the fields that both versions have. The empty key stands for
         # the default itself, and the others for fields within it.
@@ -328,6 +333,7 @@ class CallAdapter(Adapter):
         as exact, and thus as safe to restore, only if it certainly belongs to this record.
         """
         writer = self._writer
+        # These are the encoded values that the old default may have had.
         candidates = writer.changed_defaults(record, field)
         if not candidates:
             return None
@@ -343,8 +349,9 @@ class CallAdapter(Adapter):
         is_of_this_record = (has_one_owner and not may_be_moved) or is_listed_by_record
         # A signature does not say whether decoding restores the very same value. Assume that it
         # does, unless this version's default is known, and would not be restored exactly.
-        own = default_of(field)
-        is_exact = is_of_this_record and (own.is_exact or not own.data)
+        own_default = default_of(field)
+        is_own_default_unknown = not own_default.data
+        is_exact = is_of_this_record and (own_default.is_exact or is_own_default_unknown)
         return Default(candidates[0], is_exact) if len(candidates) == 1 else Default()
 
 

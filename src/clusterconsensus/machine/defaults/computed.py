@@ -224,7 +224,9 @@ def _constant_defaults_by_key(method: Method) -> dict[str, list[object]]:
     for kind in types_in(*method.annotations.values()):
         model_fields = kind.model_fields.values() if is_model(kind) else ()
         if isinstance(kind, TypeVar) or any(each.exclude for each in model_fields):
-            return {}  # some fields are unknown here, or missing from the encoded arguments
+            # A type variable hides its fields, and pydantic does not encode an excluded field.
+            # Their defaults cannot be checked, so no default of this method counts as constant.
+            return {}
         for field in record_fields(kind) or ():
             if field.is_required:
                 continue
@@ -243,13 +245,14 @@ def _is_same_on_all_members(kind: type, field: Field) -> bool:
     encoded_default = constant_of(field)
     if not encoded_default:
         return False  # it is not declared as a constant
-    # A model's float or bytes is trusted to be constant: adding it to the call would mark the field
-    # as set, which breaks partial updates.
+    # Judge by the field's type: a float, bytes, a UUID or a date may be a time or an id. But trust
+    # a float or bytes (the ``SIMPLE`` ones) in a pydantic model. Logging it with the call would
+    # mark the field as set, which breaks partial updates.
     may_be_time_or_id = any(
         each in TIMES_AND_IDS and not (each in SIMPLE and is_model(kind))
         for each in types_in(field.annotation)
     )
-    # A value such as 0.0 or None is not a computed time or id.
+    # Even in such a field, an empty value like 0.0 or None is not a computed time or id.
     return not may_be_time_or_id or not _decode(encoded_default)
 
 

@@ -136,7 +136,7 @@ class AttachedCall:
         self._adapt = None if caller is None else partial(method.adapt_default, caller)
         """Gives the records in a logged value this version's fields; None if that is not needed."""
         self._saver = Saver()
-        self._in_this_version: dict[tuple[int, SavedValue], SavedValue | None] = {}
+        self._resaved_defaults: dict[tuple[int, SavedValue], SavedValue | None] = {}
         """A cache of logged values as this version would save them, by ``id(field)`` and value."""
 
     def bind(self) -> Arguments:
@@ -195,11 +195,12 @@ class AttachedCall:
     def _bind_after_failure(self, refusal: Exception) -> Arguments:
         """Bind a call whose usual conversion has failed with ``refusal``, or raise that error.
 
-        The values of the omitted fields were logged with the call. They can remedy two causes,
-        which are tried in turn. An exception within an attempt only ends that attempt.
+        Another version of the class may have logged the call, together with the values of the
+        fields that it omits. Those values can help if a field's default has changed since, or was
+        removed. Each case gets one attempt, whose exceptions are ignored.
         """
-        # The conversion may have refused a changed default. Repeat it without that check for the
-        # logged fields, and then restore their values.
+        # A default may have changed, which the conversion refuses. Exempt the logged fields from
+        # that check, convert again, and then overwrite them with their logged values.
         if self._caller is not None:
             exempt_fields = frozenset((logged.record, logged.key) for logged in self._logged_fields)
             self._caller = msgspec.structs.replace(self._caller, attached=exempt_fields)
@@ -315,15 +316,17 @@ class AttachedCall:
         fields, so that default is first loaded and saved again by this version, if possible.
         """
         own = self._saver.save(field, value)
-        if own is None or self._adapt is None:  # unsavable, or logged by this very version
+        # Compare directly if ``value`` cannot be saved, or if the call was logged with this
+        # version's signature, so that there are no fields to adapt.
+        if own is None or self._adapt is None:
             return own == saved
         key = (id(field), saved)
-        if key not in self._in_this_version:
-            self._in_this_version[key] = saved  # stays if the conversion below fails
+        if key not in self._resaved_defaults:
+            self._resaved_defaults[key] = saved  # stays if the conversion below fails
             with suppress(Exception):  # validators may raise anything
                 loaded = saved.load(field.annotation, self._adapt)
-                self._in_this_version[key] = save(loaded, field.annotation)
-        return own == self._in_this_version[key]
+                self._resaved_defaults[key] = save(loaded, field.annotation)
+        return own == self._resaved_defaults[key]
 
     def _set_logged_values(self, converted: _Converted, changes: Changes) -> None:
         """Set the logged values on the converted records, even on frozen ones."""

@@ -37,11 +37,12 @@ class Drain:
         """Before the member closes, accept no more entries, and wait briefly to apply the last.
 
         A master then announces the checksum of its results, and a follower checks its own against
-        it. Otherwise the next version of the program could compute other results unnoticed. The
-        library's own states need none of this.
+        it. Otherwise the next version of the program could compute other results unnoticed.
         """
         host = self._host
         local = self._local
+        # ``program`` identifies the state machine's code; an application's has a higher number. The
+        # library's own state machines compute the same results in every version.
         if local.program <= LIBRARY_PROGRAM:
             return
         if host.leader is not None:
@@ -49,15 +50,15 @@ class Drain:
             # A master holds back new submits.
             self._master.holding = local.leads
             await self._wait_for(self._has_last_results)
-            # ``acknowledged`` has the checksum of the latest results that a master has
-            # acknowledged. ``is_final`` marks it as saved at a clean stop. The mark is not set for
-            # the results of an earlier master, which may have crashed.
+            # Mark the checksum of the latest acknowledged results as saved at a clean stop, unless
+            # the log shows that they are from an earlier master, which may have crashed.
             acknowledged = local.trust.acknowledged
-            results_ballot = local.log.ballot_at(acknowledged.seq)
+            results_ballot = local.log.ballot_at(acknowledged.seq)  # None: not in the log
             if results_ballot in (None, local.master_ballot):
                 local.trust.acknowledged = msgspec.structs.replace(acknowledged, is_final=True)
         if local.leads:
             await self._announce()
+        # If the local results differ from the acknowledged ones, this quarantines the local state.
         if not check_acknowledged(host):
             await asyncio.sleep(0)  # lets the driver record the quarantine
 
@@ -71,10 +72,12 @@ class Drain:
     def _has_last_results(self) -> bool:
         """Return whether the log is applied, and the master's checksum of its results has arrived.
 
-        The master needs no such checksum, nor does a follower with the same code. A quarantined
-        member applies nothing, and so has nothing to wait for.
+        A closing member waits for this, to compare its own results with that checksum. The master
+        is the checksum's source, and a follower with the same code is trusted to agree, so they
+        only apply the log. A quarantined member applies nothing, and has nothing to wait for.
         """
         local = self._local
+        # This is the latest checksum from a master, with its sequence and that master's code.
         acknowledged = self._local.trust.acknowledged
         master_code = acknowledged.program, acknowledged.build.packages
         is_same_code = master_code == (local.program, local.build.packages)
@@ -86,17 +89,19 @@ class Drain:
         return local.quarantined or (local.applied >= local.log.last_seq and can_check_results)
 
     async def _announce(self) -> None:
-        """Send the commit and the last results, and wait briefly for the followers to respond.
+        """Send a closing master's last heartbeat, and wait briefly for the followers to respond.
 
-        A follower whose log is still being probed is not waited for.
+        The heartbeat carries the commit position and the checksum of the results. The wait leaves
+        out a follower for which the master is still probing where their logs match.
         """
-        since = self._host.clock()
+        began = self._host.clock()
         master = self._master
         master.beat_soon()
-        self._host.post(events.Tick())
+        self._host.post(events.Tick())  # the core sends a heartbeat that is due at its next tick
         await self._wait_for(
             lambda: all(
-                each.probing or each.contact_at >= since for each in master.progress.values()
+                follower.probing or follower.contact_at >= began
+                for follower in master.progress.values()
             )
         )
 

@@ -110,7 +110,8 @@ class LoopConnection(LineConnection, asyncio.Protocol):
     async def ask(self, request: line.Request, seconds: float, max_seconds: float = 0.0) -> bytes:
         """Send a request, and wait for its response.
 
-        Returns ``REFUSED`` if the request was not sent, and ``UNKNOWN`` if it got no response.
+        Returns ``REFUSED`` if the request was not sent, and ``UNKNOWN`` if it got no response
+        within ``seconds``. A response that arrives in parts may take up to ``max_seconds``.
         """
         id = self._last_id + 1
         self._last_id = id
@@ -147,15 +148,17 @@ class LoopConnection(LineConnection, asyncio.Protocol):
                 self.retire()  # closes the connection if this was its last request
 
     def _on_timeout(self, id: int, received_at: float, seconds: float, deadline: float) -> None:
-        """End a request, unless a frame is still arriving. Retire a connection that is silent.
+        """End a timed-out request with an unknown outcome, unless a response is still arriving.
 
-        ``received_at`` is when data had last arrived as the timer started. Each part of a frame
-        renews the wait by ``seconds``, but not beyond ``deadline``.
+        ``received_at`` is the value that ``self._received_at``, the time of the latest data, had
+        when the timer started. While a response arrives in parts, the wait is extended to
+        ``seconds`` after the latest part, but not beyond ``deadline``.
         """
-        if id not in self._waiting:  # ``ask`` cancels only the first timer
+        if id not in self._waiting:  # the request has ended, which cancels only its first timer
             return
         renewed_until = min(self._received_at + seconds, deadline)
-        if received_at == self._received_at:  # TCP can break without notice
+        if received_at == self._received_at:
+            # Nothing at all has arrived. TCP can break without notice, so send no more requests.
             self._is_retired = True
         elif self._buffer and renewed_until > self._loop.time():
             self._loop.call_at(
@@ -232,7 +235,8 @@ class ThreadConnection(LineConnection):
         """Send a request, and block until its response arrives.
 
         Returns ``REFUSED`` if the request was not sent in full, and ``UNKNOWN`` if it got no
-        response. The connection is then not used again.
+        response within ``seconds``. The connection is then not used again. A response that arrives
+        in parts may take up to ``max_seconds``.
         """
         sock = self._socket
         cipher = self._cipher
@@ -240,7 +244,7 @@ class ThreadConnection(LineConnection):
         # The caller reads these two after the call: its duration, and whether a follower responded.
         self.waited_seconds = 0.0
         self.is_at_follower = False
-        has_unanswered_request = self._usable_until < 0  # set below, and reset by the response
+        has_unanswered_request = self._usable_until < 0  # an earlier call left it at -inf
         # Only one request is in flight at a time, so its id is always 0.
         if sock is None or has_unanswered_request or not (data := line.frame(0, request)):
             return line.REFUSED
@@ -262,7 +266,7 @@ class ThreadConnection(LineConnection):
                     frames = line.take_frames(buffer, line.MAX_RESPONSE_BYTES)
                     if frames:
                         self.waited_seconds = time.monotonic() - began
-                        frame_id, body = frames[0]
+                        frame_id, body = frames[0]  # a follower sets the id's highest bit
                         self.is_at_follower = frame_id >= line.FROM_FOLLOWER
                         if not (cipher and cipher.has_ended):
                             self._usable_until = began + self._idle_seconds

@@ -84,7 +84,8 @@ class Cancellation:
         # Delayed entries go first, so that the second pass finds one whose delay ends meanwhile.
         for prefix in (keys.timers, keys.entries):
             async for page in self._pages(prefix, page_size, before.revision):
-                if count and self._deadline.has_passed:  # a call with any timeout makes progress
+                # Time out only after a removal, so that even a tiny timeout allows progress.
+                if count and self._deadline.has_passed:
                     raise WaitTimeoutError(
                         f"timed out after removing {count} entries of {self._label}"
                     )

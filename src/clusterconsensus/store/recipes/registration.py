@@ -66,13 +66,15 @@ class Registration:
 
     async def _rejoin(self) -> None:
         """Put the key again after a loss, and retry until that succeeds or the store closes."""
-        self._lease.end_soon()
+        self._lease.end_soon()  # the store may still have the lost lease
         while True:
             try:
                 return await self._join(None)
             except ParticipantClosedError:
+                # Give up only if this store object is closing, and not just the member behind it.
                 if self._store.internals.keeper.is_closing:
                     return None
             except ConsensusError as error:
                 logger.debug("failed to rejoin as %r: %s", self._key, error)
-            await asyncio.sleep(min(1.0, self._ttl / 10))
+            retry_seconds = min(1.0, self._ttl / 10)
+            await asyncio.sleep(retry_seconds)

@@ -93,7 +93,8 @@ class TaskLetter:
         except (ValueError, msgspec.ValidationError):  # a corrupt record must not block removal
             record = None
         if record is None or record.dead_letter != self._entry.decode(errors="replace"):
-            # The record does not name this letter, so its content must stay as it is.
+            # The record does not name this letter, so its content must stay as it is. Only raise
+            # its revision, so that a reader that has seen the letter cannot mark the task failed.
             return [self._touch(stored.key, pointer_key)]
         # The key under ``kept`` marks the record of a failure, which is retained for longer.
         writes: list[Operation] = [Delete(keys.kept + self._id)]
@@ -125,10 +126,11 @@ async def argument_removals(
 ) -> list[list[Transaction]]:
     """Return, for the key of each entry, the writes that drop the arguments from its task's record.
 
-    The periodic cleanup would do that too, but it needs a worker, and room in the store.
+    Each list has one write, or none if the entry or its record is gone. The periodic cleanup would
+    drop the arguments too, but it needs a worker, and room in the store.
     """
     reads = await store.ask_all([Range(key) for key in entries], timeout=deadline.request_timeout)
-    # An entry that is gone gets the empty id, which has no record, and so yields no writes.
+    # Each task is (function path, id). An entry that is gone gets the empty id, without a record.
     tasks = [
         task_of(read.kvs[0].key, read.kvs[0].value) if read.kvs else ("", "") for read in reads
     ]

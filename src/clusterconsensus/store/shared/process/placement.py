@@ -40,17 +40,21 @@ class Search:
     def __init__(self, config: MemberConfig, candidate: Candidate, roster: Roster) -> None:
         self._config = config
         self._candidate = candidate
+        """Starts and runs the member in this process."""
         self._roster = roster
+        """The worker processes that are connected to this one."""
         self._messages_received = 0
         """How many messages the member had received from its peers at the latest check."""
         self._is_installed = True
+        """Whether the installation that this process runs from existed at the latest check."""
         self._is_unreached = False
         """Whether no peer's message arrives here, while a worker is in another network."""
 
     def check(self) -> None:
-        """Check whether the member's process still has its installation, and hears its peers.
+        """Ask the workers to replace the member's process if it has become unfit to run the member.
 
-        If it has a problem, each worker that may not have it is asked to start a replacement.
+        The process has inherited its installed files and its network from the worker that started
+        it. A deploy may delete those files, or move the member's address to another network.
         """
         was_installed = self._is_installed
         self._is_installed = is_installed()
@@ -64,12 +68,12 @@ class Search:
         # If no peer is heard, the member's address may lead to another network, such as a new
         # container's. That is worth testing only if a worker is in another network.
         has_other_network = not all(map(self._roster.is_in_same_network, workers.values()))
-        self._is_unreached = has_other_network and self._misses_peers()
-        for writer, hello in workers.items():
-            problem = self._problem_for(hello)
-            # A worker that has not read the earlier messages is suspended.
+        self._is_unreached = has_other_network and self._are_peers_silent()
+        for writer, worker in workers.items():
+            problem = self._problem_for(worker)  # None unless this worker might do better
+            # Skip a worker that has not read the earlier messages, because it is suspended.
             if problem and not writer.transport.get_write_buffer_size():
-                tell(writer, messages.Wanted(problem))
+                tell(writer, messages.Wanted(problem))  # it responds with an offer if it can help
 
     def on_offer(self, hello: Hello) -> None:
         """Make way for a worker, unless the problem has passed."""
@@ -85,9 +89,9 @@ class Search:
             return None if self._is_installed else Problem.UNINSTALLED
         return Problem.UNREACHED if self._is_unreached else None
 
-    def _misses_peers(self) -> bool:
+    def _are_peers_silent(self) -> bool:
         """Return whether the running member has peers, but no message since the last call."""
-        if self._candidate.store is None:
+        if self._candidate.store is None:  # the member is not running
             return False
         status = self._candidate.store.participant.status()
         received_before = self._messages_received
