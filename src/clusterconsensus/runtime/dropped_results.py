@@ -45,9 +45,10 @@ class ResultLimiter:
         size = len(outcome)
         limit = self._max_bytes()
         # The running total only grows, although acknowledged results leave the cache. So recount it
-        # once it is a substantial share of the limit, but at most once per log entry.
+        # when it gets large, but at most once per log entry.
         is_new_entry = sequence != self._previous_sequence
-        if is_new_entry and self._cached_bytes > limit / 8:
+        recount_above_bytes = limit / 8
+        if is_new_entry and self._cached_bytes > recount_above_bytes:
             self._cached_bytes = sessions.outcome_bytes()
         self._previous_sequence = sequence
         if self._cached_bytes + size <= limit:
@@ -63,11 +64,12 @@ class ResultLimiter:
 
 
 def checksum_parts(outcome: bytes, level: int) -> Iterator[tuple[bytes, int]]:
-    """Yield pairs of data to feed into the rolling CRC, and a number to XOR it with afterwards.
+    """Yield what an outcome adds to the rolling CRC: data, and a correction to XOR in afterwards.
 
-    That number is 0, except for a result that was dropped to save memory. All members must get the
-    same CRC whether or not they have dropped it. So the error in its place records its size, and
-    the number that turns the CRC of that many zeros into the CRC of the result.
+    The correction is normally 0. The exception is a large result that this member has replaced with
+    an error to save memory. It must still give the same CRC as on a member that kept it. So that
+    error records the result's size and a correction: that many zeros, once corrected, have the same
+    effect on the CRC as the result.
     """
     kind = outcome[:1]
     if kind == outcomes.BATCH:

@@ -107,7 +107,7 @@ class InitialState:
                 # without its own ``snapshot`` method (``is_encoded_in_steps``) is not saved here.
                 await self._save_new()
         except ReplayError as error:
-            data.abandon_install(0, error)  # marks the state as undefined
+            data.abandon_install(seq=0, error=error)  # marks the state as undefined
             raise
 
     def _is_just_restored(self, log: ScanResult) -> bool:
@@ -279,6 +279,7 @@ class InitialState:
         data = self._data
         store = self._store
         if not self._is_large:
+            # A small state was kept as bytes. There are none if no state was captured.
             initial = data.initial if isinstance(data.initial, bytes) else None
             return msgspec.structs.replace(event, initial=initial)
         # The snapshot replaces the first entry, so its header describes that entry.
@@ -296,8 +297,8 @@ class InitialState:
             version=0,
         )
         snapshot = store.write(head, (), _chunks_of_saved(store.load_initial()))
-        data.initial = snapshot  # the state equals it, and need not install it
-        store.remove_initial()
+        data.initial = snapshot  # notes that the state equals this snapshot, so it is not installed
+        store.remove_initial()  # the snapshot now holds what that file did
         return msgspec.structs.replace(event, snapshot=snapshot)
 
 

@@ -76,7 +76,8 @@ class Watchdog:
         # At interpreter exit, a worker may run its jobs in the loop's thread, which must not wait.
         if threading.get_ident() == self._loop_thread_id:
             return
-        # Pause first. Calls need not wake the worker during the pause, which keeps them cheap.
+        # Pause first. ``will_check`` is true meanwhile, which tells the event loop that it need not
+        # wake this thread for each call.
         self._closed.wait(LOOK_SECONDS)
         self.will_check = False  # before reading ``call``, so that a later call wakes the worker
         call = self.call

@@ -156,13 +156,14 @@ def deviates(
     try:
         # The positions of the parts in which all candidates so far differ from the sample.
         suspect_paths = set(_differing_paths(sample, next(candidates)))
-        for count in range(MAX_SAMPLES):
+        for sample_number in range(MAX_SAMPLES):
             if suspect_paths:
                 # A part that also differs between results of ``compute`` is only random.
                 suspect_paths.difference_update(_differing_paths(sample, compute()))
             if not suspect_paths:
                 return False
-            if count == 0 and not varies(compute, subject):
+            # Test only once whether ``compute`` varies at all, because that runs it several times.
+            if sample_number == 0 and not varies(compute, subject):
                 return True  # ``compute`` is deterministic, so more samples would show the same
             suspect_paths.intersection_update(_differing_paths(sample, next(candidates)))
     except Exception as error:  # validators may raise anything

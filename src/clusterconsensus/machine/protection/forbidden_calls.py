@@ -277,7 +277,8 @@ class CallDetector:
             return None  # an exempt library such as logging, or the random name of a temporary file
         # Use the innermost frame of the user's code, or else of a third-party library.
         user_frame = min(frames, key=self._distance_from_user)
-        # Name the call after the library function that this frame has called, if there is one.
+        # If the call was made inside a library, report the function that the user's code has
+        # called. Skip generated code and pydantic, which the user does not call by name.
         library_frames = frames[: frames.index(user_frame)]
         for inner in reversed(library_frames):
             if not (_is_generated(inner) or _module(inner).startswith("pydantic.")):
@@ -476,6 +477,7 @@ def _unrelated_code() -> Iterator[object]:
     for function in functions:
         while isinstance(function, partial):
             function = function.func
+        # A callable object has no code of its own, but its class's ``__call__`` may have.
         yield getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", 0)
 
 

@@ -178,14 +178,14 @@ class SubmitQueue:
         return self._enqueue(number, request, size, timeout)
 
     def _limit_unacknowledged(self, number: int) -> None:
-        """Bound the span between the oldest open request and the new request ``number``.
+        """Keep the new request ``number`` from getting too far ahead of the oldest unresolved one.
 
-        Every member caches the results of that whole span. If it is too long, forget the oldest
-        request with an unknown outcome, which can then not be retried. If there is none, raise
-        ``OverloadedError``.
+        Every member caches the results of all requests between the two. If those are too many, stop
+        keeping the oldest timed-out request for a retry. If none is kept, refuse the new request
+        with ``OverloadedError``.
         """
         limit = 2 * self._settings.max_pending_changes
-        self._lowest_number = self._acked_below()  # the caller saw only an outdated lower bound
+        self._lowest_number = self._acked_below()  # refresh the cached lower bound
         if number - self._lowest_number <= limit:
             return
         if not self._unknown:
@@ -257,7 +257,7 @@ class SubmitQueue:
         """Requeue the pending requests because the master changed or was lost."""
         self._session_requested_at = -math.inf
         self._resend_at = math.inf
-        self._release(*self._in_flight)
+        self._remove_from_flight(*self._in_flight)
         if self._host.leader is not None:
             self._queue = list(self._pending)  # the old master may have lost those in flight
 
@@ -288,6 +288,7 @@ class SubmitQueue:
             submit = pending.get(number)
             if submit is None:
                 continue  # it has completed or timed out meanwhile
+            # Send the group so far if this request does not follow it directly, or does not fit.
             if requests and (
                 number != first + len(requests)
                 or group_bytes + submit.size > max_group_bytes
@@ -296,8 +297,8 @@ class SubmitQueue:
                 self._send_group(acked_below, first, requests, group_bytes)
                 requests = []
                 group_bytes = 0
-            if not requests:
-                if not self._window.is_open():
+            if not requests:  # this request begins a new group
+                if not self._window.is_open():  # too much is in flight, so the rest must wait
                     self._queue = queue[index:]
                     break
                 first = number
@@ -322,7 +323,7 @@ class SubmitQueue:
         self._attempts[attempt] = self._in_flight[attempt] = sent
         self._attempt_by_first_request[first] = attempt
 
-    def _release(self, *numbers: int) -> None:
+    def _remove_from_flight(self, *numbers: int) -> None:
         """Stop counting these attempts as in flight."""
         for number in numbers:
             attempt = self._in_flight.pop(number, None)
@@ -357,7 +358,11 @@ class SubmitQueue:
         self._session_requested_at = -math.inf
 
     def on_session(self, nonce: int, session: int) -> None:
-        """Adopt a newly opened session, or raise the nonce if ``session`` is 0 (refused)."""
+        """Handle the master's response to the request for a session, which ``nonce`` identifies.
+
+        Nonces come from the wall clock, and must increase across restarts. A ``session`` of 0 means
+        that the master has refused this one as too low, so the request is repeated with another.
+        """
         if nonce != self.nonce or self.session:
             return  # a late or repeated response
         if session:
@@ -387,14 +392,14 @@ class SubmitQueue:
             if self._in_flight.pop(attempt_number, None) is not None:
                 self._window.on_answered(sent_attempt.size, self._clock() - sent_attempt.sent_at)
         if self._unknown:
-            # Requests with an unknown outcome are forgotten after too many later results.
+            # Timed-out requests can be retried only until the later results reach a size limit.
             self._unknown.on_results(sum(len(outcome) for outcome in outcomes if outcome))
         if self._retried:
-            self._retried.difference_update(range(first, end))
+            self._retried.difference_update(range(first, end))  # these retries are answered
         pending = self._pending
         samples = self._samples
-        # Record the latency of the sampled requests among these; each sample begins with its
-        # number.
+        # Record the latency of the sampled requests among these. A sample is a pair of a request's
+        # number and the time of its submission.
         while samples and samples[0][0] < end:
             number, submitted_at = samples.popleft()
             if number in pending:
@@ -421,7 +426,7 @@ class SubmitQueue:
     def _reset(self) -> None:
         """Reset the transmission state once no request is pending."""
         self._pending.clear()  # an emptied dict keeps its slots, which slows down iteration
-        self._release(*self._in_flight)
+        self._remove_from_flight(*self._in_flight)
         self._attempts.clear()
         self._attempt_by_first_request.clear()
         self._queue.clear()
@@ -469,8 +474,10 @@ class SubmitQueue:
             if 0 <= offset <= group_size - len(outcomes):  # ignore outcomes beyond the group
                 self.on_outcomes(sent.first + offset, outcomes)
             return
-        del self._attempts[attempt]  # nothing of it was appended
-        self._release(attempt)
+        # The master has appended nothing of this attempt. Forget it, send less at a time, and
+        # resend its requests after a pause.
+        del self._attempts[attempt]
+        self._remove_from_flight(attempt)
         self._window.narrow()
         if self._attempt_by_first_request.get(sent.first) == attempt:
             del self._attempt_by_first_request[sent.first]
@@ -492,14 +499,16 @@ class SubmitQueue:
                     self._fail(number, _expired(number))
         for number in tuple(self._retried):
             self._fail(number, _expired(number))  # must never be resent in another session
-        self._release(*self._in_flight)
+        self._remove_from_flight(*self._in_flight)
         self._attempts.clear()
         self._attempt_by_first_request.clear()
         self._unknown.clear()
         self._retried.clear()
         self._maybe_executed.clear()
         self.forget_session()
-        self._queue = list(self._pending)  # a stale number would suppress the next wake-up
+        # Queue only the remaining requests. Failed ones must not stay in the queue, because a new
+        # request relies on an empty queue to wake the driver.
+        self._queue = list(self._pending)
         if self._pending:
             self._wake()
 
@@ -557,7 +566,7 @@ class SubmitQueue:
         to_send = set(self._queue)
         for number, attempt in tuple(self._in_flight.items()):
             if now - attempt.sent_at >= max(self._settings.retry_seconds, backlog_seconds):
-                self._release(number)
+                self._remove_from_flight(number)
                 to_send.update(range(attempt.first, attempt.last + 1))
         self._queue = [number for number in self._pending if number in to_send]
         self._window.narrow()
@@ -569,7 +578,7 @@ class SubmitQueue:
         for number, attempt in tuple(self._attempts.items()):
             if not any(request in pending for request in range(attempt.first, attempt.last + 1)):
                 del self._attempts[number]
-                self._release(number)
+                self._remove_from_flight(number)
                 if self._attempt_by_first_request.get(attempt.first) == number:
                     del self._attempt_by_first_request[attempt.first]
 
@@ -586,14 +595,15 @@ class SubmitQueue:
         """Fail a timed-out request: as unknown if it may have been applied, else as not applied."""
         retried = number in self._retried  # an earlier attempt may have been applied
         if retried or any(sent.first <= number <= sent.last for sent in self._attempts.values()):
-            # Keep the request for ``retry``, unless its caller was cancelled and so gets no error.
+            # Keep the request, so that the caller can pass the error to ``retry``. A cancelled
+            # caller gets no error, but one that was retrying still has the earlier error.
             if retried or not submit.future.done():
                 self._unknown.add(number, submit.request, submit.size)
             error = OutcomeUnknownError(
                 f"request {number} timed out; it may have been applied, or may yet be",
                 number,
             )
-            error.asked = self.run  # ``retry`` refuses a number from another run
+            error.asked = self.run  # lets ``retry`` refuse an error from another run of a member
             self._fail(number, error)
         elif self._host.leader is None:
             message = because(

@@ -51,15 +51,16 @@ async def describe_queue(
     is_leading_reader = prefix.startswith(b"rwlock/")
     for kv, owner_record in zip(queue, owner_records, strict=True):
         is_leading_reader = is_leading_reader and kv.value == READER
-        holds = is_leading_reader or len(contenders) < max_holders
-        owner, since = _parse(owner_record)
+        keys_ahead = len(contenders)
+        holds = is_leading_reader or keys_ahead < max_holders
+        owner, since = _owner_and_start_time(owner_record)
         contenders.append(
             Contender(kv.key, kv.value, kv.create_revision, kv.lease, holds, owner, since)
         )
     return contenders
 
 
-def _parse(found: RangeResult) -> tuple[str, float | None]:
+def _owner_and_start_time(found: RangeResult) -> tuple[str, float | None]:
     """Return the owner and the start time in an owner record, if it exists."""
     record = parse_owner(found.kvs[0] if found.kvs else None)
     return (record.owner, record.since) if record else ("", None)

@@ -93,16 +93,18 @@ async def obtain(
     attempt: Callable[[Acquisition], Awaitable[ValueT]],
     first: Acquisition | None = None,
 ) -> ValueT:
-    """Call ``attempt`` with a new acquisition, and return its result with the lease alive.
+    """Call ``attempt`` with a new lease, and return its result. The lease then stays alive.
 
-    If the lease is lost meanwhile, because the process was frozen or partitioned, the attempt
-    starts over with another lease. If it fails or is cancelled, the lease is ended. ``first`` is an
-    acquisition that has begun already, for the first attempt.
+    If the lease or its key is lost meanwhile, for example in a partition, the attempt starts over
+    with another lease. After any other error, or a cancellation, the lease is ended.
+
+    Arguments:
+        first: The lease for the first attempt, if the caller has begun one already.
     """
     while True:
         lease = first or Acquisition(store, ttl)
         first = None
-        if not lease.requested_id:
+        if not lease.requested_id:  # ``begin`` chooses the id, so it has not been called yet
             await lease.begin()
         try:
             with LeaseGuard(lease, "the lease"):
@@ -115,7 +117,7 @@ async def obtain(
             if isinstance(error, LeaseLostError) and not lease.id:
                 raise  # the cluster is too slow for this TTL
         except TimeoutError:
-            await lease.end(BRIEF_SECONDS)
+            await lease.end(BRIEF_SECONDS)  # wait only briefly, as the caller's time is up
             raise
         except GeneratorExit:
             raise  # the event loop is gone
@@ -152,6 +154,7 @@ def monitor_key(store: KeyStore, lease: Acquisition, key: bytes, put_revision: i
                 store, key, end=b"", after=revision, wanted=any_deletion
             ):
                 # The watch was interrupted or lags, so check whether it has missed a deletion.
+                # The revision 0 makes this read linearizable.
                 [found] = await read_at_least(store, [Range(key, keys_only=True)], revision=0)
                 if not found.kvs or found.kvs[0].create_revision > put_revision:
                     break  # it was deleted, and perhaps created again
@@ -161,5 +164,6 @@ def monitor_key(store: KeyStore, lease: Acquisition, key: bytes, put_revision: i
         else:
             lease.on_revoked(DELETED)
 
-    # Run it in the background until the lease ends. The delay spares a brief hold the watch.
+    # Monitor in the background until the lease ends. Start after a delay, so that a lease that is
+    # held only briefly costs no watch.
     lease.while_alive(delay=watch_delay(), work=monitor)

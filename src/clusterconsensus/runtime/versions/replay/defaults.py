@@ -81,7 +81,7 @@ class ClassDefaults:
         annotated_records = record_types_in(*annotations)
         self._classes = [machine_class, *annotated_records]
         """The machine's class, followed by the records that its annotations name."""
-        # These are the records and functions that the code of the methods uses.
+        # Search the methods' bytecode for the records and functions whose defaults they may use.
         used_owners = omissions(
             [getattr(machine_class, name) for name in self._methods], self._classes
         )
@@ -95,12 +95,14 @@ class ClassDefaults:
             names[owner]: {field.key: _checksum(owner, field, self._classes) for field in fields}
             for owner, fields in owners.items()
         }
-        # A record that only a type variable names is stored without a description of its fields.
+        # Stored data describes the fields of its records, except for a record that the annotations
+        # reach only through a type variable.
         described = types_in(*annotations)
         undescribed = {names[each] for each in annotated_records if each not in described}
         self.usage = DefaultUsage(table, names, undescribed)
         track_defaults(machine, self.usage)
-        # The event loop needs these for each group of calls, so each is computed only once.
+        # Cache the searches for the defaults that a method or a default factory uses, because the
+        # event loop needs them for each group of calls.
         self._defaults_of_method = cache(self._search_method)
         self._defaults_of_factory = cache(self._search_factory)
         self._reachable_defaults = self._reached_defaults(used_owners)
@@ -126,10 +128,11 @@ class ClassDefaults:
             for method in self._methods.values()
         }
         application_owners = list(filter(is_application_code, used_owners))
-        records: list[Owner] = [*annotated_records, *application_owners]
-        owners |= {record: fields for record in records if (fields := record_fields(record))}
+        # Add the records, such as dataclasses. ``record_fields`` returns nothing for a function.
+        candidates: list[Owner] = [*annotated_records, *application_owners]
+        owners |= {record: fields for record in candidates if (fields := record_fields(record))}
         names = names_of(owners) | {machine_class: ATTRIBUTES}
-        # The fields of a helper function are its parameters that have a constant default.
+        # Add the helper functions, whose fields are their parameters with a constant default.
         other_owners = [each for each in application_owners if each not in owners]
         helpers = {
             helper: fields
@@ -138,7 +141,7 @@ class ClassDefaults:
         }
         names |= {helper: name + HELPER for helper, name in names_of(helpers).items()}
         owners |= helpers
-        # The fields of the class are its attributes, whose initial values are their defaults.
+        # Add the class. Its fields are its attributes, whose initial values are their defaults.
         owners[machine_class] = _initial_values(machine_class)
         return owners, names
 
@@ -152,20 +155,21 @@ class ClassDefaults:
         checksums = {}
         for place in self._reachable_defaults:
             owner, field = self._fields[place]
-            if checksum := source_reader.checksum(owner, field.name):
-                checksums[place] = crc32(msgspec.msgpack.encode((place, checksum)))
+            if source_checksum := source_reader.checksum(owner, field.name):
+                checksums[place] = crc32(msgspec.msgpack.encode((place, source_checksum)))
         return checksums
 
     def differences(self, previous: Program | None) -> tuple[set[Place], set[Place]]:
         """Return the defaults that have changed, and those that were added, since ``previous`` ran.
 
         ``previous`` is the program that last started on this directory. If it is unknown or has
-        recorded no defaults, those in the snapshot are compared instead. A field also counts if its
-        default factory uses a changed or added default.
+        recorded no defaults, those in the snapshot are compared instead. The result includes the
+        *dependent* fields: those whose default factory uses a changed or added default.
         """
         previous_table = previous.defaults if previous is not None else {}
         changed, added = self.differences_from(previous_table or self.usage.saved)
-        # Releases up to 0.11.0 recorded no table, but their signatures show some defaults.
+        # Releases up to 0.11.0 recorded no table. But they did record the methods' signatures, in
+        # ``previous.machine``, and those show some of the defaults.
         if not previous_table and previous is not None and previous.machine is not None:
             for name, method in self._methods.items():
                 for owner, key in legacy.changed_defaults(name, method, previous.machine):
@@ -175,12 +179,11 @@ class ClassDefaults:
         return changed, self._with_dependent_fields(added)
 
     def unconfirmed(self, changed: set[Place], master_table: Table) -> set[Place]:
-        """Return those ``changed`` defaults for which a call's master may have used another value.
+        """Return those ``changed`` defaults for which the master may have used another value.
 
-        ``master_table`` has the checksums of defaults that the master logged with the call. A
-        default is confirmed if the checksum there equals this member's, or is 0, which means that
-        the master did not use it. A field whose factory uses an unconfirmed default is unconfirmed
-        too.
+        ``master_table`` was logged with a call. It has the checksums of the master's defaults, or 0
+        for an unused one. A default is returned unless its checksum there is 0 or this member's
+        own. A changed field is also returned if its factory uses such a default.
         """
         own_table = self.usage.table
         differing = {
@@ -259,10 +262,11 @@ class ClassDefaults:
         return set().union(*(each.reached for each in searches))
 
     def describe_guesses(self, called: Collection[str]) -> str:
-        """List the defaults that replace values missing from the stored data, as ``A.b = value``.
+        """Return a text that lists the defaults which stand in for values that the data lacks.
 
-        The text is for a warning, as after the restore of an older backup. It has the defaults that
-        were filled in during loading, and the newly added ones that the ``called`` methods use.
+        It is for a warning, as after the restore of an older backup. Each item reads
+        ``Owner.field = value``. Listed are the defaults that were filled in during loading, and
+        those that are newer than the snapshot and that a method named in ``called`` may use.
         """
         _, added = self.differences(previous=None)  # compared with the snapshot
         texts = []
@@ -321,7 +325,7 @@ def _initial_values(machine_class: type[Machine]) -> list[Field]:
             name,
             key=name,
             annotation=attributes.annotations[name],
-            default=b"",
+            default=b"",  # no encoded form; ``plain_default`` has the value itself
             plain_default=value,
         )
         for name, value in attributes.initial.items()
@@ -341,7 +345,8 @@ def _constant_parameters(helper: Owner, machine_class: type) -> tuple[Field, ...
     application_package = machine_class.__module__.partition(".")[0]
     if is_third_party(helper, application_package):
         return ()
-    with suppress(Exception):  # a signature evaluates annotations
+    with suppress(Exception):  # a signature evaluates annotations, which may raise anything
+        # ``default`` is for an encoded form, which is not needed. ``plain_default`` has the value.
         return tuple(
             Field(name, key=name, annotation=Any, default=b"", plain_default=parameter.default)
             for name, parameter in inspect.signature(helper).parameters.items()
@@ -378,4 +383,6 @@ def _checksum(owner: Owner, field: Field, classes: list[type]) -> int:
         if data := _encoded(owner, field):
             return crc32(data)
     machine, *records = classes
-    return crc32(fingerprint_of([factory or value], machine, records if factory else ()))
+    # A factory's fingerprint covers a record only by its name and the members that the code uses.
+    partly_hashed = records if factory else ()
+    return crc32(fingerprint_of([factory or value], machine, partly_hashed))
