@@ -160,7 +160,8 @@ def test_store_gives_every_argument_to_its_participant_and_its_housekeeping(monk
     given = markers(Store, without=("tls", "shared", "window", "quota_bytes"))
     Store(**given, window=CONFIG.window, quota_bytes=5000)
     assert received(participant, Participant).items() >= given.items()
-    assert housekeeping.call_args.args[-2:] == (CONFIG.window, 5000)
+    limits = {"retention": CONFIG.window, "quota_bytes": 5000}
+    assert housekeeping.call_args.kwargs.items() >= limits.items()
 
 
 def test_every_message_keeps_its_keys_and_values():
