@@ -54,8 +54,8 @@ class ThreadWorker:
         self._idle_seconds = idle_seconds
         self._loop = asyncio.get_running_loop()
         self._log_sink = current_sink()
-        """Where the event loop's thread sends its log records instead of running the handlers, if
-        anywhere. The worker does the same, because a blocking call can be waiting for it.
+        """The relay that takes the event loop's log records, or None if it logs directly. The
+        worker uses it too, or it could deadlock with a log handler that waits for the member.
         """
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._lock = threading.Lock()
@@ -151,7 +151,8 @@ def consume_chunks(
 ) -> None:
     """Run ``function`` on a worker and then ``done`` in the loop, and always close ``content``.
 
-    ``content`` is the copy of the state that the function reads.
+    ``content`` is the copy of the state that the function reads. It may be a generator of chunks
+    of bytes, which holds on to that copy until it is exhausted or closed.
     """
 
     def consume() -> ResultT:

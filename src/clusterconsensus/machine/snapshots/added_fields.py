@@ -35,10 +35,11 @@ class AddedFields:
         return self._defaults[record.kind, key]
 
     def _is_added(self, record: Record, key: str) -> bool:
-        """Return whether the field ``key`` was added to a record after the data was written.
+        """Return whether the field ``key`` was added to a record type after its data was written.
 
-        ``writer`` describes the version that wrote it. If that does not show which record types had
-        the key, ``history`` decides, which has the order in which deploys have added fields.
+        The *writer* is the version of the class that wrote the data. Some writers have listed the
+        fields of each record type. Others show only how many record types had each key, and then
+        the answer is inferred from that number.
         """
         writer = self._writer
         history = self._usage.history
@@ -51,6 +52,7 @@ class AddedFields:
             return True  # no record had it, or nothing shows which ones did
         # The writer had this key in N record types, its owners, but did not store which. They are
         # the N that got it first, so the field is new here if N other types got it earlier.
+        # ``history`` knows the order in which deploys have added the fields.
         possible_owners = set(filter(self._may_have_existed, types_in(*self._annotations)))
         other_names = [name_by_type.get(kind, "") for kind in possible_owners - {record.kind}]
         own_name = name_by_type.get(record.kind, "")

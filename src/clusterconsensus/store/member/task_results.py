@@ -36,7 +36,8 @@ def _result_bytes_of(keys: SortedMap[KeyValue], backend_prefix: bytes) -> int:
     sample = {kv.key.removeprefix(start): kv for kv in islice(keys.values(start, end), SAMPLE)}
     if not sample:
         return 0
-    # Unfinished tasks have a record below ``results/`` too.
+    # Unfinished tasks have a record below ``results/`` too, which must not count. Only the ids in
+    # the sample matter, and there are at most ``SAMPLE`` of those.
     unfinished = set(islice(_unfinished_ids(keys, backend_prefix, last_id=max(sample)), SAMPLE))
     sample_bytes = sum(quota_bytes(kv) for id, kv in sample.items() if id not in unfinished)
     return sample_bytes * keys.count(start, end) // len(sample)

@@ -70,7 +70,7 @@ class Supervision:
             self._affinity.check()
 
     async def start(self, timeout: float | None = None) -> bool:
-        """Start the task, and wait until it reports its first attempt, or ends.
+        """Start the task, and wait until it has tried once to start the member, or has ended.
 
         Returns False if ``timeout`` passes first; the task then continues. Returns True at once if
         the task is running already. Raises the task's error if it has failed.
@@ -82,6 +82,8 @@ class Supervision:
         attempted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def on_attempted() -> None:
+            # Clear the flag before ``start`` wakes up: from now on, the task must retry after an
+            # error instead of raising it.
             self.is_start_waiting = False
             if not attempted.done():
                 attempted.set_result(None)
