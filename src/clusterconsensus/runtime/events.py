@@ -107,10 +107,11 @@ class EventPublisher:
         self._decode_result = decode_result
         self._max_events = max_events
         self._streams: WeakKeyDictionary[EventStream, asyncio.Event] = WeakKeyDictionary()
-        """The open streams, each with the event on which its reader waits.
+        """Maps each open stream to the ``asyncio.Event`` that wakes its reader.
 
-        The keys are weak, so that an abandoned stream disappears. The event refers to a waiting
-        reader's task, which keeps that task and its stream from being garbage collected.
+        The keys are weak, so that an abandoned stream disappears. A stream with a waiting reader
+        must stay, but asyncio holds tasks only weakly. The value therefore keeps the waiting task
+        alive, and the task keeps its stream alive.
         """
         self._handles_commits = type(handler).on_commit is not EventHandler.on_commit
         """Whether the handler overrides ``on_commit``."""

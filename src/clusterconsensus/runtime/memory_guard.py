@@ -40,8 +40,11 @@ _M_ARENA_MAX = -8
 def memory_guard(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     """Exit with status 1 at an unhandled ``MemoryError``, or when no memory is left.
 
-    A thread tries an allocation regularly. Under a memory limit, Python can also spin for ever
-    without releasing the GIL, so a kernel timer kills the process unless it is postponed in time.
+    A thread detects the lack of memory by trying an allocation regularly.
+
+    Out of memory, Python can also spin for ever while holding the GIL, which blocks that thread.
+    So if the process has a memory limit, the thread arms a kernel timer as a watchdog, and keeps
+    postponing it. A spin stops the postponing, and the timer's SIGPROF then kills the process.
     """
     _limit_malloc_arenas()
     ended = threading.Event()

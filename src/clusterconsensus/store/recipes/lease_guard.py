@@ -104,7 +104,7 @@ async def obtain(
     while True:
         lease = first or Acquisition(store, ttl)
         first = None
-        if not lease.requested_id:  # ``begin`` chooses the id, so it has not been called yet
+        if not lease.requested_id:  # only a lease that has begun has a ``requested_id``
             await lease.begin()
         try:
             with LeaseGuard(lease, "the lease"):
@@ -113,7 +113,8 @@ async def obtain(
             lease.end_soon()
             if lease.loss == CLOSED:
                 raise ParticipantClosedError(CLOSED) from None
-            # A lease without an id expired before its grant arrived, and so would the next one.
+            # Try again with another lease, unless this one expired before its grant arrived, as
+            # the next one would too. ``id`` is set only by a grant that arrives in time.
             if isinstance(error, LeaseLostError) and not lease.id:
                 raise  # the cluster is too slow for this TTL
         except TimeoutError:
