@@ -61,17 +61,18 @@ def _record_in(kv: KeyValue | None) -> ScheduleRecord | None:
 
 
 def _dismiss_runner(draft: Draft, kv: KeyValue, setback: float) -> None:
-    """After a clock reset, delete a schedule's waiting runner, so that it claims no wrong tick.
+    """Make a schedule's waiting runner start over after a clock reset, by deleting its key ``kv``.
 
-    A *runner* is a process that queues for the right to run a schedule's job at its next due time
-    (*tick*). ``kv`` is its key in that queue. The runner that has claimed the latest tick keeps its
-    key. ``setback`` is unused: all steps of ``adjust_times`` take the same arguments.
+    A *runner* is a process that queues to run a schedule's job at the next due time (*tick*). It
+    may have read the clock before the reset, and would then claim a tick that lies in the future.
+    ``setback`` is unused: all steps of ``adjust_times`` take the same arguments.
     """
     name, _, waiter = kv.key.removeprefix(RUNNERS).rpartition(b"/")
     # A runner's key is named after its lease. Any other key is left alone.
     if kv.lease and waiter == layout.waiter_name(kv.lease):
         record = _record_in(draft.get(SCHEDULES + name))
-        # The schedule's token is the revision that created the key of the latest tick's runner.
+        # The runner of the latest tick keeps its key, because its job may still be running. The
+        # schedule's token is the revision that created that key.
         is_running_job = record is not None and record.token == kv.create_revision
         if not is_running_job:
             draft.delete(kv.key)
@@ -101,15 +102,16 @@ def _rewind_schedule(draft: Draft, kv: KeyValue, setback: float) -> None:
 def _move_timer(draft: Draft, kv: KeyValue, setback: float) -> None:
     """Move a delayed entry's timer back with the clock, so that the remaining delay stays.
 
-    ``kv`` is any key of a work queue; only timers are changed. A timer is moved if the start of its
-    delay is unknown, or lies in the future now that the clock went back by ``setback`` seconds.
+    A *timer* is a key whose name holds the time at which an entry is due, and whose value is the
+    start of the delay. ``kv`` is any key of a work queue. The clock went back ``setback`` seconds.
     """
     queue_name, is_timer, _ = kv.key.removeprefix(b"queue/").rpartition(_TIMERS)
-    # ``timer_start`` is infinite if the start is unknown. A real timer never has a lease.
+    # A start in the future shows that the timer was set by the wrong clock. An unknown start is
+    # infinite, and so counts as such. A key with a lease is not a real timer.
     if is_timer and not kv.lease and layout.timer_start(kv) > draft.time:
         queue = layout.QueueKeys(queue_name)
         due, entry_name = queue.parse_timer(kv.key)
-        # A timer delays an entry only if it is well formed, and the entry has a claim.
+        # Skip a timer that delays nothing: it is malformed, or no claim key holds its entry back.
         if entry_name and draft.get(queue.claims + entry_name):
             start = min(layout.timer_start(kv) - setback, draft.time)  # an unknown one becomes now
             # The due time is part of the key.

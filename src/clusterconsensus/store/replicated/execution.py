@@ -166,13 +166,14 @@ def _renew(draft: Draft, renew: RenewLease) -> LeaseResult:
 def _revoke(draft: Draft, revoke: RevokeLease) -> LeaseResult:
     """Revoke a lease, and delete its keys.
 
-    If ``revoke.renewals`` is set, this is an expiry that the master has proposed, with the number
-    of renewals and the grant that it saw. The expiry has no effect if the lease has since ended,
-    been renewed or been granted again. The result then has the lease's TTL, or 0 if it is gone.
+    If ``revoke.renewals`` is set, the master has proposed this because it saw the lease expire.
+    Nothing happens if the lease has since ended or been renewed, or a new lease has its id. The
+    result then has the lease's TTL, or 0 if it is gone.
     """
     if revoke.renewals is not None:
         lease = draft.leases.by_id.get(revoke.id)
-        # Older feature levels do not record the grant, so there only the renewals are compared.
+        # ``granted``, the log position of the grant, tells leases with the same id apart. Older
+        # feature levels compare only the number of renewals.
         granted = revoke.granted if draft.context.level >= LIMITS_LEVEL else None
         if lease is None or not _is_unchanged(lease, granted, revoke.renewals):
             # Nothing was written, so the revision is still the committed one.
@@ -182,10 +183,10 @@ def _revoke(draft: Draft, revoke: RevokeLease) -> LeaseResult:
 
 
 def _checkpoint(draft: Draft, checkpoint: CheckpointLeases) -> Done:
-    """Apply a checkpoint: the master's record of how long leases have gone without a renewal.
+    """Advance the lease clock, give leases deadlines on it, and end the leases that are due.
 
-    It advances the replicated lease clock, gives the leases deadlines on that clock, and ends the
-    leases that are due.
+    The *lease clock* is a replicated count of elapsed milliseconds. A checkpoint holds the master's
+    reading of that clock, and the *ages* of leases: how long each has gone without a renewal.
     """
     if checkpoint.clock_ms is None or draft.context.level < DEADLINES_LEVEL:
         # The older form has no lease clock, and only raises the leases' ages.
@@ -193,8 +194,8 @@ def _checkpoint(draft: Draft, checkpoint: CheckpointLeases) -> Done:
             if age_ms > lease.age_ms:
                 draft.set_lease(replace(lease, age_ms=min(age_ms, 1000 * lease.ttl)))
         return Done(draft.revision)
-    # Ignore this checkpoint if another was applied since the master made it. The other may have set
-    # deadlines that this one's clock does not allow for, so leases could end early.
+    # Ignore this checkpoint if another was applied since the master made it. Its reading of the
+    # clock may be too high for the deadlines that the other has set, so leases could end early.
     latest_checkpoint_seq = draft.leases.checkpoint
     follows_latest_checkpoint = checkpoint.follows == latest_checkpoint_seq
     if follows_latest_checkpoint:
@@ -215,10 +216,13 @@ def _current_ages(draft: Draft, checkpoint: CheckpointLeases) -> Iterator[tuple[
 
 
 def _end_due_leases(draft: Draft, spare_after_ms: int | None) -> None:
-    """Revoke the most urgent of the overdue leases, up to a limit of keys and of bytes.
+    """Revoke leases whose deadline has passed, those of locks first.
 
-    A new master gives ``spare_after_ms``, a time on the lease clock. Leases with a later deadline
-    are then left for now, so that their holders can renew them after the election.
+    The number and size of the deleted keys are limited, because a watch receives them in one piece.
+    Later checkpoints revoke the remaining leases.
+
+    A new master sets ``spare_after_ms`` to a time shortly before its election. A lease that became
+    due after that time is kept for now, so that its holder can still renew it.
     """
     # Collect the ids first, because revoking a lease changes the index that ``due`` iterates over.
     ids = []
