@@ -111,7 +111,8 @@ def scalar_encoder(kind: type[Any]) -> Callable[[Any], bytes]:
         return _encode_secret
     if str(getattr(kind.__str__, "__module__", "")).startswith("pydantic."):  # such as a URL
         return _encode_text
-    # The text of an unknown type may contain an address or a set.
+    # For any other type, encode only the type's name. The value's text could differ between
+    # processes, because it may show a memory address or the order of a set.
     name = tagged("unknown", kind.__name__)
     return lambda _: name
 

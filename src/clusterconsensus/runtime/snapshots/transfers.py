@@ -131,8 +131,8 @@ class SnapshotTransfers:
     def install(self, effect: effects.Install) -> None:
         """Replace the state with a received snapshot, on a worker.
 
-        If the state cannot load the snapshot (``ReplayError``), the copy is quarantined (V2). Any
-        other error stops the member.
+        If the state machine refuses the snapshot (``ReplayError``), this member keeps running, but
+        its state is quarantined until it is repaired. Any other error stops the member.
         """
         store = self._store
         applier = self._applier
@@ -163,8 +163,8 @@ class SnapshotTransfers:
         """
         applier = self._applier
         host = self._host
-        # The snapshot is a repair if the state was quarantined, which suspends the snapshotter, or
-        # if an earlier failure had left it undefined.
+        # A *repair* replaces a state that is wrong, rather than one that lags. Such a state is
+        # quarantined, which suspends the snapshotter, or was left undefined by a failure.
         is_repair = self._snapshotter.is_suspended or bool(applier.failure)
         self.has_failed = error is not None
         if error is not None:
@@ -184,8 +184,9 @@ class SnapshotTransfers:
         elif is_repair:
             host.post(events.CopyReplaced())
         if is_repair:
-            # A repair keeps the log, and a quarantined member takes no snapshots. Report this one
-            # as taken, so that the core compacts the log.
+            # Unlike other installations, a repair keeps the log. The core compacts the log when a
+            # snapshot is taken, but a quarantined member takes none, so report this one as taken.
+            # The core keeps the entries after the previous snapshot (``older_seq``) as a fallback.
             older_seqs = [other.seq for other in self._store.ids if other.seq < snapshot.seq]
             host.post(events.SnapshotTaken(snapshot, older_seq=max(older_seqs, default=0)))
 
