@@ -95,12 +95,13 @@ class Collector:
             self._measure()
             is_loading_state = is_building()
             if is_loading_state:
-                # Its new containers are large, and none of them is garbage, so only young objects
-                # are collected.
+                # A snapshot is being loaded. The new state is large and is not garbage, so a full
+                # collection would be slow and would free little.
                 self._has_loaded_state = True
                 self._full_collection = None  # abandon a full collection in progress
                 if _count_tracked(generation=0) >= YOUNG_OBJECTS:
-                    # This untracks the state's tuples, which spares later full collections.
+                    # Python stops tracking tuples of plain values when it collects them, so later
+                    # full collections need not visit the state's tuples.
                     collect_young()
             elif self._full_collection is None:
                 self._collect_if_due()
@@ -147,7 +148,8 @@ class Collector:
             self._trim_if_due(now)
         if is_full_due:
             self._full_collection = self._collect()
-            self._lowest_bytes = self._memory_bytes  # the baseline for growth during the collection
+            # ``_advance`` finishes the collection at once if the memory grows much from here.
+            self._lowest_bytes = self._memory_bytes
 
     def _trim_if_due(self, now: float) -> None:
         """Return free memory to the system, using at most ``MAX_TRIM_SHARE`` of the time."""

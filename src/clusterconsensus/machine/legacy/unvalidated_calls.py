@@ -51,11 +51,11 @@ class UnvalidatedCalls:
             self.methods_with_valid_calls.add(change[0])
 
     def check(self) -> None:
-        """Raise ``ReplayError`` if the old calls that the class refuses show that it has changed.
+        """Raise ``ReplayError`` if the log was written for another version of the machine's class.
 
-        A *suspect* is a logged call that the class refuses. Either the class has changed, or the
-        call was always invalid, because early releases logged clients' calls without validation.
-        If nothing points to a change, the suspects are forgotten.
+        A *suspect* is a logged call whose method or arguments the current class does not accept.
+        That alone proves nothing, because early releases logged even invalid calls of clients. So
+        the method's other calls decide. If no error is raised, the suspects are forgotten.
         """
         methods = methods_of(type(self._machine))
         without_valid_calls = [
@@ -64,8 +64,8 @@ class UnvalidatedCalls:
         for name, suspect in self.suspects.items():
             if name in self.methods_with_valid_calls:
                 continue  # other calls of this method are valid, so it has not changed
-            # The method exists but accepts none of its calls, or it seems to have been renamed to a
-            # method that has no valid calls and accepts these arguments.
+            # If the method exists, it accepts none of its calls, so its signature has changed. If
+            # not, it was probably renamed if a method without valid calls accepts these arguments.
             if name in methods or any(
                 self._fits(method, suspect) for method in without_valid_calls
             ):

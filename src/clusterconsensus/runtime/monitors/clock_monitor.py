@@ -86,7 +86,8 @@ class ClockMonitor:
         skews = self.skews()
         problems = describe_skews(skews, [member_id_of(name) for name in self._local.log.voters])
         if not problems:
-            # Without skews, this member is no longer master, and cannot know that they agree.
+            # ``skews`` is empty if this member is no longer master. It then measures no clocks, so
+            # it must not report that they agree.
             if skews and self._log_backoff is not None and self._log_backoff.logged:
                 logger.warning(
                     "the clocks of all reachable members agree with the replicated clock"
