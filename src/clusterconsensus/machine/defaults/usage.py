@@ -49,11 +49,14 @@ class DefaultUsage:
         return DefaultUsage, ()  # a copy of a machine does not belong to its member
 
     def on_snapshot(self, saved: Table, attributes: Collection[str]) -> None:
-        """Note which of this class's defaults the state gets when a snapshot is decoded next.
+        """Note which of this class's defaults fill the gaps in a snapshot that is being loaded.
 
-        ``saved`` has the checksums of the defaults of the class that wrote the snapshot, and
-        ``self.table`` those of this class. ``attributes`` names the attributes in the snapshot. If
-        the classes differ, ``on_unsaved`` notes that a new snapshot must save the resulting values.
+        If the class that wrote it had other defaults or attributes, a new snapshot is needed to
+        save the resulting values.
+
+        Arguments:
+            saved: The checksums of that class's defaults, as ``self.table`` has this class's.
+            attributes: The names of the attributes in the snapshot.
         """
         self.saved = saved
         # The defaults that release 0.11.0 has recorded matter only until a snapshot has the values.
@@ -62,8 +65,9 @@ class DefaultUsage:
         changed, added = differences(saved, self.table)
         own_attributes = self.table.get(ATTRIBUTES, {}).keys()
         missing_attributes = {(ATTRIBUTES, key) for key in own_attributes - attributes}
-        # A missing attribute gets its initial value. Missing fields are noted during decoding,
-        # except in records whose data does not show its fields. Their new fields are noted here.
+        # The decoder reports a missing field of a record later, through ``note_missing``. It cannot
+        # do so if the snapshot does not list the record's fields, so assume that the data lacks
+        # every added field of such a record.
         undetectable = {
             (name, key) for name, key in added if name in self.records_with_hidden_fields
         }

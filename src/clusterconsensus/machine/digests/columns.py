@@ -87,15 +87,16 @@ class Column:
         return child
 
     def layout_dependent_child(self) -> Column:
-        """Return the column that sums the contents of dicts and sets, apart from this column's sum.
+        """Return a separate column for the values whose hashes may differ between class versions.
 
-        Their hashes may depend on which fields a record type has (its *layout*), so two versions of
-        a class may be unable to compare them. Keeping them apart leaves this column comparable.
-        The same holds for the fields of records that get no column of their own.
+        These are the contents of dicts and sets, and the fields of recursive or deeply nested
+        records. Their hashes may depend on which fields a record type has (its *layout*). Summing
+        them separately lets two versions still compare this column's own sum.
         """
         if self._is_layout_dependent:  # this column is such a child already
             return self
-        # The label is empty, so the two sums share a key unless a layout turns out to be involved.
+        # The child's label is empty, so ``collect`` adds its sum to this column's digest. Only if
+        # the caller adds ``layouts`` to the child does it get a digest of its own.
         contents = self._children.get("")
         if contents is None:
             contents = Column(self._depth, is_flat=self.is_flat)
