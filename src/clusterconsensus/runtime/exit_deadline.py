@@ -50,6 +50,7 @@ class ExitDeadline:
             f"shutdown timed out after {self._seconds:g} s; {self._cause}. Exiting "
             "now; no acknowledged change is lost"
         )
+        # The log may be on the stuck disk, so write it from a thread that the exit can abandon.
         try:
             report = threading.Thread(target=_log.error, args=(text,), daemon=True)
             report.start()

@@ -81,6 +81,7 @@ def restore(
     snapshots = store.open()  # newest first
     damage = list(store.damaged)
     newest = snapshots[0] if snapshots else None
+    # The log is kept back to the second-newest snapshot, in case the newest becomes corrupt.
     older_seq = snapshots[1].seq if len(snapshots) > 1 else 0
     try:
         journal = open_journal(files, path, identity, settings, newest)
@@ -91,7 +92,8 @@ def restore(
     scan = journal.recovered  # what the journal was found to contain
     if newest is not None:
         scan = _align_with_snapshot(journal, scan, newest, path)
-    # A member that recovers from a corrupt journal reads what remains of it, to find its peers.
+    # A member that recovers from a corrupt journal reads what remains of it. The configuration
+    # names its peers, and the end of the lost log shows which candidates it may safely vote for.
     remains = _remains(files, path, identity) if scan.recovering else SalvageResult()
     configuration_entry = remains.configuration
     remembered_seats = (
@@ -120,8 +122,9 @@ def _align_with_snapshot(
     Raises:
         DamagedError: the snapshot conflicts with a committed entry of the log.
     """
-    # Storing a master's snapshot implies a promise to its ballot (R1b), but the snapshot may have
-    # become durable before that promise. The tickets are 0, because no core waits for these writes.
+    # Accepting a master's snapshot implies a promise to its ballot, but the crash may have come
+    # before that promise was durable. A ticket identifies a write to whoever waits for it. Nobody
+    # waits here, so it is 0.
     if scan.promised < (ballot := newest.position.ballot):
         journal.append([Persist(ticket=0, promised=ballot)])
         scan = msgspec.structs.replace(scan, promised=ballot)

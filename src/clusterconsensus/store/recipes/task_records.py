@@ -93,8 +93,9 @@ class TaskLetter:
         except (ValueError, msgspec.ValidationError):  # a corrupt record must not block removal
             record = None
         if record is None or record.dead_letter != self._entry.decode(errors="replace"):
-            # The record does not name this letter, so its content must stay as it is. Only raise
-            # its revision, so that a reader that has seen the letter cannot mark the task failed.
+            # The record does not name this letter, so its content must stay as it is. But a client
+            # that has just found the letter may be about to mark the task as failed. Raising the
+            # record's revision makes that client's compare-and-set fail.
             return [self._touch(stored.key, pointer_key)]
         # The key under ``kept`` marks the record of a failure, which is retained for longer.
         writes: list[Operation] = [Delete(keys.kept + self._id)]
@@ -103,7 +104,9 @@ class TaskLetter:
             writes += [Put(stored.key, requeued), Put(pointer_key, self._entry)]
             if record.unique:  # the key that prevents a duplicate of this task
                 writes.append(take_if_free(keys.unique + record.unique.encode(), self._id))
-        elif not record.is_from_framework:  # Django's command can still run a discarded task
+        elif not record.is_from_framework:
+            # A discarded task can never run again, so drop its arguments. Only a Django task keeps
+            # them, because a management command can still rerun it from its record.
             writes.append(
                 Put(stored.key, task_record.as_discarded(stored.value), ignore_lease=True)
             )
@@ -124,13 +127,14 @@ class TaskLetter:
 async def argument_removals(
     store: KeyStore, keys: TaskKeys, entries: list[bytes], deadline: Deadline
 ) -> list[list[Transaction]]:
-    """Return, for the key of each entry, the writes that drop the arguments from its task's record.
+    """Return the writes that free the space of the call arguments of tasks that are being removed.
 
-    Each list has one write, or none if the entry or its record is gone. The periodic cleanup would
-    drop the arguments too, but it needs a worker, and room in the store.
+    ``entries`` are the keys of the tasks' queue entries. The result has one list for each key. It
+    holds the write to that task's record, or is empty if the entry or the record is gone. The
+    periodic cleanup would drop the arguments too, but it needs a worker, and room in the store.
     """
     reads = await store.ask_all([Range(key) for key in entries], timeout=deadline.request_timeout)
-    # Each task is (function path, id). An entry that is gone gets the empty id, without a record.
+    # Each task is (function path, id). A missing entry gets the empty id, which has no record.
     tasks = [
         task_of(read.kvs[0].key, read.kvs[0].value) if read.kvs else ("", "") for read in reads
     ]
