@@ -127,7 +127,8 @@ class Forker:
         is_urgent: bool,
     ) -> None:
         """Clean up after a child, and pass its output to ``done``; None if it has no result."""
-        child.close()  # the worker may have failed to start its thread
+        # ``child.wait`` closes the child, but it has not run if the worker's thread did not start.
+        child.close()
         self._child = None
         self._log_once(child.logged)
         if child.is_cancelled:
