@@ -20,7 +20,11 @@ _PLAIN = (*SIMPLE, *COLLECTIONS, list)
 
 
 def hazards(attributes: Attributes, values: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a warning for each mistake in the state of a machine that has not started yet."""
+    """Yield warnings about the attributes of a state machine that has not started yet.
+
+    An attribute gets one if a snapshot cannot hold its type, or if its value is not the default
+    that the class declares. ``attributes`` describes the class, and ``values`` the instance.
+    """
     for name, annotation in attributes.annotations.items():
         for kind in _unsupported(annotation):
             yield (

@@ -116,6 +116,7 @@ class MembershipRequests(PendingRequests[MembershipRequest]):
     def _timeout_error(self, request: MembershipRequest) -> ConsensusError:
         """Return the error for a membership change that has timed out, with the likely cause."""
         leader = self._host.leader
+        # A request that was never sent to a master has had no effect. Any other may still complete.
         if leader is None and request.first_master is None:
             message = f"timed out with no master to {request.change}"
             return NoMasterError(because(message, self._host.why_no_master()))

@@ -127,7 +127,8 @@ class Holders:
         hold.has_failed = True
         for task in hold.owners:
             self._failed_tasks.update([task, *awaiting(task)])
-            if task in self._possibly_failed_tasks:  # an earlier failure has noted it already
+            # An earlier failure has noted this task, and with it the older task that started it.
+            if task in self._possibly_failed_tasks:
                 continue
             # Any existing task may have started this call. That matters only if a current hold can
             # be adopted. One that is inside its ``async with`` block cannot be.
@@ -162,13 +163,14 @@ class Holders:
         return self._owned.get(task, []) if task else []
 
     def known(self, task: asyncio.Task[Any] | None) -> list[Hold]:
-        """Return the holds that certainly are the caller's, with the most relevant last.
+        """Return the *holds* (calls of ``acquire``) that were certainly made by or for ``task``.
 
-        A *hold* is one call of ``acquire``. The result has, in this order:
+        The most relevant comes last. The result has, in this order:
 
-        1. The current and the failed holds in the caller's context variables.
-        2. The *orphans*: holds whose tasks have ended, and whose ``acquire`` the caller awaited.
-        3. The holds that the caller, ``task``, has acquired itself.
+        1. The holds in the context variables. Failed ones are included, so that a task whose
+           ``acquire`` has failed finds that call, and does not fall back on another task's hold.
+        2. The *orphans*: holds whose tasks have ended, and whose ``acquire`` ``task`` awaited.
+        3. The holds that ``task`` has acquired itself.
         """
         inherited = [
             hold
@@ -213,16 +215,16 @@ class Holders:
     ) -> Hold | None:
         """Return the hold that an ended helper task may have acquired for ``task``, if any.
 
-        A task whose own ``acquire`` has failed must not get another caller's hold instead.
+        A *hold* is one call of ``acquire``, and its *heirs* are the tasks that were awaiting that
+        call. A task whose own ``acquire`` has failed must not get another task's hold instead.
 
         Arguments:
-            task: The caller; None for a thread.
-            orphans: The holds whose owners have ended. The *heirs* of each are the tasks that were
-                awaiting its ``acquire``.
-            follows_failure: Whether the latest hold in the caller's context has failed or was
-                interrupted. The caller then gets a hold only as an heir.
+            task: The running task; None for a thread.
+            orphans: The holds whose acquiring tasks have ended.
+            follows_failure: Whether the latest hold in the context variables has failed or was
+                interrupted. Only an heir then gets a hold.
         """
-        # Go from the task up through the tasks that await it. The nearest heir gets its hold.
+        # The task works for the tasks that await it, so look for the nearest heir among them all.
         callers = [task, *awaiting(task)] if task else []
         for caller in callers:
             for hold in orphans:
@@ -234,12 +236,12 @@ class Holders:
             if caller in self._possibly_failed_tasks:
                 orphans = [hold for hold in orphans if hold.failure_count_at_start == self.failures]
 
-        # No caller has awaited any of these holds. Take one only if that cannot be a mix-up.
+        # There is no heir among them, so the remaining holds may be meant for other tasks.
         if follows_failure:
             return None
         for hold in orphans:
-            # That is safe if no other task can inherit it, or if it began after the latest failed
-            # ``acquire``, and so cannot be mistaken for that one.
+            # Adopt a hold if no heir is left to use it. Also adopt one if no ``acquire`` has failed
+            # since it began, because the task then cannot be taking it in place of a failed one.
             has_no_living_heir = task is not None and all(heir.done() for heir in hold.heirs)
             began_after_last_failure = hold.failure_count_at_start == self.failures
             if has_no_living_heir or began_after_last_failure:
