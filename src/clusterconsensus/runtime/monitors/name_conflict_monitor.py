@@ -37,10 +37,10 @@ class RivalMonitor:
         silent.
         """
         now = self._clock()
-        # These are the members whose messages have shown such a conflict since the last call.
+        # Go through the recent senders of messages. Their cluster ids show which ones are foreign.
         for member, cluster_id in self._parts.envelopes.take_rivals():
             if cluster_id == self._parts.envelopes.cluster_id:
-                # It has rejoined this cluster with an empty directory.
+                # It is in this cluster. A foreign member may have rejoined with an empty directory.
                 self._foreign_members.pop(member.id, None)
             else:
                 self._foreign_members[member.id] = (member.address, cluster_id, now)

@@ -136,7 +136,8 @@ class _Batch:
     async def _summarize_empty(self, queues: list[QueueKeys]) -> None:
         """Record a summary for each queue that has no entries, with one request for all of them.
 
-        This saves reading those queues in detail. Their leftover claims and timers do not matter.
+        This saves reading those queues in detail. The consumers look only for unclaimed entries, so
+        the summary of an empty queue can omit any leftover claims and timers.
         """
         ranges = [
             Range(keys.entries, end_of_directory(keys.entries), count_only=True) for keys in queues
@@ -144,7 +145,8 @@ class _Batch:
         entry_counts = await read_at_least(self._store, ranges, revision=0)
         for keys, entries in zip(queues, entry_counts, strict=True):
             if not entries.count:
-                empty_results = [entries] * RANGES_PER_SUMMARY  # one for each field
+                # ``entries`` is an empty result, so it can fill every field of the summary.
+                empty_results = [entries] * RANGES_PER_SUMMARY
                 self._summaries[keys] = QueueSummary(*empty_results)
 
     async def _summarize(self, queues: list[QueueKeys]) -> None:
