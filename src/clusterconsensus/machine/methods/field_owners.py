@@ -34,10 +34,12 @@ def encode_owners(*annotations: Any) -> bytes:
 def records_of(fields: Fields, owners: bytes) -> Records:
     """Return the defaults of the record types in a method's signature, by type name and field key.
 
-    For ``Order(id, count=1)`` and ``Refund(count=0)``, ``fields`` has one encoded default for
-    ``id`` and two for ``count``, without the types. ``owners`` supplies those: it encodes
-    ``[("Order", [0, 1]), ("Refund", [1])]``, each type with the indexes of its keys in ``fields``.
     Types that share a name are left out, because they cannot be told apart.
+
+    Arguments:
+        fields: For each key, one encoded default per type that has the key, in the types' order.
+        owners: An encoded list of the types. Each item is a type's name and the indexes of its keys
+            in ``fields``, such as ``("Order", [0, 1])``.
     """
     keys = list(fields)
     unassigned = {key: list(defaults) for key, defaults in fields.items()}

@@ -42,8 +42,9 @@ class Check:
         A *check* watches a call that must not change the machine. If the check was cancelled,
         nothing is undone, because another thread may have changed the machine legitimately.
         """
-        self._undo += undo  # kept where ``cancel`` can clear it, to stop a stalled restoration
-        # This method and ``cancel`` each set their own flag first, so one sees that of the other.
+        self._undo += undo  # if the loop below stalls, ``cancel`` ends it by clearing this list
+        # Set this flag before reading ``is_cancelled``. A concurrent ``cancel`` then either is
+        # noticed below, or sees the flag and waits until the steps have run.
         self._is_restoring = True
         try:
             if self.is_cancelled:
@@ -78,8 +79,9 @@ class WriteAccess:
         """
         queue = self.queue
         thread = get_ident()
-        # A nested entry has nothing to wait for. It goes first, as ``__exit__`` removes the first
-        # occurrence and must leave the outer entry in its place.
+        # A thread that is already writing need not wait. Its extra id goes to the front, because
+        # ``__exit__`` removes the first occurrence. The original id thus stays ahead of the checks
+        # that have arrived since.
         if thread in queue:
             queue.insert(0, thread)
             return
@@ -115,16 +117,16 @@ class WriteAccess:
         return is_first
 
     def _wait_for_checks(self, thread: int) -> None:
-        """Wait briefly for the checks that are queued before a thread with changes to make.
+        """Wait briefly for the checks that are ahead of a writer in the queue, then cancel them.
 
-        A check detects and undoes changes of the machine. The queue holds the checks and the ids of
-        the writing threads, in the order of arrival. After the wait, the checks are cancelled, so
-        that one which is still running cannot undo that thread's changes.
+        A check watches a call that must not change the machine, and undoes any change. Once it is
+        cancelled, it undoes nothing, so the changes of the writer ``thread`` are safe.
         """
         queue = self.queue.copy()
         began = time.monotonic()
         checks = [each for each in queue[: queue.index(thread)] if isinstance(each, Check)]
-        # Waiting is useless for a check that is already cancelled, or that this thread is inside.
+        # A cancelled check is already harmless. A check on the writer's own thread cannot finish
+        # while that thread waits.
         running = [each for each in checks if not each.is_cancelled and each.thread != thread]
         if running:
             _wait_until(

@@ -86,7 +86,8 @@ class SubmitQueue:
         settings = self._settings = host.settings
         self._max_group_bytes = settings.max_batch_bytes
         if is_signed:
-            # Leave half of the room for the signatures.
+            # A group with its signatures may be as large as the larger of these two limits. The
+            # requests get at most half of that.
             signed_bytes = max(settings.max_batch_bytes, settings.max_change_bytes)
             self._max_group_bytes = min(self._max_group_bytes, signed_bytes // 2)
         clock = self._clock = host.clock
@@ -103,10 +104,12 @@ class SubmitQueue:
         self._retried: set[int] = set()
         """The numbers of the pending requests that were passed to ``retry``."""
         self._maybe_executed: set[int] = set()
-        """Requests that may have been executed in an entry that this member never applied."""
+        """Requests that had been sent when this member installed a snapshot, which may include
+        their effects. They must not be resent in a new session.
+        """
         self._executed_below = 0
-        """Requests with lower numbers may have been applied here, although the master's response
-        with their outcomes is outstanding.
+        """Requests with lower numbers may have been applied here while their outcomes are still
+        on the way from the master. They must not be resent in a new session either.
         """
         self._queue: list[int] = []
         """The numbers of the requests that are to be sent."""
@@ -178,11 +181,12 @@ class SubmitQueue:
         return self._enqueue(number, request, size, timeout)
 
     def _limit_unacknowledged(self, number: int) -> None:
-        """Keep the new request ``number`` from getting too far ahead of the oldest unresolved one.
+        """Limit how many results the members must cache, before request ``number`` is accepted.
 
-        Every member caches the results of all requests between the two. If those are too many, stop
-        keeping the oldest timed-out request for a retry. If none is kept, refuse the new request
-        with ``OverloadedError``.
+        They cache every result from the oldest request that is pending or may still be retried.
+
+        Raises:
+            OverloadedError: a pending request is too far behind ``number``.
         """
         limit = 2 * self._settings.max_pending_changes
         self._lowest_number = self._acked_below()  # refresh the cached lower bound
@@ -193,6 +197,7 @@ class SubmitQueue:
                 f"a change is still pending after {number - self._lowest_number} requests "
                 "(max_pending_changes)"
             )
+        # Make room by giving up the oldest timed-out request, which can then no longer be retried.
         self._unknown.pop(self._unknown.lowest)
 
     def retry(self, number: int, timeout: float | None) -> asyncio.Future[bytes]:
@@ -231,7 +236,7 @@ class SubmitQueue:
             self._next_deadline = deadline
             self._wake()  # the driver must set its timer earlier
         elif not self._queue:
-            self._wake()  # otherwise the first queued request has already woken the driver
+            self._wake()  # one wake-up is enough for this request and those queued after it
         self._queue.append(number)
         return future
 
@@ -418,7 +423,7 @@ class SubmitQueue:
                     else:
                         future.set_result(outcome)
             number += 1
-        if outcomes and outcomes[0] is None:
+        if outcomes and outcomes[0] is None:  # an expiry affects all requests of a group alike
             self._expire_session()
         if not pending:
             self._reset()
@@ -488,17 +493,17 @@ class SubmitQueue:
         self._resend_at = self._clock() + pause_seconds(sent.size)
 
     def _expire_session(self, unexecuted: Collection[int] = ()) -> None:
-        """Drop the expired session, and fail the requests sent in it as unknown (X2).
+        """Drop the expired session, and fail the requests sent in it with an unknown outcome.
 
-        Requests in ``unexecuted`` are known not to have been executed. They are resent in a new
-        session, like those that were never sent.
+        A new session cannot detect duplicates from the old one. So only two kinds of request move
+        to it: those that were never sent, and those that the caller knows to be ``unexecuted``.
         """
         for attempt in tuple(self._attempts.values()):
             for number in range(attempt.first, attempt.last + 1):
                 if number not in unexecuted:
                     self._fail(number, _expired(number))
         for number in tuple(self._retried):
-            self._fail(number, _expired(number))  # must never be resent in another session
+            self._fail(number, _expired(number))  # its attempt before the retry may have run
         self._remove_from_flight(*self._in_flight)
         self._attempts.clear()
         self._attempt_by_first_request.clear()
@@ -595,8 +600,8 @@ class SubmitQueue:
         """Fail a timed-out request: as unknown if it may have been applied, else as not applied."""
         retried = number in self._retried  # an earlier attempt may have been applied
         if retried or any(sent.first <= number <= sent.last for sent in self._attempts.values()):
-            # Keep the request, so that the caller can pass the error to ``retry``. A cancelled
-            # caller gets no error, but one that was retrying still has the earlier error.
+            # Keep the request if the caller will hold an error that it can pass to ``retry``. That
+            # is the error from before this retry, or the one below unless the call was cancelled.
             if retried or not submit.future.done():
                 self._unknown.add(number, submit.request, submit.size)
             error = OutcomeUnknownError(

@@ -38,7 +38,7 @@ class Dialer:
 
     def __init__(self, failover: Failover, now: Callable[[], float]) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
-        """The client's event loop, which a calling thread needs."""
+        """The client's event loop, to which other threads hand the work of connecting."""
         self.is_closed = False
         self.now = now
         self._failover = failover
@@ -105,17 +105,15 @@ class Dialer:
         return upgraded
 
     def _pause(self, address: str, error: ConnectError) -> None:
-        """Stop opening lines to an address for a while, because an attempt has failed.
-
-        The pause is long if the server has declined. After other failures it is short, and doubles
-        with each one unless the address is a Unix socket.
-        """
+        """Stop connecting to an address for a while, because an attempt has failed."""
         if self.is_paused(address):  # a concurrent attempt has failed already
             return
         seconds = RECONNECT_SECONDS
         if isinstance(error, NoUpgradeError):
+            # The server offers only HTTP, as a proxy may, and that is unlikely to change soon.
             seconds = max(NO_LINE_SECONDS, error.retry_seconds)
         elif address in self._pauses and not address.startswith(paths.UNIX_PREFIX):
+            # Back off after repeated network failures. A Unix socket is local and cheap to try.
             _, previous_seconds = self._pauses[address]
             seconds = min(2 * previous_seconds, NO_LINE_SECONDS)
         # Forget the addresses that DNS no longer returns, so that the table stays small.
