@@ -134,11 +134,13 @@ class QuorumMonitor:
     def obstacle(self, *, for_operator: bool = False) -> str:
         """Return why there is no master, and the remedy.
 
-        The result is empty if there is a master or it was lost only moments ago.
+        The result is empty if there is a master, if it was lost only moments ago, or if this member
+        was removed from the cluster.
 
         Arguments:
-            for_operator: Whether the text is for a status. An error does not suggest ``recover``
-                for absent voters: its caller sees one member, which may merely be partitioned.
+            for_operator: True for a status report, False for an error message. Only a status report
+                suggests ``recover`` when voters are unreachable. Whoever gets the error has heard
+                from only this member, which may merely be cut off from a working cluster.
         """
         since = self._leadership.leaderless_since()
         local = self._local
@@ -225,7 +227,8 @@ class QuorumMonitor:
         """Return a text that says that too few voters are reachable, with the likely remedy.
 
         The ``missing`` voters may have lost their data, send their responses to a wrong address, or
-        be down. For voters that are down, only a text ``for_operator`` suggests a recovery.
+        be down. If they seem to be down, only a text ``for_operator`` suggests ``recover``, because
+        someone must first check that this member is not merely cut off from a working cluster.
         """
         local = self._local
         reachable = len(voters) - len(missing)
@@ -260,7 +263,8 @@ class QuorumMonitor:
                 "check the other members and the network"
             )
         move_advice = ""
-        # ``expected`` is the initial member list, which is empty if none was given.
+        # Members that were started with a member list (``expected``) look for each other at its
+        # addresses. So advise on a move only if this member has no such list.
         if own_seat is not None and has_moved and not self._parts.expected:
             move_advice = (
                 f" This member has moved from {own_seat.address} to {self._member.address}: tell "

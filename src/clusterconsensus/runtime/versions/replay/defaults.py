@@ -95,8 +95,9 @@ class ClassDefaults:
             names[owner]: {field.key: _checksum(owner, field, self._classes) for field in fields}
             for owner, fields in owners.items()
         }
-        # Stored data describes the fields of its records, except for a record that the annotations
-        # reach only through a type variable.
+        # ``usage`` notes each default that the machine fills in when stored data lacks a field. It
+        # cannot detect that in an *undescribed* record, which is named only by a type variable:
+        # stored data does not list the fields of such a record.
         described = types_in(*annotations)
         undescribed = {names[each] for each in annotated_records if each not in described}
         self.usage = DefaultUsage(table, names, undescribed)
@@ -181,9 +182,9 @@ class ClassDefaults:
     def unconfirmed(self, changed: set[Place], master_table: Table) -> set[Place]:
         """Return those ``changed`` defaults for which the master may have used another value.
 
-        ``master_table`` was logged with a call. It has the checksums of the master's defaults, or 0
-        for an unused one. A default is returned unless its checksum there is 0 or this member's
-        own. A changed field is also returned if its factory uses such a default.
+        This member has changed those defaults since a call was logged. ``master_table`` has the
+        checksums of the defaults that the master had for that call. A changed default is harmless
+        if the master already had the same value, or did not use it (checksum 0).
         """
         own_table = self.usage.table
         differing = {
@@ -192,6 +193,7 @@ class ClassDefaults:
             # ``counterpart`` finds the owner's checksums even if the owner was renamed.
             if counterpart(master_table, own_table, name).get(key) not in (0, own_table[name][key])
         }
+        # A default also differs if its factory uses one that differs.
         return changed & self._with_dependent_fields(differing)
 
     def differences_from(self, before: Table) -> tuple[set[Place], set[Place]]:
@@ -369,10 +371,11 @@ def _encoded(owner: Owner, field: Field) -> bytes:
 
 
 def _checksum(owner: Owner, field: Field, classes: list[type]) -> int:
-    """Return a checksum that changes if a field's default does; 0 if it has no real default.
+    """Return a checksum that changes if a field's default does.
 
-    It covers the encoded value if there is one. Otherwise it covers the code, because calling a
-    factory may have side effects. ``classes`` has the machine's class, followed by its records.
+    It is 0 if the field has no default, or only a marker for "not given". It covers the encoded
+    value if there is one. Otherwise it covers the code, because calling a factory may have side
+    effects. ``classes`` has the machine's class, followed by its records.
     """
     value, factory = declared_default(owner, field)
     if not field.has_default or (factory is None and is_sentinel(value)):
@@ -383,6 +386,7 @@ def _checksum(owner: Owner, field: Field, classes: list[type]) -> int:
         if data := _encoded(owner, field):
             return crc32(data)
     machine, *records = classes
-    # A factory's fingerprint covers a record only by its name and the members that the code uses.
+    # If a factory builds a record, hash only the record's name and the members that the code uses.
+    # Adding a field or method to that record then does not count as a change of this default.
     partly_hashed = records if factory else ()
     return crc32(fingerprint_of([factory or value], machine, partly_hashed))
