@@ -26,7 +26,8 @@ def name_items(
     tag. An item whose name is unknown gets its position as its name.
 
     Arguments:
-        keys_of_earlier_records: The keys of the record types that a signature lists first.
+        keys_of_earlier_records: The field keys of the record types that precede ``record`` in the
+            annotations of the method or attribute.
 
     Raises:
         TypeError: the position of a field cannot be determined.
@@ -51,9 +52,10 @@ class _FieldOrderInference:
     ) -> None:
         """Prepare to infer the order that a record's fields had in the version ``writer``.
 
-        That version's signature lists the keys of all its record types together, each key only
-        where it first occurs. So it does not show where this record had a key that an earlier
-        record type also has.
+        That version has stored only a *signature*: one list with the field keys of all its record
+        types, without repeats. ``A(id, x)`` followed by ``B(y, id, z)`` gives ``id, x, y, z``. This
+        shows that ``y`` precedes ``z`` in ``B``, but not where ``B`` has ``id``, because the
+        *earlier record* ``A`` has that key too.
         """
         self._record = record
         self._writer = writer
@@ -73,21 +75,23 @@ class _FieldOrderInference:
             and key not in keys_of_earlier_records
             and writer.record_count_change(key) == 0
         ]
-        """The fields of this record whose order in the signature is certainly their own."""
+        """The keys that this record certainly had, and whose order in it the signature shows."""
 
     def layout(self, items: Sequence[Any]) -> list[str]:
-        """Return the names that an array's items had in the version that wrote it, if known.
+        """Return the field keys of an array's items in the version that wrote it, as far as known.
 
         It starts from the fields that both versions have, and inserts those that this version has
-        removed. Raises ``TypeError`` if the order has changed or is ambiguous.
+        removed. The evidence is the old *signature*, which lists the keys of all record types in
+        order, without repeats. Raises ``TypeError`` if the order has changed or is ambiguous.
         """
         layout = [key for key in self._record.fields if key in self._writer.defaults_by_key]
+        # ``layout`` has today's order, and ``_keys_of_known_order`` has the old one.
         if [key for key in layout if key in self._keys_of_known_order] != self._keys_of_known_order:
             raise TypeError(f"the order of the fields of {self._record.name} has changed")
         self._remove_added_keys(layout, len(items))
         for key in self._removed_keys:
             # A removed field belongs to this record if the signature lists it between two of this
-            # record's fields, or if this record has retired it.
+            # record's fields, or if the user has declared it as retired from this record.
             is_between_own_fields = (
                 key not in self._keys_of_earlier_records and self._lies_between_own_fields(key)
             )
@@ -165,13 +169,13 @@ class _FieldOrderInference:
         return lowest_index
 
     def _guess_trailing_keys(self, items: Sequence[Any], layout: list[str]) -> list[str]:
-        """Guess the field names of ``items``, which follow all the fields in ``layout``.
+        """Guess the keys of the removed fields that ``items``, the end of an array, belonged to.
 
-        They belong to fields that this version has removed. The only clue is the old signature,
-        which lists the keys of all record types in order, each key only where it first occurs. The
-        result is shorter than ``items`` if there are too few candidates.
+        ``layout`` has the keys of the preceding items. The only clue is the old *signature*, which
+        lists the keys of one record type after another, without repeats. The result is shorter than
+        ``items`` if there are too few candidates.
         """
-        # The keys in the signature that are certainly this record's, and so mark its position.
+        # Locate this record in the signature, by the keys that no type before it has.
         own_listed_keys = [
             key
             for key in self._signature_keys
@@ -181,8 +185,8 @@ class _FieldOrderInference:
         removed_after_record = self._removed_keys_after(own_listed_keys)
         if own_listed_keys and len(removed_after_record) >= len(items):
             return removed_after_record[: len(items)]  # they suffice to name all items
-        # The next best candidates are removed keys that an earlier record also has. The signature
-        # lists them only there, so their position in this record is unknown.
+        # This record may also have shared a removed key with a type before it. The signature would
+        # not repeat that key for this record, so such keys are the next best candidates.
         removed_shared_keys = [
             key
             for key in self._removed_keys

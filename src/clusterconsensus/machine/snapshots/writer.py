@@ -34,8 +34,9 @@ class WriterSchema:
     ) -> None:
         """Describe the version of a class that wrote some data, for comparison with this version.
 
-        All defaults are encoded, and empty bytes stand for a field without a known default.
-        ``retired`` names the removed fields whose data may be dropped, such as ``Order.note``.
+        That other version is usually older, but it is newer after a rollback. All defaults are
+        encoded, and empty bytes stand for a field without a known default. ``retired`` names the
+        removed fields whose data may be dropped, such as ``Order.note``.
         """
         self.is_known = fields is not None
         """Whether the other version's fields are known at all."""
@@ -46,8 +47,8 @@ class WriterSchema:
         self.defaults_by_record = records or {}
         """The other version's encoded defaults by record name and key, if it has stored them."""
         self._factory_results = computed or {}
-        """For each field that the other version has added, by record name and key, a value that its
-        default factory returned. After a rollback, a field with that value may be dropped."""
+        """By record name and key, what the default factory of a field returned in the newer version
+        that added it. That value counts as the field's default, so a rollback may drop it."""
         self._retired = {
             (owner, _spelling(key)) for owner, _, key in (each.rpartition(".") for each in retired)
         }
@@ -109,6 +110,8 @@ class WriterSchema:
         without the record type.
         """
         if (written_fields := self.defaults_by_record.get(record.name)) is not None:
+            # Defaults that are stored by record type include values such as paths. So does
+            # ``full_default``, whereas ``field.default`` and the defaults by key leave them out.
             default = written_fields.get(field.key)
             return [default] if default and default != field.full_default else []
         # Only the defaults of all fields with this key are known, so count them. If this field has

@@ -43,8 +43,8 @@ class SplitGuard:
         """Updates the status with the other cluster, just before this member stops."""
         self._log = host.parts.replica.local.log
         self._yields_until = -math.inf if self._log.last_seq else host.clock() + YOUNG_SECONDS
-        """Until this time, responses from another cluster can stop this member, even if that
-        cluster has no master. It is shortly after a start with an empty log, and otherwise past.
+        """The deadline until which ordinary members of another cluster can stop this member.
+        Afterwards only that cluster's master can. Only a start with an empty log has this period.
         """
         self._foreign_members: set[tuple[str, str]] = set()
         """Cluster id and member id of each peer that knows this member with another disk."""
@@ -82,17 +82,20 @@ class SplitGuard:
         This member has then lost its disk, and has bootstrapped a second cluster by mistake. A
         response confirms that if it lists this member's id and address with another disk.
         """
+        # Only a member that has just started with an empty log, and has never had a peer, stops.
+        # The response must also come from another cluster.
         if not self._may_yield_to(response.cluster_id):
-            return  # it is no other cluster, or this member is too established to stop for it
+            return
         # ``seat_disk`` is the disk id that the other cluster has for this member's id, if any.
         knows_other_disk = response.seat_disk not in ("", self._parts.envelopes.disk_id)
         if not knows_other_disk or self._parts.member not in response.members:
             return
-        if len(self._foreign_members) < MAX_FOREIGN_MEMBERS:
+        if len(self._foreign_members) < MAX_FOREIGN_MEMBERS:  # bounds the memory that peers can use
             self._foreign_members.add((response.cluster_id, member_id_of(source)))
         confirmations = sum(
             (response.cluster_id, member.id) in self._foreign_members for member in response.members
         )
+        # This member is listed but cannot confirm, so a cluster of two could not reach a majority.
         if 2 * confirmations >= len(response.members):
             self._stop(peer, response.cluster_id)
 
