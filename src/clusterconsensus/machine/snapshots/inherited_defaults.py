@@ -55,9 +55,11 @@ def _class_defaults(kind: type) -> dict[str, Any]:
 
 @contextmanager
 def stored_in_records(defaults: list[Inherited]) -> Iterator[None]:
-    """Store inherited class defaults in their records during the block, so that they are encoded.
+    """Copy class defaults into the instances that inherit them, for the duration of the block.
 
-    They are removed again, or ``vars`` would show whether this member has taken a snapshot.
+    msgspec encodes only what is in an instance's ``__dict__``; ``records`` holds those dicts. The
+    copies are removed afterwards, so that ``vars`` gives the same result on every member, whether
+    or not it has taken a snapshot.
     """
     try:
         for default in defaults:

@@ -108,11 +108,11 @@ class Roster:
             self._bootstrap.evaluate(now)
             self._probe_all()
         else:
-            self._bootstrap.close()
+            self._bootstrap.close()  # only updates ``obstacle``, so it can be repeated
             self._relocation.on_tick(now)
             # Listed members outside the configuration are probed rarely, to detect a separate
-            # cluster. While the log is empty they are probed at every tick, because only the list
-            # then shows which peers need this member's address.
+            # cluster. With an empty log, there is no configuration, and all are probed at every
+            # tick: if this member has moved, the probes tell its peers the new address.
             if now >= self._probe_non_members_at or not self._parts.replica.local.log.last_seq:
                 self._probe_non_members_at = now + UNKNOWN_PEER_SECONDS
                 self._probe_non_members()
@@ -174,9 +174,9 @@ class Roster:
             return
         target = self._others.get(at.id)
         if target and at == target.member:
-            target.last_contact_at = now
-        # The sender may be the last member to start. Probe it right away, unless it has responded
-        # recently.
+            target.last_contact_at = now  # lets the log tell an unreachable peer from a stopped one
+        # The sender may be the last member that the bootstrap waits for. Probe it right away,
+        # unless this same incarnation of it has responded recently.
         if target and (target.source != source or not target.is_fresh(now, self._max_response_age)):
             self._probe(target)
 
