@@ -63,11 +63,10 @@ class DefaultHistory:
         )
 
     def earlier_default(self, place: Place, owner: Owner, field: Field) -> SavedValue | None:
-        """Return the default that release 0.11.0 gave to data which is older than a field.
+        """Return the value for a field that old data lacks, or None to use today's default.
 
-        ``owner`` is the field's record type or method, and ``place`` the field's key in the file in
-        which that release has recorded such defaults. Return None if today's default can be used
-        instead.
+        Release 0.11.0 filled in the field's default, and recorded it in a file under the key
+        ``place``. The data must keep that value. ``owner`` is the field's record type or method.
 
         Raises:
             TypeError: the value is unknown, or does not fit the field.
@@ -114,25 +113,25 @@ def survive_as_plain_data(record: Record, defaults: Mapping[str, SavedValue]) ->
 def set_exact_defaults(
     built: Any, record: Record, defaults: Mapping[str, SavedValue], adapt: Adapt
 ) -> None:
-    """Set the fields of the record ``built`` to the exact values of their earlier ``defaults``.
+    """Make the fields of the record ``built`` look as if they had got ``defaults`` by omission.
 
-    The record was built with those defaults as plain data, which loses details such as a tuple or a
-    time zone, and makes a model regard the fields as set.
+    The caller has passed those defaults explicitly, as plain data. That loses details such as a
+    tuple or a time zone, and a pydantic model marks the fields as set. This undoes both effects.
 
     Raises:
-        TypeError: a validator has changed a value, and might not have changed the default.
+        TypeError: a hook (a validator or ``__post_init__``) has changed one of the values, and the
+            correct value is unknown.
     """
     for key, saved in defaults.items():
         field = record.fields[key]
-        # A *hook*, which is a validator or ``__post_init__``, may have changed the value.
+        # If a hook has changed the value, its result is kept, provided that it can be trusted.
         is_untouched = not has_hook(record.kind) or saved.resembles(getattr(built, field.name))
         is_inexact_as_plain_data = bool(saved.corrections)
         if is_untouched:
             force_setattr(built, field.name, saved.load(field.annotation, adapt))
         elif is_inexact_as_plain_data or is_model(record.kind):
-            # The hook's change can stay only if a real default would have got it too. That is
-            # doubtful if the hook saw an inexact value, or if the record is a pydantic model, which
-            # validates only given values.
+            # The result cannot be trusted. Either the hook saw an inexact value, or it might not
+            # have run for an omitted field, because pydantic normally does not validate defaults.
             raise lost_default_error(record.name, key)
         if is_model(record.kind):
             built.model_fields_set.discard(field.name)
