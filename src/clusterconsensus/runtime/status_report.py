@@ -134,17 +134,15 @@ def _seconds_since_master_contact(driver: Driver, now: float) -> float | None:
 
 
 def _missing_members(driver: Driver, identity: Identity) -> tuple[Member, ...]:
-    """Return the members of the application's member list that the cluster lacks, and needs.
-
-    That list changes only at a restart, so it still names a member for some time after its removal.
-    Such a member is not reported if the cluster has enough voters to survive a failure. A member
-    that was dropped by a restore from a backup was not removed on purpose, and is always reported.
-    """
+    """Return the members that the application has listed, but that are not in the cluster."""
     configuration = driver.replica.local.log.configuration
     missing = [
         member for member in driver.parts.expected if not configuration.seat_of_id(member.id)
     ]
     if missing and len(configuration.voters) >= TOLERANT_VOTERS:
+        # The application's list changes only at a restart, so it may name a member that an operator
+        # has removed. That needs no warning here, because the cluster can still survive a failure.
+        # Members that a restore from a backup has dropped are still reported.
         removed_on_purpose = _ids_removed_since_restore(configuration, identity.cluster_id)
         return tuple(member for member in missing if member.id not in removed_on_purpose)
     return tuple(missing)
