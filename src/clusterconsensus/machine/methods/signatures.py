@@ -94,13 +94,14 @@ def master_defaults_in(signatures: bytes) -> bytes:
 
 
 def logged_with(change: object, signatures: bytes) -> LoggedItems:
-    """Return the signature, defaults and attachment that were logged with one call.
+    """Return what was logged with one call so that another version can interpret it.
 
-    ``signatures`` is the encoded map that holds these for a whole group of calls. All items are
-    empty if there is no map, or if the change is not a call.
+    That is the description of the called method, and the call's attachment, which holds the values
+    of the defaults that the call omits. ``signatures`` is the encoded map that holds these for a
+    whole group of calls. All items are empty if there is no map, or if the change is not a call.
     """
     match change:
-        case [str(name), _, _] if signatures:
+        case [str(name), _, _] if signatures:  # a call: method name, arguments, keyword arguments
             methods, attachments = _decode(signatures)
             items = methods.get(name, _NOTHING)
             if attachments:
@@ -114,15 +115,17 @@ def logged_with(change: object, signatures: bytes) -> LoggedItems:
 def _decode(signatures: bytes) -> tuple[dict[str, LoggedItems], dict[bytes, bytes]]:
     """Decode the map that is logged with a group of calls.
 
-    Return the logged items by method name, and the attachments by the key of their call.
+    Returns two dicts. The first describes each called method, by its name. The second has each
+    call's attachment (the values of the defaults that the call omits), by the hash of the call.
     """
     items = _decode_items(signatures)
     attachments = {}
     if _ATTACHMENTS in items:
-        # Each attachment is stored once, with the keys of all calls that share it.
+        # Each attachment is stored once, with the hashes of all calls that share it.
         for attachment, keys in _decode_attachments(items.pop(_ATTACHMENTS)).items():
             attachments.update(dict.fromkeys(keys, attachment))
-    # A method's further items are stored under its name plus a suffix.
+    # A method's signature is stored under its name. Its defaults, and the record types that own its
+    # fields, are stored under the name plus a suffix.
     methods = {
         name: LoggedItems(data, items.get(name + _DEFAULTS, b""), items.get(name + _OWNERS, b""))
         for name, data in items.items()

@@ -80,21 +80,22 @@ class WatchFeed:
         self._outage_seconds = outage_seconds
         self._random_bits = random_bits
         self._now = now
+        """The clock for the times that are exchanged with a member. Timeouts use the loop's."""
         self._requested_at = 0.0
         """When the latest request for the stream was made, by the clock ``now``."""
         self._task: asyncio.Task[None] | None = None
         self._has_updates = asyncio.Event()
         """Set when the member should get the added and removed watches."""
         self._failures: dict[str, Exception] = {}
-        """The latest failure of each address, since a member was last current."""
+        """The latest failure of each address since ``_current_at``."""
         self._failure_count = 0
-        """The number of failed attempts since a member was last current."""
+        """The number of failed attempts since ``_current_at``."""
         self._current_at = 0.0
-        """When a member last showed that it is up to date."""
+        """When a member last showed that it is up to date, by a heartbeat or a poll's response."""
         self._report_outage_at = 0.0
-        """When the readers get an outage error, unless a member is current before."""
+        """When the watches' readers get an outage error. Each heartbeat or poll postpones it."""
         self._has_reported_outage = False
-        """Whether the readers have been given an outage error since a member was last current."""
+        """Whether the readers have been given an outage error since ``_current_at``."""
         self._poll_until: dict[str, float] = {}
         """For each address whose last stream did not start, until when it is long-polled instead.
         Each gets at least one poll."""
@@ -207,14 +208,15 @@ class WatchFeed:
     async def _follow(self, address: str) -> None:
         """Receive events from one member, by a stream or else by long polls.
 
-        Raises if the member fails, and returns if the caller should simply connect again. A stream
-        that does not start means a frozen member, or a proxy that buffers responses. One poll tells
-        them apart: if it succeeds and the next stream fails again, the address is polled for a long
-        time.
+        Raises if the member fails, and returns if the caller should simply connect again.
+
+        If a stream sends no data, either the member is frozen or a proxy buffers the response. To
+        find out which, the next call for this address polls, and the call after that tries a stream
+        again. If only the poll works, a proxy is the cause, and the client keeps to polling.
         """
         subscriptions = self.subscriptions
         failover = self._failover
-        # Set only if the previous attempt ended with a successful poll. It counts only once.
+        # A successful poll shows that the member is alive, but only for the call right after it.
         just_polled_address = self._just_polled_address
         self._just_polled_address = None
         if address in self._poll_until:
@@ -243,7 +245,6 @@ class WatchFeed:
                 # The member has just answered a poll, so a proxy is holding the stream back.
                 self._poll_until[address] = clock() + POLL_SECONDS
                 return
-            # A member of an earlier version has no streams, and refuses the request as bad.
             if response.status != HTTPStatus.BAD_REQUEST:
                 failover.check(address, WATCH_ENDPOINT, response, chunk)
                 failover.response_seconds = clock() - began
@@ -251,6 +252,7 @@ class WatchFeed:
                     self._receive(response, chunk), self._send_updates(address, stream_name)
                 )
                 return
+        # The member refused the request as bad: it runs an earlier version, which has no streams.
         await self._poll(address)
 
     def _take_request(self, name: str, *, open: bool = False) -> bytes:
@@ -295,13 +297,13 @@ class WatchFeed:
         not have the stream. The caller then opens a new stream with all watches.
         """
         while True:
-            # Additions are sent without waiting, and each request takes some of them. Anything else
-            # waits for the event, which a new watch or a heartbeat sets.
+            # Do not wait while added watches remain, such as those that did not fit into the last
+            # request. Removals are less urgent, and usually wait for the next heartbeat.
             if not self.subscriptions.added:
                 await self._has_updates.wait()
             self._has_updates.clear()
             if not self._is_update_due:
-                continue  # there are no additions either, so the next iteration waits
+                continue  # nothing to send, so wait again
             request = self._take_request(name)
             seconds = self._patience_seconds + len(request) / UPLOAD_BYTES_PER_SECOND
             answer = await self._failover.post(
@@ -377,7 +379,8 @@ class WatchFeed:
     async def _poll(self, address: str) -> None:
         """Long-poll a member in place of a stream, until a stream is worth another attempt.
 
-        Also returns once no watch is left.
+        Polling serves a member that is too old for streams, or an address at which a stream sent no
+        data. Also returns once no watch is left.
         """
         subscriptions = self.subscriptions
         failover = self._failover
@@ -395,12 +398,13 @@ class WatchFeed:
             if not self._has_updates.is_set():
                 await _race(poll_once(failover.election_seconds / 2), self._has_updates.wait())
             now = asyncio.get_running_loop().time()
-            # ``ONE_POLL_ONLY`` is a time in the past, so a stream is then due after this one pass.
+            # If no time is set for this address, a stream is due after the first pass.
             is_stream_due = now >= self._poll_until.get(address, ONE_POLL_ONLY)
             # A member that reports no cluster id is too old for streams.
             if is_stream_due and failover.info is not None and failover.info.cluster_id:
                 self._poll_until.pop(address, None)
-                # If the next stream does not start either, a proxy is at fault, not the member.
+                # Record that the member is alive. If the next stream sends no data, ``_follow``
+                # then concludes that a proxy buffers it.
                 self._just_polled_address = address
                 return
 
