@@ -140,7 +140,8 @@ class Names:
             max_wait_seconds = math.inf if len(self._addresses) == 1 else REFRESH_SECONDS
             await self._wait(deadline, max_wait_seconds)
         else:
-            # Only the names that were replaced by the addresses of several hosts need a refresh.
+            # A name with several hosts was replaced in the list by their IP addresses, which can go
+            # stale. A name that is still in the list is resolved whenever it is dialed.
             self._start(name for name in self._names if name not in self._addresses)
         self.lookup_due_at = clock() + MAX_AGE_SECONDS
 
@@ -185,8 +186,9 @@ class Names:
     def _replace(self, name: str, found: Sequence[str]) -> None:
         """Replace the addresses of a name with those that a lookup has found.
 
-        The known addresses keep their order. New ones fill the gaps, and then go to the end, so
-        that the addresses of one frozen host are not tried in a row.
+        The known addresses keep their order, and new ones take the places of those that have gone.
+        Any further ones go to the end of the list. They may all lead to the same frozen host, so
+        the client should try the other listed names first.
         """
         new = [each for each in found if each not in self._addresses]
         updated = []

@@ -116,8 +116,9 @@ class AttachedCall:
     ) -> None:
         """Prepare to bind a logged call whose ``attachment`` holds the defaults that it omits.
 
-        ``args`` and ``named`` are the call's plain data. ``caller`` is the version of the class
-        that received the call, or None if that has this version's signature.
+        ``args`` and ``named`` are the decoded arguments, not yet converted to their types.
+        ``caller`` describes the method as it was on the member that logged the call. It is None if
+        the method had the same signature there as here.
         """
         self._method = method
         self._caller = caller
@@ -140,9 +141,10 @@ class AttachedCall:
         """A cache of logged values as this version would save them, by ``id(field)`` and value."""
 
     def bind(self) -> Arguments:
-        """Return the converted arguments, with the logged defaults of fields and parameters.
+        """Return the call's typed arguments, with the logged values for all that the call omits.
 
-        If a logged value cannot be restored, this version's default is kept if it resembles it.
+        A logged value may no longer fit its type. This version's default is then used instead,
+        provided that the two are equal as plain data, apart from added and removed fields.
 
         Raises:
             Exception: the call would fail or change its meaning.
@@ -199,16 +201,17 @@ class AttachedCall:
         fields that it omits. Those values can help if a field's default has changed since, or was
         removed. Each case gets one attempt, whose exceptions are ignored.
         """
-        # A default may have changed, which the conversion refuses. Exempt the logged fields from
-        # that check, convert again, and then overwrite them with their logged values.
+        # First attempt: a default has changed. The conversion refuses that unless the field is
+        # listed as ``attached`` in ``_caller``, which describes the version that logged the call.
+        # So list the logged fields there, convert again, and then set their logged values.
         if self._caller is not None:
             exempt_fields = frozenset((logged.record, logged.key) for logged in self._logged_fields)
             self._caller = msgspec.structs.replace(self._caller, attached=exempt_fields)
         with _IgnoreFailure():
             converted = self._convert()
             return self._restore(converted, self._find_changes(converted))
-        # A field may have become required. Pass the logged values as given ones, which is safe only
-        # if no validator or ``__post_init__`` can read them.
+        # Second attempt: a field has become required. Insert the logged values into the call's
+        # data. That is safe only if no validator or ``__post_init__`` can read them.
         with _IgnoreFailure():
             still_declared = [
                 each for each in self._logged_fields if each.key in self._method.signature.fields
@@ -223,11 +226,9 @@ class AttachedCall:
     def _restore(self, converted: _Converted, changes: Changes) -> Arguments:
         """Return the call's arguments, with the logged values in place of this version's defaults.
 
-        ``changes`` has the omitted fields in which the two differ. A hook (a validator or
-        ``__post_init__``) may already have used this version's default, say to compute a total from
-        a fee. Then the call is converted again with the logged values passed explicitly. That
-        result is accepted if it is the same, or if the hooks do not distinguish passed values from
-        defaults.
+        ``changes`` has the omitted fields in which the two differ. Overwriting them suffices unless
+        a *hook* (a validator or ``__post_init__``) has already used this version's default, say to
+        compute a total from a fee.
 
         Raises:
             Exception: the values cannot be restored. Validators may raise anything.
@@ -235,6 +236,9 @@ class AttachedCall:
         self._set_logged_values(converted, changes)
         if not any(converted.has_hook_for(logged) for logged, _ in changes):
             return converted.bound
+        # Convert again with the logged values passed explicitly, so that the hooks see them. The
+        # original call omitted them, so passing them must have no effect of its own. That holds if
+        # overwriting gave the same records, or if the hooks treat passed values like defaults.
         with_values_passed = self._convert_with(changes)
         is_same_result = is_strictly_equal(with_values_passed.values, converted.values)
         if is_same_result or self._hooks_treat_given_like_default(changes):

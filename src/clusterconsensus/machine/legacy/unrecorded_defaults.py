@@ -22,21 +22,23 @@ _EMPTY = (encode_value([]), encode_value({}), encode_value(False))
 def lost_defaults(fields: Fields, records: Records, kinds: list[type], own: Defaults) -> Defaults:
     """Find the fields whose default may have been empty in 0.9.0, and is another constant now.
 
-    Release 0.9.0 logged nothing about an empty default from a factory such as ``list[str]``. So if
-    its signature has no default for a field, a call that omits the field may have meant ``[]``.
-    Each such field gets an empty ``Default``, which means unknown, so that the call is refused.
+    Release 0.9.0 did not log a default that came from a factory such as ``list[str]``. So even if
+    the logged signature shows no default for a field, a call that omits it may have meant ``[]``.
+    The result marks the old default of each such field as unknown, so that the call is refused.
 
     Arguments:
-        fields: The encoded defaults in the logged signature, by field key.
-        records: The defaults by record type, if that signature lists them.
-        kinds: The types that this version of the method takes.
-        own: The defaults of these types.
+        fields: From the logged signature: for each field key, the encoded default in each record
+            type that has the key. It does not name those types.
+        records: The logged defaults by the name of the record type. Not every signature has them.
+        kinds: The types that the method takes now.
+        own: The current defaults of those types, by field key.
     """
     lost: Defaults = {}
     for kind in kinds:
         for field in record_fields(kind) or ():
             key = field.key
-            # One record has this key in each version, and the signature shows no default for it.
+            # A field can be matched with its logged entry only if a single record type has its key,
+            # both then and now.
             is_unique_without_default = fields.get(key) == [NO_DEFAULT] and len(own[key]) == 1
             has_recorded_default = any(defaults.get(key) for defaults in records.values())
             if has_recorded_default or not is_unique_without_default:

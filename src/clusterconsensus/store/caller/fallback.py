@@ -153,7 +153,9 @@ class Fallback:
             if ttl:
                 await self._change(GrantLease(lease, ttl))
         except OutcomeUnknownError as error:
-            # Retrying this error would repeat only the grant, and report the operation as done.
+            # The grant is only a preparation, so the operation itself has not been applied. If the
+            # application passed this error to ``retry``, that would resend only the grant, and the
+            # operation would appear to be done.
             raise NotAppliedError(f"failed to grant a lease: {error}") from error
         return lease
 
@@ -281,9 +283,14 @@ class Fallback:
         return Appended((await self._change(Transaction((), tuple(puts)))).revision, name=name)
 
     async def _claim(self, change: Claim) -> ClaimResult:
-        """Claim the first available entry. If there is none, join the waiters if requested."""
+        """Claim the first available entry of a work queue for a consumer.
+
+        If there is none, the result has no entry. With ``change.wait``, the consumer then joins the
+        queue's waiters, and the result has its position among them.
+        """
         queue = QueueKeys(change.queue)
-        # The lease is granted at most once. A TTL of 0 tells later steps that it exists already.
+        # The claim or the waiter's key needs the consumer's lease. Once the lease is granted,
+        # ``ttl`` becomes 0, so that no later step grants it again.
         ttl = change.ttl
         async with self._exclusive(queue.top):
             while True:
@@ -295,6 +302,7 @@ class Fallback:
                 result = await self._deliver(change, queue, names[0], more=len(names) > 1)
                 if result is not None:
                     return result
+                # Another consumer was faster, or the entry had no tries left. Look for another.
         if change.wait:
             join = Enqueue(
                 queue.consumers, layout.waiter_name(change.lease), b"", change.lease, ttl
@@ -347,7 +355,8 @@ class Fallback:
             return None
         writes = (
             Put(queue.claims + name, b"", change.lease),
-            # Each put raises the key's version, which counts the tries.
+            # Count this try by raising the key's version. Keep the value, which says how many
+            # earlier writes do not count as tries.
             Put(queue.tries + name, tries_record.value if tries_record else b""),
             Delete(queue.consumers + layout.waiter_name(change.lease)),  # stop waiting
         )
@@ -376,14 +385,15 @@ class Fallback:
         elif change.verdict == Verdict.UNSEEN:  # the try does not count
             [tries_record] = await self._get(queue.tries + name)
             if (tries := layout.tries_of(tries_record)) > 1:
-                # The count is derived from the key's version, which this put raises, and from its
-                # value. ``counting`` returns the value that yields the given count.
+                # The count is the key's version minus its value. A version cannot be lowered, so
+                # write a larger value.
                 decremented_count = layout.counting(tries_record, tries - 1)
                 writes.append(Put(queue.tries + name, decremented_count))
             else:
                 writes.append(Delete(queue.tries + name))
         elif change.delay:
-            # A failed entry with a backoff: a claim that expires replaces the consumer's.
+            # Keep the failed entry from all consumers during the delay: move its claim to a new
+            # lease, whose expiry deletes the claim.
             writes = [await self._delay(queue, name, change.delay)]
         holds_claim = _has_lease(queue.claims + name, change.lease)
         return await self._end(change.lease, Transaction((holds_claim,), tuple(writes)))
