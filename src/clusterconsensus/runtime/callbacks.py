@@ -100,9 +100,9 @@ class Callbacks:
             if iscoroutine(result := callback(*arguments)):
                 await result
         except asyncio.CancelledError:
-            # Propagate only a cancellation of this task while the member runs (``fail`` is set). If
-            # the callback awaited a cancelled task, or ``aclose`` cancelled it, the later callbacks
-            # must still run.
+            # Raising would drop the later callbacks. They must still run in two cases:
+            # - The member is closing (``fail`` is None), and ``aclose`` cancels a slow callback.
+            # - This task was not cancelled; the callback has only awaited something that was.
             if self.fail is not None and self._task is not None and self._task.cancelling():
                 raise
         except Exception as error:

@@ -79,14 +79,16 @@ class HeldEntry:
         self.deliveries = claim.tries
         """How often the entry was claimed, including this time."""
         self.id_key = b""
-        """The ``id_key`` of ``Queue.put``. If the holder sets it, it is removed with the entry."""
+        """A separate key in which the producer has stored the entry's id, or empty. The holder sets
+        this attribute so that the key is deleted with the entry."""
         self._store = store
         self._queue = queue
         self._keys = QueueKeys(queue)
         self._lease = lease
         self._claimed_in = claim.revision
         self._is_removed_by_claim: asyncio.Future[bool] | None = None
-        """The outcome of a ``Claim`` that also removes this entry, if there is one."""
+        """Set if the request for the next entry also tries to remove this one. Its result is
+        whether that removal has succeeded."""
 
     async def has_id_key(self) -> bool | None:
         """Return whether ``id_key`` exists, or None if an earlier holder has removed the entry."""
@@ -105,13 +107,14 @@ class HeldEntry:
     # -- settling
 
     async def remove(self) -> None:
-        """Remove the entry and its ``id_key``, even if the claim was lost."""
+        """Remove the entry and the key with its id (``id_key``), even if the lease is lost."""
         self._lease.undo = self._settlement(Verdict.DONE)  # ending the lease will send this change
-        # The claim of the next entry may have removed this one, and revoked its lease.
+        # The request for the next entry may have removed this one and revoked its lease. Then it is
+        # enough to stop the renewals.
         if self._is_removed_by_claim is not None and await self._is_removed_by_claim:
             self._lease.stop()
             return
-        # Ending the lease removes the entry if the claim still holds, but never an ``id_key``.
+        # Ending the lease cannot delete an ``id_key``. It returns True if it has removed the entry.
         if not self.id_key and await self._lease.end_soon() is True:
             return
         # The entry has an ``id_key``, or its removal was not confirmed, so delete its keys.
@@ -119,7 +122,7 @@ class HeldEntry:
         if self.id_key:
             keys.append(self.id_key)
         await self._store.transaction([], [Delete(key) for key in keys])
-        self._lease.end_soon()
+        self._lease.end_soon()  # this does nothing if the lease was ended above
 
     def release(self) -> asyncio.Task[None]:
         """Begin to return the entry to its position in the queue."""
@@ -132,12 +135,12 @@ class HeldEntry:
         return _begin_return(self._store, self._queue, self._lease)
 
     async def requeue(self, pause_seconds: float, *, new_id_key: bytes = b"") -> None:
-        """Move the entry after the others of its priority, and return it after a pause.
+        """Move the entry behind the others of its priority, and make it available after a pause.
 
         If the store refuses the move, the entry keeps its position, and only pauses.
 
-        An entry with an ``id_key`` needs a ``new_id_key``. The move renames that key, also within
-        the entry's value, so that a client that cleans up after the old id cannot delete it.
+        The move changes the entry's id. If a separate key (``id_key``) stores that id, the key is
+        renamed to ``new_id_key``. Otherwise a client that still knows the old id could delete it.
         """
         with contextlib.suppress(ConsensusError):
             while await self._move_to_end(new_id_key) is False:
@@ -177,6 +180,8 @@ class HeldEntry:
         ]
         writes: list[Delete | Put | Transaction] = [Delete(key) for key in old_keys]
         if self.id_key:
+            # The key needs a new name, or a client that removes the old id would delete it too. The
+            # next holder learns that name from the entry's value, so the value must mention it.
             can_rename_id_key = new_id_key != self.id_key and self.id_key in entry.value
             if not can_rename_id_key:
                 return None
@@ -245,8 +250,9 @@ class Claim:
             task for task, name in queue_by_return_task.items() if name == self._queue
         ]
         """The tasks that are giving entries back to this queue. The claims wait for them."""
-        # A claim cannot delete an entry's separate ``id_key``, and would delay the removal while it
-        # waits for earlier returns. In both cases, ``HeldEntry.remove`` sends its own request.
+        # ``HeldEntry.remove`` must send its own request in two cases:
+        # - A separate key (``id_key``) stores the entry's id. A claim cannot delete that key.
+        # - The claims must first wait for ``_earlier_returns``, which would delay the removal.
         removable = (entry for entry in removing if not (entry.id_key or self._earlier_returns))
         leases = [Acquisition(store, ttl) for _ in range(count)]
         self._claim_tasks = {lease: self._begin(lease, next(removable, None)) for lease in leases}

@@ -40,7 +40,8 @@ class Resumable(AsyncGenerator[ItemT, None], AsyncClosing):
         """Return the next item.
 
         Once a read has been cancelled, the caller is assumed to poll with a timeout. Each read then
-        runs in a task that briefly survives a cancellation, so that the next call can take it over.
+        runs in a task that briefly survives a cancellation, and the next call takes that task over.
+        Otherwise a caller whose timeout is shorter than a round trip would never get an item.
         """
         while self._had_cancelled_read:
             # A *lingering* read is one whose caller was cancelled, but which still runs.

@@ -82,8 +82,9 @@ class DeployGate:
     ) -> None:
         """Prepare to keep calls out of the log that a majority could not apply during a deploy.
 
-        ``receive`` passes an incoming message to the consensus core. ``defaults`` describes this
-        member's default values for the log; it is None if no method reaches a default.
+        ``receive`` passes an incoming message to the consensus core. ``defaults`` provides the
+        checksums that the master logs of the field defaults that its methods may use. It is None if
+        they use none.
         """
         self._defaults = defaults
         self._host = host
@@ -104,7 +105,8 @@ class DeployGate:
         self._logged_defaults = {
             name: logged_defaults_of(method) for name, method in methods.items()
         }
-        """By method, the defaults whose values must be logged with its calls."""
+        """By method, the computed defaults in its arguments. Their values are logged with each
+        call, because other code could compute different ones."""
         self._has_attachments = type(self._codec) is MsgpackCodec and any(
             defaults.exist for defaults in self._logged_defaults.values()
         )
@@ -246,16 +248,18 @@ class DeployGate:
     ) -> None:
         """On the master, pass a group of calls to the core, or queue it until voters accept it.
 
-        Voters must be asked during a deploy, while no majority runs the master's program. The
-        checksums of the master's defaults are first added to the group's signatures, if they fit.
+        Voters must be asked during a deploy, while no majority runs the master's program.
         """
+        # Add checksums of the master's default values to the logged method signatures, if they fit.
+        # With them, a member can detect that it would apply the calls with other defaults.
         if self._defaults is not None:
             # If the signatures are malformed, the group's calls have been rejected already.
             with contextlib.suppress(msgspec.MsgspecError, ValueError):
                 signatures = with_master_defaults(message.signatures, self._defaults.describe)
                 if len(message.group.body) + len(signatures) <= self._max_bytes:
                     message = messages.Submit(message.attempt, message.group, signatures)
-        # A group may skip the queue only if no voter must be asked, and it overtakes none (X4).
+        # Skip the queue if no voter must be asked, which only an established master can tell. The
+        # queue must be empty, because groups must reach the core in order.
         if not self._queue and self._local.role is Role.MASTER:
             voters_to_ask, _ = self._voters_to_ask()
             if not voters_to_ask:
@@ -400,7 +404,11 @@ def _calls(body: bytes) -> Iterator[bytes]:
 
 
 def _replaced(body: bytes, replacements: dict[int, bytes]) -> bytes:
-    """Return an encoded group with some calls replaced, by their index among all its calls."""
+    """Return an encoded group in which the calls at the given indexes are replaced.
+
+    Each request in the group is one call, or a list of calls that form an atomic batch. The indexes
+    count single calls, across all requests.
+    """
     indexes = count()
 
     def replaced(data: bytes) -> bytes:
