@@ -87,14 +87,14 @@ class StoreOnParticipant(BaseStore):
         self.participant = participant
         self.state = state
         self._reads = ReadPacer(participant, state)
-        # These two serve the admin listener's listings and the requests of external clients.
+        # Let the participant answer the admin listener's listings and external clients' requests.
         participant.client_access.listings = Inspector(
             state, self.lease_seconds_left, lambda: self.internals.wall_clock()
         )
         participant.client_access.service = StoreService(participant, state, self._reads)
         self._clock = clock
-        # Tests can skip time, which the leases' clock must include. A test store replaces
-        # ``internals`` later, so keep the original object that counts the skipped seconds.
+        # A test can move time forward to expire leases; ``clock_waits`` counts the skipped seconds.
+        # Look it up now, because a test store replaces ``self.internals`` later.
         clock_waits = self.internals.clock_waits
         self._housekeeping = Housekeeping(
             state,
@@ -110,8 +110,9 @@ class StoreOnParticipant(BaseStore):
         self._divergence_error: DivergedError | None = None
         """The error with which the member's copy was last found to differ from the others'."""
         self._has_formed = True
-        """Whether the cluster is known to exist. Until then, calls without a timeout wait for
-        it."""
+        """False while calls without a timeout must wait for a new cluster to form. Only
+        ``LocalStore``, which starts its own participant, sets it to False.
+        """
         self._quota_bytes = quota_bytes
         self._setting_quota = asyncio.Lock()
         self._acknowledged_revision = 0
@@ -261,10 +262,11 @@ class StoreOnParticipant(BaseStore):
         try:
             return self._acknowledged(await self.participant.submit(change, timeout=timeout))
         except ApplyError as error:
-            # ``refusal`` unwraps the store's own error. ``BatchLimitError`` means that the change
-            # had no effect because its batch cost too much, so it is submitted again below.
+            # ``refusal`` unwraps the store's own error. ``BatchLimitError`` means that other
+            # changes used up the work allowed for one batch. This one had no effect, so retry it.
             if not isinstance(refusal(error), BatchLimitError):
-                # The error is not kept in a variable: its reference cycle would retain the change.
+                # Unwrap it again: a local variable for the raised error would form a reference
+                # cycle with its traceback, and keep the change in memory.
                 raise refusal(error) from None
         return await self._resubmit(change, started, timeout)
 
@@ -406,6 +408,8 @@ class LocalStore(StoreOnParticipant):
         directory_timeout: float = 0.0,
         shared: bool | Literal["process"] = False,
     ) -> None:
+        # ``Store(shared=True)`` returns a ``SharedStore`` from ``__new__``, and never gets here.
+        # So only a subclass of ``Store`` does.
         if shared:
             raise SettingsError("a subclass of Store cannot be shared: derive from SharedStore")
         if tls is not None:

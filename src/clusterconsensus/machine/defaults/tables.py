@@ -67,17 +67,17 @@ def differences(saved: Table, own: Table) -> tuple[set[Place], set[Place]]:
 
     ``saved`` belongs to an earlier version of the class, and ``own`` to this one. Each table maps
     an owner (a record type, a method or the class) and a field key to the checksum of the default.
-    The results are pairs of an owner's name and a key. A default that is absent or unknown is never
-    reported.
+    The results are pairs of an owner's name and a key. A default is *new* if ``saved`` lacks its
+    field. It *differs* only if both tables have a checksum for it.
     """
     changed, added = set(), set()
     for name, fields in own.items():
         old_checksums = counterpart(saved, own, name)  # also if the owner has been renamed
-        # Only a complete table has the entry ``ATTRIBUTES``. Earlier releases left some owners out,
-        # so an owner that is missing from their tables need not be new.
+        # If ``saved`` lacks the whole owner, the fields are new only if ``saved`` is complete.
+        # Earlier releases saved incomplete tables, which have no ``ATTRIBUTES`` entry.
         are_old_keys_known = old_checksums or ATTRIBUTES in saved
         for key, checksum in fields.items():
-            if checksum == _NO_CHECKSUM:
+            if checksum == _NO_CHECKSUM:  # the field has no default, or an unknown one
                 continue
             old_checksum = old_checksums.get(key, _NO_CHECKSUM)
             if old_checksum not in (_NO_CHECKSUM, checksum):  # known, and different
