@@ -37,7 +37,8 @@ OBSERVATION_GROWTH = 1.01
 def attribute_values(record: Any) -> dict[str, Any]:
     """Return the values by which two records are compared, by attribute name.
 
-    These are the fields, and those other attributes that hold simple values such as numbers.
+    These are the fields, and those other attributes that hold simple values such as numbers. The
+    latter matter because ``__post_init__`` or a validator may set a flag that a method then reads.
     """
     if is_model(type(record)):  # reading a deprecated field would warn
         fields: dict[str, Any] = vars(record) | (record.model_extra or {})
@@ -103,8 +104,9 @@ def _comparable_form(value: Any) -> tuple[object, ...]:
     if isinstance(value, SETS):
         return kind, sorted(repr(_comparable_form(part)) for part in value)
     if contents := inner_values(value):
-        # A method can see which fields of a model were given, and a partial update relies on that.
-        # Fields with a factory are exempt, because their values may be added to the call.
+        # Two pydantic models also differ if other fields were set explicitly, because a partial
+        # update depends on that. Ignore this for fields with a default factory: a member may fill
+        # those in before it logs a call, which makes them look explicitly set.
         fields = kind.model_fields if is_model(kind) else {}
         without_factory = [name for name, each in fields.items() if each.default_factory is None]
         content_forms = [*map(_comparable_form, contents)]
@@ -210,9 +212,10 @@ class _ClockUse:
     def detect_in(self, compute: Callable[[], object]) -> bool:
         """Return whether ``compute`` uses a clock or random numbers.
 
-        It is run under a profiler at growing intervals, because a process can profile only a
-        limited number of times. In between, the result is whether any earlier run has found such a
-        use.
+        Finding out takes a run under a profiler. From Python 3.13 on, a process can switch the
+        profiler on only a limited number of times. So the runs become ever rarer, and they stop
+        when the process has used up its budget (``may_observe``). Without a run, the result is
+        whether any earlier run has found such a use.
         """
         self._call_count += 1
         is_too_early = self._call_count < self._next_profiled_call
