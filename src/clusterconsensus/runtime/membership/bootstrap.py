@@ -253,10 +253,10 @@ class Bootstrap:
             self._parts.logger.log(level, "%s", obstacle)
 
     def _existing_cluster_advice(self, other: ExpectedMember) -> tuple[int, str] | None:
-        """Return a log level and advice if ``other`` already belongs to a cluster, or else None.
+        """Return a log level and advice if ``other`` is in a cluster that rules out a bootstrap.
 
-        This member must then not bootstrap. The advice depends on what that cluster knows about
-        this member: its present disk, another disk, its removal, or nothing.
+        Otherwise return None. The advice depends on what that cluster knows about this member: its
+        present disk, another disk, its removal, or nothing.
         """
         response = other.response
         own = self._parts.member
@@ -265,7 +265,9 @@ class Bootstrap:
         fact = f"member {other.member} belongs to cluster {response.cluster_id} already"
         if not response.configuration_seq:  # it has a cluster id, but an empty log
             if self._has_lost_first_entry(response.cluster_id):
-                return None  # that is this member's own cluster, whose bootstrap may be repeated
+                # This member began that cluster, but crashed before the first entry was durable.
+                # It had sent only probes, so it may safely bootstrap again.
+                return None
             return logging.INFO, f"{fact}, but has no log entries yet; {LOST_BEGINNING}"
         # ``seat_disk`` is the disk id that the cluster has recorded for this member's id, if any.
         if response.seat_disk == self._parts.envelopes.disk_id:

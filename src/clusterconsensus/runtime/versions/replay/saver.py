@@ -20,7 +20,10 @@ class DefaultsSaver:
     """The timer of one running member, which looks for unsaved values."""
 
     def __init__(self, host: Host, usage: DefaultUsage, snapshotter: Snapshotter) -> None:
-        """Prepare the snapshots that save the defaults which a changed class gave to older data."""
+        """Prepare to take snapshots that make default values permanent.
+
+        Stored data that lacks a new field gets the field's default, which ``usage`` records.
+        """
         self._host = host
         self._usage = usage
         self._snapshotter = snapshotter
@@ -35,8 +38,8 @@ class DefaultsSaver:
         self._version_at_snapshot = -1
         """The version that was in force at the latest such snapshot; -1 before the first."""
         self._timer: asyncio.TimerHandle | None = None
-        # Whenever stored data lacks a field and gets its default, ``usage`` calls this to note the
-        # current sequence. Only a snapshot after that sequence contains the value.
+        # ``usage`` notes this sequence with each such default: only a later snapshot has the value.
+        # While a snapshot is being loaded, ``applied`` is still behind the data's sequence.
         usage.position = lambda: max(self._applier.applied, self._snapshot_seq)
 
     @property
@@ -84,20 +87,20 @@ class DefaultsSaver:
             self._timer.cancel()
 
     def _may_save(self, now: float) -> bool:
-        """Return whether to take a snapshot now, to save the defaults that older data has got.
+        """Return whether this member may take a snapshot now, to make default values permanent.
 
-        Stored data that lacks a new field gets the field's default, and a snapshot makes that value
-        permanent. The state must be trustworthy, the snapshot must include all such data, and the
-        previous one must not be too recent.
+        These are the values that stored data has received for fields that it lacked.
         """
         local, applier = self._local, self._applier
-        # After the code has changed without a new version, a follower's copy may be wrong until it
-        # has been compared with the master's.
+        # Do not save a state that may be wrong. If the code has changed without declaring a new
+        # version, a follower's copy is in doubt until it has been compared with the master's.
         may_be_wrong = local.build.is_undeclared and local.condition is not Condition.INTACT
         if local.quarantined or (may_be_wrong and not local.leads) or self._snapshotter.is_busy:
             return False
+        # A new snapshot needs a later sequence than the previous one (S5). It must also come after
+        # ``unsaved_seq``, where data last received a default.
         if applier.applied <= max(self._snapshot_seq, self._usage.unsaved_seq):
-            return False  # it must follow the previous snapshot (S5), and the last unsaved default
+            return False
         if applier.applied < min(self._last_seq_at_start, local.log.last_seq):
             return False  # the rest of the log from before the start may need defaults too
         # During a rolling upgrade, older members keep sending calls without the new fields, so take

@@ -147,10 +147,10 @@ class Roster:
             await self._linger()
 
     async def _can_leave(self) -> bool:
-        """Return whether the process may exit: no worker remains, or one can start a successor.
+        """Return whether the member's process may exit: no worker remains, or one can restart it.
 
-        The workers in this process's network are asked, or all workers if none is there. Workers of
-        older versions cannot respond, and are assumed to be able.
+        A new process inherits the network namespace of the worker that starts it. So the workers in
+        the present namespace are asked, or all workers if none is there.
         """
         if self.awaited_hellos:  # a worker has connected, but has not introduced itself yet
             return False
@@ -161,14 +161,16 @@ class Roster:
         }
         asked = in_same_network or self.workers
         if not asked or not all(hello.can_offer for hello in asked.values()):
-            return True
+            return True  # none remains, or one is too old to respond and is assumed to be able
         self.offered.clear()
-        # Ask for a worker whose code has not been uninstalled. Its response sets ``offered``.
+        # ``Wanted`` names a problem that the worker must not have. A worker whose code is still
+        # installed responds, which sets ``offered``.
         for writer in asked:
             tell(writer, messages.Wanted(messages.Problem.UNINSTALLED))
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.offered.wait(), OFFER_SECONDS)
-        # A worker with this process's own code and settings may have arrived during the wait.
+        # If a worker with this process's own code and settings has arrived during the wait, the
+        # process is needed again.
         return self.offered.is_set() and not self._own_generation_pids
 
     async def _linger(self) -> None:
@@ -193,10 +195,11 @@ class Roster:
             tell(writer, notice)
 
     def tell_stopping(self) -> None:
-        """Announce the end of the process, and which workers should start the next one.
+        """Tell the workers that the member's process exits, and who should start the next one.
 
-        That is the chosen worker if there is one, and otherwise any worker in this network. The
-        others are told to yield, which means to wait a moment before they try.
+        If the process exits in favour of one worker, that worker is preferred; otherwise, those in
+        the process's network namespace are. The others must yield: they wait a moment before they
+        try. So do workers whose code and settings differ from the generation ``successor``.
         """
         successor = self._successor_generation
         for writer, hello in self.workers.items():
