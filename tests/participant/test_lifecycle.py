@@ -31,6 +31,7 @@ from clusterconsensus import (
 )
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.consensus.messages import Identify, Message
+from clusterconsensus.runtime import startup
 from clusterconsensus.settings import MIB
 from clusterconsensus.storage.files import FileLock, RealFiles
 from clusterconsensus.storage.identity import open_directory
@@ -423,6 +424,36 @@ def test_cancelled_start_releases_directory_lock(tmp_path: Path) -> None:
             files.go.set()
             with pytest.raises(asyncio.CancelledError):
                 await starting
+            await held.start("a")
+
+    run(main())
+
+
+@pytest.mark.parametrize("cancelled_call", [2, 3, 4])
+def test_cancelled_start_closes_the_journal(tmp_path, monkeypatch, cancelled_call):
+    call, restore = startup.call, startup.restore
+    calls, journals = [], []
+
+    def cancelling_call(worker, work):
+        calls.append(work)
+        if len(calls) == cancelled_call:
+            asyncio.current_task().cancel()
+        return call(worker, work)
+
+    def recording_restore(*arguments):
+        restored = restore(*arguments)
+        journals.append(restored.journal)
+        return restored
+
+    async def main():
+        async with cluster(tmp_path, "a") as held:
+            await held.running.pop("a").aclose()
+            with monkeypatch.context() as patch:
+                patch.setattr(startup, "call", cancelling_call)
+                patch.setattr(startup, "restore", recording_restore)
+                with pytest.raises(asyncio.CancelledError):
+                    await asyncio.ensure_future(held.make("a").start())
+            assert [journal._file for journal in journals] == [None]
             await held.start("a")
 
     run(main())
