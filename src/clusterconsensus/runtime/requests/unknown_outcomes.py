@@ -51,10 +51,10 @@ class UnknownOutcomes:
         return request
 
     def on_results(self, size: int) -> None:
-        """Count ``size`` bytes of new results, and evict requests that are now too old.
+        """Count ``size`` bytes of new results; evict requests whose later results exceed the limit.
 
-        Members cache every later result while a request is stored, so its age is measured in those
-        bytes.
+        While a request in this table can be retried, every member must keep the results of all
+        later requests of the session. Evicting the request lets the members free that memory.
         """
         self._total_result_size += size
         while self._requests:

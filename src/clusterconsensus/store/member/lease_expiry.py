@@ -105,10 +105,10 @@ class LeaseExpiry:
         self._grace_until = -math.inf
         """The end of the time in which a new master lets holders renew."""
         self._spare_after_ms = 0
-        """A time on the lease clock. Only leases with a later deadline get that grace period,
-        because the others were overdue for a whole one before."""
+        """A time on the lease clock. Leases with a deadline up to this time get no grace period,
+        because they were already ``GRACE_SECONDS`` overdue when this member became the master."""
         self._ids_left_in_round: list[int] = []
-        """The leases that the current round of checkpoints has yet to consider."""
+        """The leases left in this *round*: a pass over all timers, one batch per checkpoint."""
         self._next_round_at = math.inf
         """When the next round of checkpoints starts."""
         self._earliest_deadline_at = math.inf
@@ -118,14 +118,18 @@ class LeaseExpiry:
 
     @property
     def next_due(self) -> float:
-        """The time at which an expiry or a checkpoint may next be due; infinite on a follower."""
+        """Return when the master may next have something to propose; infinite on a follower.
+
+        It proposes a revocation when a lease's local timer runs out. It also proposes checkpoints:
+        log entries that replace timers with replicated deadlines, and end the overdue leases.
+        """
         if self._master_since is None:
             return math.inf
         if self._unscheduled_ids:
             # The master's heap of timers is built in batches, and the next one is due at once.
             return -math.inf
         if self._ids_left_in_round or self._has_too_many_timers:
-            # Leases are waiting to have their ages logged, so a checkpoint is wanted at once.
+            # Some timers are waiting to be logged, so a checkpoint is wanted at once.
             checkpoint_wanted_at = -math.inf
         else:
             # Only a checkpoint can end a lease that has a deadline.
@@ -209,7 +213,8 @@ class LeaseExpiry:
     def on_checkpoint(self) -> None:
         """Update the estimate of the lease clock after a checkpoint, and plan the next one.
 
-        The caller must first call ``on_lease`` for the leases that the checkpoint has changed.
+        The lease clock is a replicated count of milliseconds, which each checkpoint advances. The
+        caller must first call ``on_lease`` for the leases that the checkpoint has changed.
         """
         self._adopt_installed_leases()
         # This member estimates the lease clock as the local time since ``_lease_clock_origin``. If
@@ -220,7 +225,8 @@ class LeaseExpiry:
             self._rebuild_heap_if_mostly_stale()
             self._update_earliest_deadline()
             # After it proposes a checkpoint, the master waits ``PAUSE_SECONDS``. Cancel that wait
-            # if work is left: ages to log, or leases that were overdue before the proposal.
+            # if this checkpoint, whose work is limited, has left a backlog: timers that are yet to
+            # be logged, or leases that were already overdue when it was proposed.
             proposed_at = self._no_checkpoint_before - PAUSE_SECONDS
             has_backlog = (
                 self._ids_left_in_round
@@ -348,15 +354,16 @@ class LeaseExpiry:
     def checkpoints(self) -> list[CheckpointLeases]:
         """Return a list with the checkpoint that the master should propose now, or an empty list.
 
-        A checkpoint logs how long leases have gone without a renewal (their ages), so that a
-        restart does not forget it. It also advances the replicated lease clock, which ends the
-        leases that are overdue. The ages are logged in rounds: a round goes through all leases that
-        have a local timer, with one batch per checkpoint.
+        Local timers are lost in a restart, so a checkpoint logs the *ages* of a batch of leases:
+        the time since their last renewal. A *round* of checkpoints goes through all timers.
+
+        From feature level 5, a lease whose age is logged gets a deadline on the replicated lease
+        clock in place of its timer. A checkpoint also advances that clock, and ends overdue leases.
         """
         now = self._clock()
         master_since = self._master_since
         leases = self._leases
-        # Wait until this member is the master, has scheduled all timers, and has ended its pause.
+        # Only a master that has scheduled all timers proposes checkpoints, with pauses in between.
         if master_since is None or self._unscheduled_ids or now < self._no_checkpoint_before:
             return []
 
@@ -380,7 +387,8 @@ class LeaseExpiry:
             # The lease with that deadline may have been renewed or revoked, so look again.
             self._update_earliest_deadline()
         has_overdue_lease = self._earliest_deadline_at <= now
-        # ``dated`` has the leases with deadlines. While there are any, each round logs the clock.
+        # While any lease has a deadline (is ``dated``), each round logs the lease clock, so that a
+        # restart loses little of the time that has passed.
         if ages or has_overdue_lease or (starts_round and leases.dated):
             return [self._make_checkpoint(now, ages)]
         return []

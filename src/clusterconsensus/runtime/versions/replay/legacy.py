@@ -50,11 +50,10 @@ def read_history(
 def changed_defaults(
     name: str, method: Method, previous: Description
 ) -> Iterator[tuple[Owner, str]]:
-    """Yield the owner and key of each default of the method ``name`` that has changed.
+    """Yield the defaults of the method ``name`` that differ from those in the previous class.
 
-    ``previous`` is the description of the previous class that a release up to 0.11.0 has recorded.
-    The defaults are those of the method's parameters, and of the fields of the records that it
-    takes.
+    Each item is the method's function with a parameter's name, or the record type of an argument
+    with a field's key. ``previous`` describes that class as a release up to 0.11.0 recorded it.
     """
     # A new method is compared with itself, and so shows no change.
     old_signature = previous.methods.get(name, method.signature)
@@ -66,8 +65,8 @@ def changed_defaults(
         # A default that holds records may differ merely because they have gained a field.
         if is_changed and not fields_in(parameter.annotation):
             yield method.function, key
-    # Then compare those of the record fields. For each, there are two sources of the old default:
-    # one that names its record, and the signature, which does not.
+    # Then compare the defaults of the record fields. The signature describes only some of them.
+    # ``old_defaults`` has the others, each with the name of its record type.
     for record in record_types_in(*method.annotations.values()):
         for field in record_fields(record) or ():
             old_defaults_of_field = [
@@ -79,9 +78,9 @@ def changed_defaults(
             in_old_signature = old_signature.fields.get(field.key)
             in_new_signature = method.signature.fields.get(field.key)
             match old_defaults_of_field, in_old_signature, in_new_signature:
-                # The previous class has recorded the exact default under this record's name.
+                # The old default is known (``data``), and its encoding lost nothing (``is_exact``).
                 case [old], _, _ if old.is_exact and old.data and old != default_of(field):
                     yield record, field.key
-                # Otherwise the signatures decide, if each has just one default for this key.
+                # Signatures do not name the record, so each must list just one default for the key.
                 case _, [before], [now] if before and now and before != now:
                     yield record, field.key
