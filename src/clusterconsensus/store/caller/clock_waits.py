@@ -21,10 +21,12 @@ class ClockWaits:
 
     @contextlib.asynccontextmanager
     async def interruptible(self, pause: Pause | None = None) -> AsyncIterator[None]:
-        """Enclose a wait for a time, which a test store ends without an error when it skips time.
+        """Let a test store end the enclosed wait, without an error, when it advances its clock.
 
-        ``pause`` returns where such a skip must stop on its way, for example at a schedule's tick.
+        ``pause`` gets the seconds that the clock is about to skip. It returns after how many of
+        them the clock must stop on its way, for example at a schedule's tick, or None for no stop.
         """
+        # This timeout has no deadline. ``interrupt`` expires it to cancel the block.
         alarm = asyncio.timeout(None)
         try:
             async with alarm:

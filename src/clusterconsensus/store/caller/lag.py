@@ -32,7 +32,8 @@ class LagDetector:
         """Update ``is_lagging`` after a response, and make the waiters poll if the member lags.
 
         ``acknowledged`` is the highest acknowledged revision, and ``applied`` is the member's own.
-        The member lags if it has not applied an acknowledged revision within ``LAG_SECONDS``.
+        The member lags if it has not applied an acknowledged revision within ``LAG_SECONDS``. Tasks
+        that wait for a release, as of a lock, would then miss it in the member's own copy.
         """
         if applied >= self._awaited_revision:
             self.is_lagging = False
@@ -40,7 +41,7 @@ class LagDetector:
             self._awaited_since = now
         elif now - self._awaited_since >= LAG_SECONDS:
             self.is_lagging = True
-            self._awaited_since = now
+            self._awaited_since = now  # so that polls are at least ``LAG_SECONDS`` apart
             waits = self._waits
             self._waits = {}
             for timeout in waits:  # a waiter whose timeout expires polls the master

@@ -84,8 +84,9 @@ class Charges:
         def refund(record: KeyValue) -> bytes | None:
             """Return the record's value with one try less, or None if it holds a ``Failure``."""
             if (deliveries := layout.parse_deliveries(record)) is not None:
-                # The field ``alone`` is 1 if a consumer's death would be blamed on the entry. Clear
-                # it, unless it belongs to a later delivery.
+                # ``alone`` is 1 if the entry is to blame for losing its consumer, usually because
+                # it ran alone. Here the outage is to blame, so clear the flag, unless it belongs to
+                # a later delivery.
                 was_delivered_again = deliveries.tries > tries
                 blame_flag = deliveries.alone if was_delivered_again else 0
                 # The count never falls below the tries that consumers have reported as failed.
@@ -148,10 +149,9 @@ async def excused_losses(
 ) -> int:
     """Return how many deaths of an entry's consumers may be the fault of other entries.
 
-    A process that dies interrupts all its entries, so an innocent one collects losses too.
-    ``record`` is the key that counts the entry's tries. Two kinds of other entries in ``queues``
-    excuse its losses: those that were dead-lettered for killing consumers since its first delivery,
-    and later ones that have lost enough consumers to be suspected.
+    When a process dies, every entry that it was running loses its consumer, even an innocent one.
+    So ``queues`` are searched for other entries that may have killed consumers since this entry's
+    first delivery. ``record`` is the key that counts this entry's tries.
     """
     first_delivery_revision = record.create_revision
     excused = 0
@@ -185,8 +185,9 @@ def _losses_explained_by(other: KeyValue, first_delivery_revision: int) -> int:
         return dead.tries if dead.tries > SUSPECT_LOSSES else 0
     is_newer = other.create_revision > first_delivery_revision
     if (live := layout.parse_deliveries(other)) and is_newer:
-        # The other entry is still queued, and counts if it has lost enough consumers to be
-        # suspected. A try was lost unless it was reported as failed, or a host may still run it.
+        # The other entry is still queued, so its guilt is open. If it is a suspect, count only the
+        # losses that made it one. It must be newer, so two suspects never excuse each other.
+        # A try was lost unless it was reported as failed, or a host may still run it.
         running_tries = 1 if live.host else 0
         losses = live.tries - live.failed - running_tries
         return SUSPECT_LOSSES if losses >= SUSPECT_LOSSES else 0

@@ -137,9 +137,9 @@ class MasterDefaults:
         # This member has all of the master's checksums, as it does outside a deploy.
         if master.table.items() <= self._defaults.usage.table.items():
             return set(), False
-        # ``table`` has the checksums of all of the master's defaults. ``used`` leaves out the
-        # fields that its code passes explicitly. A newer master passes the old value, so those can
-        # be ignored. What an older master passes is unknown, so then they count.
+        # ``used`` is ``table`` without the fields that the master's code passes explicitly. A class
+        # that changes a default must pass the previous one until its version is in force, so those
+        # fields are ignored. But an older master may pass any value, so then they are compared too.
         is_master_older = master.version < self._version
         master_checksums = master.table if is_master_older else master.used
         # Ignore the defaults whose source code is the same on both members. One such as ``time()``
