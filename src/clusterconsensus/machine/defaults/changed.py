@@ -112,8 +112,9 @@ class CallAdapter(Adapter):
     def adapt_record(self, data: Data, records: list[Record], slot: Slot) -> Any:
         """Return a record's data, with the defaults that its omitted fields had when it was logged.
 
-        ``records`` are the record types that fit the data, of which the first is used. The result
-        is plain data if that can carry the old defaults, and otherwise the built record.
+        ``records`` are the record types that fit the data, of which the first is used. Where it is
+        safe, an old default is simply added to the data. Otherwise the record would convert or
+        validate it like a given value, so this builds the record, corrects it, and returns it.
 
         Raises:
             TypeError: an omitted field had another default, which cannot be reproduced.
@@ -125,8 +126,8 @@ class CallAdapter(Adapter):
             old = None if key in data else self._old_default(record, key)
             if old is None:
                 continue  # the field is given, or its default is unchanged
-            # Keep an error ready even if the default can be restored. The caller raises it if it
-            # later finds that validators could notice the restoration.
+            # Keep an error ready even if the default can be restored. The call is refused if a
+            # later check finds a validator that treats a built record differently from a dict.
             self.refusal = changed_default_error(record.name, key)
             if self._can_add_to_data(record, key, old):
                 if old.data:  # empty for a ``TypedDict`` whose key had no default then either
@@ -146,15 +147,17 @@ class CallAdapter(Adapter):
     def _can_add_to_data(self, record: Record, key: str, old: Default) -> bool:
         """Return whether an omitted field's old default may be passed as if the caller gave it.
 
-        Most records convert or validate a given value, but not a default. There are two exceptions.
+        That is normally wrong, because a record converts or validates a given value, but not a
+        default. The exceptions are a Struct with ``omit_defaults``, and a ``TypedDict``.
         """
-        # A Struct with ``omit_defaults`` is encoded without the values that equal its defaults, so
-        # the caller may really have given this one. But data cannot carry options like ``maxlen``.
+        # Such a Struct is encoded without the values that equal its defaults, so the caller may
+        # really have given this one. The value must be known, and must have no settings that plain
+        # data cannot carry (``options``), such as a deque's ``maxlen``.
         if omits_defaults(record.kind) and not old.options and old.data:
             return True
-        # A record that is now a ``TypedDict`` has no defaults, so the old one can only become an
-        # ordinary item. A default that was logged beside the signature names its record; one from
-        # the signature alone may be another record's, unless it is marked as exact.
+        # A ``TypedDict`` has no defaults, so the old one can only become an ordinary item. It must
+        # not be the default of another record's field with the same key. ``is_exact`` rules that
+        # out, and so does ``_logged_defaults``, which lists each default with its record's name.
         is_old_default_certain = old.is_exact or key in self._logged_defaults
         return is_typeddict(record.kind) and is_old_default_certain
 
@@ -217,18 +220,18 @@ class CallAdapter(Adapter):
         return _build(record, data, changed | exact)
 
     def _as_plain_dict(self, record: Record, data: Data, changed: dict[str, bytes]) -> Data:
-        """Return a record's data for a test, and relax the test's comparison if necessary.
+        """Return a record as a dict, for a test of whether validators treat it like a built record.
 
-        The test shows whether validators treat a dict like a record that was built in advance. It
-        converts a call in both ways, with the same defaults, and compares the results. This method
-        supplies the dict. ``changed`` has the encoded old defaults of the omitted fields, by key.
+        The dict and the built record must get the same defaults, or they would differ for that
+        reason alone. Normally both get this version's, so the dict just omits the fields.
+        ``changed`` has the encoded old defaults of those fields, by key.
         """
         for key, default in changed.items():
             if not default_of(record.fields[key]).is_exact:
-                # Normally both ways use this version's default. This one cannot be restored from
-                # its encoding, so the built record gets the old default, and the dict must too.
+                # The test builds its record from encoded defaults, and this version's would not
+                # survive encoding. So that record gets the old default, and the dict must too.
                 data = data | {key: _decode(default)}
-                # A value in the dict may be converted, so from now on 1 must equal 1.0.
+                # Only the dict's value will be converted, so the test must let 1 equal 1.0.
                 self._are_conversions_equal = is_loosely_equal
         return data
 
@@ -287,7 +290,9 @@ class CallAdapter(Adapter):
             record.name, field.key, self._writer.defaults_by_key, self._own_defaults
         )
         if may_be_moved and record.name not in records_in_both:
-            # The candidates may belong to an unrelated record, rather than a renamed one.
+            # The order of the fields suggests that this one has moved here from another record, so
+            # the candidates may be that record's. Fall back on the logged signature, which allows
+            # a default to be restored only if it certainly belongs to this record.
             return self._old_default_from_signature(record, field)
         is_unambiguous = len(set(old_candidates)) == 1
         return old_candidates[0] if is_unambiguous else Default()
@@ -298,15 +303,16 @@ class CallAdapter(Adapter):
         Two things must agree: the encoded values, and their *options*. Options are what an encoding
         leaves out: the ``maxlen`` of a deque, and the factory of a defaultdict.
         """
-        # A default with options comes from a factory. Treat that as constant, so that it is called
-        # and its result can be compared.
+        # A default with options comes from a factory. ``assume_constant`` makes ``default_of`` call
+        # this version's factory, so that there is a value to compare.
         own = default_of(field, assume_constant=bool(old.options))
         has_same_value = old.data == own.data
         if old.options and not has_same_value:
-            # The factory's result may be the same value in other bytes, such as in another order.
+            # A default with options cannot be restored, so a difference would refuse the call.
+            # Check whether only the bytes differ, such as in the order of a dict's keys.
             has_same_value = self._are_equivalent_encodings(old.data, own.data, field)
-        # Options are compared only in the fields that both versions have. The empty key stands for
-        # the default itself, and the others for fields within it.
+        # The default may contain records. Each option is labelled with the key of the field that
+        # holds it, or with "" outside any record. Ignore fields that were added or removed.
         common_keys = {"", *self._writer.defaults_by_key} & {"", *self._own_defaults}
         return are_same_options(old.options, own.options, common_keys) and has_same_value
 
@@ -329,15 +335,16 @@ class CallAdapter(Adapter):
         """Return a field's changed default, from the signature with which the call was logged.
 
         The result is None if the default is unchanged, and an empty ``Default`` if the old one is
-        ambiguous. A signature may list fields without their records, so the old default is marked
-        as exact, and thus as safe to restore, only if it certainly belongs to this record.
+        ambiguous. Its ``is_exact`` permits restoring it, which needs two things: the default
+        certainly belongs to this record, and decoding gives the very same value.
         """
         writer = self._writer
         # These are the encoded values that the old default may have had.
         candidates = writer.changed_defaults(record, field)
         if not candidates:
             return None
-        # Only one of the logged records has this key, and this version still has it.
+        # A signature may list fields without their records. The default is then this record's if
+        # just one record type has the key in each version, and the field has not moved.
         has_one_owner = (
             len(writer.defaults_by_key.get(field.key, ())) == 1
             and writer.record_count_change(field.key) == 0

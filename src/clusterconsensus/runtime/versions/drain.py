@@ -45,13 +45,14 @@ class Drain:
         # library's own state machines compute the same results in every version.
         if local.program <= LIBRARY_PROGRAM:
             return
-        if host.leader is not None:
+        if host.leader is not None:  # without a master, no commit or checksum can arrive
             self.is_active = True  # the driver now strips the entries from incoming messages
             # A master holds back new submits.
             self._master.holding = local.leads
             await self._wait_for(self._has_last_results)
-            # Mark the checksum of the latest acknowledged results as saved at a clean stop, unless
-            # the log shows that they are from an earlier master, which may have crashed.
+            # ``is_final`` records a clean stop. After one, a member that restarts with other
+            # packages must reproduce this checksum too, like one with another program. Do not set
+            # it for the results of an earlier master, which may have crashed.
             acknowledged = local.trust.acknowledged
             results_ballot = local.log.ballot_at(acknowledged.seq)  # None: not in the log
             if results_ballot in (None, local.master_ballot):
@@ -70,11 +71,12 @@ class Drain:
             await asyncio.sleep(POLL_SECONDS)
 
     def _has_last_results(self) -> bool:
-        """Return whether the log is applied, and the master's checksum of its results has arrived.
+        """Return whether a closing member has all that it needs to check its last results.
 
-        A closing member waits for this, to compare its own results with that checksum. The master
-        is the checksum's source, and a follower with the same code is trusted to agree, so they
-        only apply the log. A quarantined member applies nothing, and has nothing to wait for.
+        It must have applied its whole log. A follower with other code than the master also needs
+        the master's checksum of those results, to compare it with its own. Members with the
+        master's code are exempt from that comparison. A quarantined member applies nothing, so it
+        has nothing to wait for.
         """
         local = self._local
         # This is the latest checksum from a master, with its sequence and that master's code.
@@ -91,8 +93,9 @@ class Drain:
     async def _announce(self) -> None:
         """Send a closing master's last heartbeat, and wait briefly for the followers to respond.
 
-        The heartbeat carries the commit position and the checksum of the results. The wait leaves
-        out a follower for which the master is still probing where their logs match.
+        The heartbeat carries the commit position and the checksum of the results. The master does
+        not wait for a follower that is ``probing``: it has accepted nothing since its connection
+        broke or its log failed to match, so it may be down.
         """
         began = self._host.clock()
         master = self._master

@@ -17,8 +17,9 @@ def background(value: bool = True) -> Iterator[None]:
     is_background.set(value)
     try:
         yield
-    # The garbage collector closes a coroutine in an unrelated context, whose value must stay.
     except GeneratorExit:
+        # The coroutine that contains the block is being closed. The garbage collector does that in
+        # an unrelated context, so make ``finally`` leave that context's value as it is.
         previous = is_background.get()
         raise
     finally:
