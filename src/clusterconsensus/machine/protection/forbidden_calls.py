@@ -243,14 +243,14 @@ class CallDetector:
             if not (self.allows_files and _is_file_operation(called)):
                 self._record_forbidden(forbidden_kind, frame, _name_of(called), owner)
             elif called.__name__ in ("open", "connect"):
-                # Whether this is allowed depends on the file's path, which a profiler cannot see.
-                # Keep the call until ``on_open`` gets that decision.
+                # ``open`` and ``sqlite3.connect`` are allowed only for some paths, and a profiler
+                # cannot see arguments. Keep the call until ``on_open`` receives the decision.
                 self._pending_open = self._describe(forbidden_kind, frame, _name_of(called), owner)
         # Inside a ``__hash__`` method, ``hash`` is the ordinary way to compute the result.
         elif called is _ID or (called is _HASH and frame.f_code.co_name != "__hash__"):
             self._note_hint(frame, called.__name__)
         elif type(owner) is set and called.__name__ == "pop" and len(owner) > 1:
-            self._note_hint(frame, "set.pop")
+            self._note_hint(frame, "set.pop")  # it returns an arbitrary one of several items
 
     def _note_hint(self, frame: FrameType, name: str) -> None:
         if (
@@ -532,18 +532,18 @@ def _name_of(called: Any) -> str:
 
 
 def _public_name(frame: FrameType, called: str, owner: object) -> str:
-    """Return the name to report for a library function that has made a forbidden call.
+    """Return the name by which users know the library function that runs in ``frame``.
 
-    ``frame`` is that function's frame, and ``owner`` the object whose method it has called. The
-    name is the one that users write, such as ``random.choice`` for a method of the shared
-    generator.
+    That function has led to the forbidden call ``called``, which may be a method of ``owner``.
     """
     name = f"{_module(frame)}.{frame.f_code.co_qualname}"
     if owner is os.environ and frame.f_locals.get("self") is owner:
-        return "os.environ"
+        return "os.environ"  # rather than an internal name such as ``Mapping.get``
     if name.startswith("random.Random."):
+        # Functions such as ``random.choice`` are really methods of one shared generator.
         if owner is _SHARED_RANDOM or frame.f_locals.get("self") is _SHARED_RANDOM:
             return name.replace("random.Random.", "random.")
+        # Any other generator is allowed, unless it takes its seed from the operating system.
         if name.endswith((".__init__", ".seed")):
             return "random.Random() without a seed"
     return name.removesuffix(".__init__")
