@@ -118,16 +118,17 @@ class MembershipTracker:
     def feature_level(self) -> int:
         """Return the feature level in use, which does not fall while a member is down (R8).
 
-        The master knows it from the members' reports. A follower uses the level that its master has
-        announced, or else the level of the changes that it has applied.
+        The master computes it from the members' reports, and announces it to the followers, which
+        store it as ``cluster_level``.
         """
         local = self._local
         if local.leads:
             return self._parts.replica.master.rules_level()
         if local.cluster_level > OLDEST_LEVEL:
             return local.cluster_level
-        # The lowest level proves nothing: it is the initial value, and an older master also
-        # announces it while a member has not reported.
+        # ``cluster_level`` may be too low here. It starts at the oldest level, and a master of an
+        # older version announces that level until all members have reported. So use the level of
+        # the changes that this member has applied.
         return max(OLDEST_LEVEL, local.rules_level)
 
     # -- joining
@@ -216,7 +217,8 @@ class MembershipTracker:
             """Adopt the cluster id once it is durable."""
             self.is_joining = False
             if isinstance(error, DiskFullError):
-                self._host.note_shortage(error)  # the step is retried
+                # A later attempt to join or to bootstrap saves the id again.
+                self._host.note_shortage(error)
                 return
             if error is not None:
                 self._host.fail(error)
@@ -235,11 +237,11 @@ class MembershipTracker:
 
     def on_configuration_changed(self, effect: effects.ConfigurationChanged) -> None:
         """Log and publish a configuration that has taken effect or been committed."""
-        self._messenger.forget_routes()
+        self._messenger.forget_routes()  # the cached addresses may have changed
         # The first configuration carries the initial state, which the event should not keep.
         configuration = msgspec.structs.replace(self._local.log.configuration, initial=None)
         members = ", ".join(f"{seat.id} ({seat.standing})" for seat in configuration.seats)
-        # A learner's promotion will follow, so only that final configuration is worth an info line.
+        # A new voter is first added as a learner. Log an info line only after its promotion.
         is_transitional = any(seat.promoting for seat in configuration.seats)
         if effect.committed and not is_transitional:
             self._parts.logger.info("the members are %s (configuration %d)", members, effect.seq)
@@ -253,7 +255,10 @@ class MembershipTracker:
             self.report_catch_up(self._host.clock())
 
     def _persist_is_alone(self) -> None:
-        """Persist whether this member is the only voter, in case the log becomes corrupt (W4).
+        """Persist whether this member is the only voter, outside the log.
+
+        A member that finds its log corrupt at startup needs to know this. It can recover from other
+        voters (W4), but the only voter must refuse to start.
 
         Does nothing without a configuration, or if the value is already recorded.
         """

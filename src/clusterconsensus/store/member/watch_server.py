@@ -55,6 +55,7 @@ class WatchServer:
         self._state = state
         seconds = participant.client_access.info().election_seconds
         self._election_seconds = max(MIN_ELECTION_SECONDS, seconds)
+        """The election timeout as clients assume it. Heartbeats and timeouts are based on it."""
         self._budget = _Budget()
         """Counts the watches of all streams against the member's limit."""
         self.streams: dict[tuple[str, str], _Stream] = {}
@@ -297,8 +298,9 @@ class _Stream:
 
             # Send the heartbeat only between revisions, because it must not overtake an event.
             if self._unsent_check_result is not None:
-                # The heartbeat has the revision that even the slowest watch has reached. An id
-                # without a watch was refused, and holds it at 0 until the client has been told.
+                # The client resumes its watches from the heartbeat's revision, so send that of the
+                # slowest watch. A refused watch, which is not in ``_watches``, has sent no events.
+                # It counts as revision 0 until its error is sent.
                 ready_watches = map(self._watches.get, self._ready_ids)
                 progress = (watch.progress if watch else 0 for watch in ready_watches)
                 revision = min([self._unsent_check_result, *progress])
