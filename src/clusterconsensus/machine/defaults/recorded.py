@@ -70,32 +70,33 @@ decode_defaults = msgspec.msgpack.Decoder(Defaults).decode
 
 
 def must_log(kind: type, field: Field, value: object) -> bool:
-    """Return whether to add ``value``, which an omitted field has got, to the call's data.
+    """Return whether a call's logged data must include ``value``, the default of an omitted field.
 
-    That is needed if another member could compute another value: if it is not the field's declared
-    constant, or if the import may have computed that constant, as in ``started: float = time()``.
+    It must if another member could compute another default. ``kind`` is the field's record type.
     """
     if stays_omitted(value):
         return False  # a collection that the call's data cannot carry, such as a bounded deque
     if encode_value(value) != constant_of(field):
-        return True  # it is not the declared constant
+        return True  # the class does not declare this value as a constant, so it may vary
     if is_model(kind) and type(value) in SIMPLE:
-        return False  # the model would mark the field as set, which breaks partial updates
-    # What remains is a constant that may be a time or an id. A zero or empty value is neither.
+        return False  # pydantic would mark the field as set, which breaks partial updates
+    # Even a constant differs between members if it is computed at import, as in
+    # ``started: float = time()``. Suspect that of times and ids, unless they are zero or empty.
     is_time_or_id = type(value) in TIMES_AND_IDS and bool(value)
-    # It is decoded as the same type again only if the annotation names that type.
+    # Log it only if the annotation names its type, or it would be decoded as another type.
     return is_time_or_id and type(value) in types_in(field.annotation)
 
 
 def default_of(field: Field, *, assume_constant: bool = False) -> Default:
     """Return a field's encoded default, with which another version can replay calls that omit it.
 
-    The result is an empty ``Default`` if the field has no default, or none that counts as constant.
-    ``assume_constant`` makes any default count. This may call the field's factory.
+    Only a constant default is described. If the default may vary, or there is none, the result is
+    an empty ``Default``. With ``assume_constant``, the result of any factory counts as constant.
     """
     is_declared_constant = not callable(field.factory) or bool(constant_of(field))
     is_constant = assume_constant or is_declared_constant
-    # Any other factory is called only if it seems free of side effects, or builds a collection.
+    # A factory that is not known to be constant is tested below, by calling it. That is allowed
+    # only if it seems free of side effects, or builds a collection.
     may_call = is_safe_to_call(field.factory) or any_collection(types_in(field.annotation))
     if not field.has_default or not (is_constant or may_call):
         return Default()
@@ -103,9 +104,9 @@ def default_of(field: Field, *, assume_constant: bool = False) -> Default:
         value = field.factory() if callable(field.factory) else field.plain_default
         data = encode_value(value)
         options = tuple(options_in(value))
-        # A default that may vary is normally added to each call's data, and so is not needed here.
-        # That is impossible if decoding the call would change the value (``cannot_be_given``). Such
-        # a default counts as constant if the factory returns the same value a second time.
+        # A factory's value is normally logged with each call, so it needs no description here. But
+        # a call cannot carry a value that decoding would change, such as a bounded deque. Describe
+        # such a value here instead, provided that the factory returns it a second time.
         if not is_constant and cannot_be_given(field, value):
             is_constant = data == encode_value(field.factory())
         if is_constant:
@@ -116,19 +117,21 @@ def default_of(field: Field, *, assume_constant: bool = False) -> Default:
 
 
 def defaults_in(*annotations: Any) -> tuple[Defaults, Defaults]:
-    """Return the defaults of all records in some annotations, and the subset that must be logged.
+    """Return the field defaults of the record types in a method's annotations, as two tables.
 
-    Both map a field key to the name and the default of each record type with that key. A method's
-    logged signature already holds simple defaults. So an optional field is in the subset only if
-    the signature does not describe it fully: for example, if decoding would not restore its default
-    exactly, or if several record types have its key.
+    The first table has all fields. The second is logged beside the method's signature, so that
+    another version can replay calls that omit fields. It has only the optional fields whose default
+    the signature does not describe exactly, or whose key occurs in several record types.
+
+    Both tables map a field's key to a ``(record name, default)`` for each record with that key.
     """
     all_defaults: Defaults = {}
     in_signature = fields_in(*annotations)
     keys_to_log = set()
     for kind in dict.fromkeys(filter(record_fields, types_in(*annotations, with_bounds=True))):
         for field in record_fields(kind) or ():
-            # A TypedDict has no defaults, which a signature cannot tell from an unknown default.
+            # ``ABSENT`` says that a key of a TypedDict has no default. It must be logged, because
+            # in a signature, no default looks the same as an unknown one.
             default = ABSENT if is_typeddict(kind) else default_of(field)
             all_defaults.setdefault(field.key, []).append((kind.__name__, default))
             is_fully_in_signature = default.is_exact and in_signature.get(field.key) == [
@@ -158,13 +161,12 @@ def constant_of(field: Field) -> bytes:
 
 
 def may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
-    """Return whether the field ``key`` of record ``name`` may have been in another record before.
+    """Guess whether the field ``key``, now in record ``name``, was in another record before.
 
-    ``written`` holds the fields in another version's signature, and ``own`` this version's. A
-    signature may not name its records, but it lists their fields record by record. So this guesses
-    from the field that is listed just before ``key``. For example, ``Order.count`` may have moved
-    if ``count`` followed a field of ``Line`` then, and follows one of ``Order`` now. The result is
-    False if either version lacks the key.
+    ``written`` holds the earlier version's fields, and ``own`` this version's. Both list them
+    record by record, but ``written`` lacks the records' names. So the only clue to a field's former
+    record is the field before it. For example, ``Order.count`` may have moved if it followed a
+    field of ``Line`` then, and follows one of ``Order`` now.
     """
 
     def preceding_record(keys: list[str]) -> str:
@@ -183,6 +185,8 @@ def may_have_moved(name: str, key: str, written: Fields, own: Defaults) -> bool:
         return False
     preceding_record_then = preceding_record([*written])
     preceding_record_now = preceding_record([*own])
+    # A field that has stayed usually followed another field of its own record. But a record's first
+    # field follows a different record, which must then be the same one in both versions.
     followed_own_record = preceding_record_then == name
     follows_same_record = preceding_record_then == preceding_record_now
     has_stayed = followed_own_record or follows_same_record

@@ -42,6 +42,7 @@ class TransferMonitor:
         self._rate_limit = settings.catch_up_bytes_per_second
         # The master counts the receiver of a stalled transfer as in contact for this long.
         contact_seconds = PATIENCE * settings.election_timeout_seconds
+        # The rate limit delays each chunk, and that delay must not count as a stall.
         chunk_seconds = settings.piece_bytes / self._rate_limit
         self._stalled_seconds = contact_seconds + chunk_seconds
         """How long without progress makes a transfer count as stalled."""
