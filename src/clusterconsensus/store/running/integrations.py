@@ -29,13 +29,13 @@ _idle_threads = ContextVar[dict[int, list[Any]]]("clusterconsensus.idle_threads"
 
 
 def new_job_context() -> Context:
-    """Return a copy of the current context, which shares its connections with later copies.
+    """Return a copy of the current context, in which one job will run.
 
-    Django creates a cache backend at its first use, in a context variable. So the backends are
-    created here, before the copy; each connects when a job first uses it.
+    What a job stores in its copy is lost when the job ends. So the objects that hold Django's
+    connections are created before the copy is made, and successive jobs share them.
     """
-    # Create the table of idle database threads before the copy too, so that all jobs share it.
-    _idle_threads.set(_idle_threads.get({}))
+    _idle_threads.set(_idle_threads.get({}))  # creates the table of idle query threads if needed
+    # Django keeps its cache backends in a context variable. Each connects only at its first use.
     with contextlib.suppress(Exception):  # Django is not in use, or not configured
         caches = sys.modules["django.core.cache"].caches
         for alias in caches:
@@ -87,12 +87,18 @@ class StopHooks:
                     each.connection.cancel()
 
     def after_stop(self) -> None:
-        """Close and forget this thread's connections, which a stop can leave in any state."""
-        with contextlib.suppress(Exception):  # a response may be left unread
+        """Discard this thread's Django connections after its job was stopped by force.
+
+        A stop raises an exception at an arbitrary point in the job. It can leave a cache or
+        database connection in any state, for example with a response unread.
+        """
+        with contextlib.suppress(Exception):  # the cache may be unused, or fail to close
             sys.modules["django.core.cache"].caches.close_all()
         for connection in self._connections:
             with contextlib.suppress(Exception):
                 connection.close()
+            # Make Django create a new connection object. If this one is already gone, ``del``
+            # raises ``AttributeError``.
             with contextlib.suppress(AttributeError):
                 del sys.modules["django.db"].connections[connection.alias]
 
@@ -101,19 +107,17 @@ class StopHooks:
 def around_async_job() -> Iterator[None]:
     """Give an async job its own thread for Django's queries.
 
-    If that thread still has an open connection afterwards, a later job reuses the thread.
+    asgiref runs all queries of one ``ThreadSensitiveContext`` in one thread. Database connections
+    belong to that thread, so a later job reuses the context if a connection is still open.
     """
     if not _is_django_in_use():
         yield
         return
-    # The thread's context is set and released by hand. Leaving a ``ThreadSensitiveContext`` block
-    # would wait for a query that hangs, in some versions by blocking the event loop.
     asgiref = sys.modules["asgiref.sync"]
     sync_to_async = asgiref.SyncToAsync
-    # asgiref runs all queries of one such context in one thread, which is in ``executors`` from the
-    # first query on. Take the context of an earlier job if one is idle.
     idle_contexts = _idle_threads.get({}).setdefault(os.getpid(), [])
     thread_context = idle_contexts.pop() if idle_contexts else asgiref.ThreadSensitiveContext()
+    # This maps each context to its thread. A context has no thread until its first query.
     executors = sync_to_async.context_to_thread_executor
 
     with contextlib.suppress(Exception):
@@ -122,6 +126,8 @@ def around_async_job() -> Iterator[None]:
     if thread_context in executors:
         # A reused thread's connections may have become stale while it was idle.
         executors[thread_context].submit(close_stale_connections)
+    # Set the context by hand instead of entering it with ``async with``. Leaving that block would
+    # wait for a query that hangs, in some versions by blocking the event loop.
     token = sync_to_async.thread_sensitive_context.set(thread_context)
     try:
         yield

@@ -116,7 +116,8 @@ class Isolation:
         """The earliest time for the next window."""
         self._was_wait_cancelled = False
         """Whether the latest suspect's wait for the running work was cancelled. The next suspect
-        then skips its wait, because a consumer that cancels each wait would block its queue."""
+        then skips its wait. Otherwise a consumer with a short ``asyncio.timeout`` would claim the
+        same suspect again and again, and never reach the entries behind it."""
 
     def add(self, lease: Acquisition) -> None:
         """Count an entry or tick as running until its lease stops.
@@ -159,8 +160,7 @@ class Isolation:
         """Return whether a suspect may begin to run alone now.
 
         A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
-        It gets a *window*, a period in which no other work starts. If another suspect's window is
-        open, note that this one waits, so that the window ends on time.
+        It gets a *window*, a period in which no other work starts.
         """
         # After many losses, suspects no longer run side by side, even outside their windows.
         if self._must_avoid_other_suspect(suspect):
@@ -168,11 +168,12 @@ class Isolation:
         if self._window is None:
             # Other work gets time between two windows.
             return _now() >= self._next_window_at
-        # ``enclosing_work`` has the lease ids of the jobs that the calling task is part of.
+        # Another suspect's window is open. If that suspect's job is the caller, it must not wait
+        # for its own window. ``enclosing_work`` has the lease ids of the calling task's jobs.
         is_claimed_by_running_suspect = self._window.suspect.lease.id in enclosing_work.get()
-        if is_claimed_by_running_suspect:  # a job must not wait for its own window
+        if is_claimed_by_running_suspect:
             return True
-        self._window.has_waiter.set()
+        self._window.has_waiter.set()  # a window may outlast its time only while nobody waits
         return False
 
     def _must_avoid_other_suspect(self, suspect: Suspect) -> bool:
@@ -187,14 +188,16 @@ class Isolation:
         """Hold a suspect entry until it could run alone, and then return it to its queue.
 
         A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
-        The wait lasts at most ``WAIT_SECONDS``. First, ``refund`` decrements the entry's count of
-        tries, so that a death of this process meanwhile does not count against the entry.
+        While this keeps it claimed, for at most ``WAIT_SECONDS``, consumers can reach the entries
+        behind it.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS):
+                # The claim has counted as a try. Take that try back now, so that a death of this
+                # process during the wait does not count against the entry.
                 if await suspect.refund():
-                    # ``undo`` is the change that will end the claim. The usual one would decrement
-                    # the tries a second time, so only revoke the lease.
+                    # The lease sends ``undo`` when it ends. By default that also takes the try
+                    # back, which must not happen twice.
                     suspect.lease.undo = RevokeLease(suspect.lease.id)
                 await self._wait_for_turn(suspect)
         suspect.lease.end_soon()  # returns the entry to its queue
@@ -204,8 +207,8 @@ class Isolation:
 
         Such *suspects* take turns. Each gets a *window*, a period in which no other work starts.
         """
-        # A running suspect may keep this one out. That also ends with time, which sets no event, so
-        # poll.
+        # After many losses, two suspects must not run side by side. Poll, because that rule expires
+        # after ``APART_SECONDS``, and no event signals the expiry.
         while self._must_avoid_other_suspect(suspect):  # noqa: ASYNC110
             await asyncio.sleep(RECORD_SECONDS)
         # Only one suspect can start, so they return to their queues one by one, with a pause.
@@ -222,13 +225,13 @@ class Isolation:
         """Open a window for a suspect, and wait until its job may start.
 
         A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
-        It gets a *window*, a period in which no other work starts. Its job may start when the
-        running jobs have ended, after ``WAIT_SECONDS``, or at the deadline.
+        It gets a *window*, a period in which no other work starts. This waits for the running jobs
+        to end, but for at most ``WAIT_SECONDS`` and not beyond the deadline.
         """
         window = await self._open_window(suspect)
         is_alone = await self._wait_for_running(window, deadline)
-        # Record in advance that a death now counts against the entry: it runs alone, or has lost so
-        # many consumers that it is blamed even beside other jobs.
+        # A dead process cannot report the cause, so record now that the entry is to blame if this
+        # process dies. After many losses, the entry is blamed even if it is not alone.
         if is_alone or suspect.losses >= WINDOW_BLAME_LOSSES:
             await suspect.record_blame(is_blamed=True)
         # When the window's time is over, let other work in again, even if the job still runs.
@@ -239,8 +242,6 @@ class Isolation:
         """Open and return the window in which a suspect runs and no other work starts.
 
         A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
-        A window can be open already only if its own job has claimed this entry. The new window then
-        replaces it.
         """
         outer_window = self._window
         window = Window(suspect)
@@ -248,8 +249,9 @@ class Isolation:
         self._suspects[suspect] = window.began
         suspect.lease.on_stop(lambda: self._end_after_lease(window))
         if outer_window is not None:
-            # If work is already waiting, continue the old window's time, so that it waits no
-            # longer.
+            # The job of another suspect has claimed this one, so the new window replaces that
+            # job's window. If other work is waiting, keep the start time, so as not to prolong
+            # its wait.
             if outer_window.has_delayed_work:
                 window.began = outer_window.began
                 window.has_delayed_work = True
@@ -263,13 +265,14 @@ class Isolation:
         """Give the running jobs time to end, and return whether the suspect is alone.
 
         A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
-        Only if it runs alone does another death prove that, so no new work starts during its
-        ``window``.
+        It should run alone, so that the next death of the process has no other explanation. No new
+        work starts during its ``window``.
         """
         # The running jobs that have claimed the suspect. They do not count as other work.
         enclosing = enclosing_work.get() & self._running
         # If there is such a job, skip the wait: that job would wait for its own end. Also skip it
-        # after a cancelled wait, or a consumer that always cancels would block its queue.
+        # if the previous wait was cancelled. Otherwise a consumer with a short ``asyncio.timeout``
+        # would cancel every wait, and never get past the suspect.
         may_wait = not enclosing and not self._was_wait_cancelled
         self._was_wait_cancelled = True  # until this wait has ended normally
         if may_wait and self._running and window.suspect.lease.alive and not deadline.has_passed:
@@ -289,14 +292,15 @@ class Isolation:
         """
         if is_alone:  # let it stay alone until other work wants to start
             await window.has_waiter.wait()
-        # An outage could delay the write below, so the window ends soon even without it.
+        # ``record_blame`` writes to the store, which may be down. Other work must not wait for the
+        # whole outage, so this timer ends the window if the write takes too long.
         asyncio.get_running_loop().call_later(RECORD_SECONDS, self._end, window)
         # A suspect that has lost too many consumers stays to blame for as long as it runs.
         if not window.suspect.is_always_blamed:
             # Retry until the write succeeds. The lease's end cancels this task.
             while not await window.suspect.record_blame(is_blamed=False):  # noqa: ASYNC110
                 await asyncio.sleep(OUTAGE_RETRY_SECONDS)
-        self._end(window)
+        self._end(window)  # does nothing if the timer was first
 
     def _end_after_lease(self, window: Window) -> None:
         """End a suspect's window once its lease is released or lost."""

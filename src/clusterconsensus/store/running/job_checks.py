@@ -20,7 +20,11 @@ def signature_of(function: Callable[..., object], **options: Any) -> inspect.Sig
 
 
 def check_parameters(job: Callable[..., object], argument: str) -> None:
-    """Reject a job that cannot take one argument, because it would use up every entry or tick."""
+    """Raise ``TypeError`` if ``job`` cannot be called with one argument.
+
+    Without this check, the job would be started, and fail, for every queue entry or schedule tick.
+    ``argument`` is the argument's name in the error message.
+    """
     try:
         signature = signature_of(job, follow_wrapped=False)
     except (TypeError, ValueError):  # some built-in functions have none
