@@ -37,12 +37,13 @@ def takes_part(local: ReplicaState, own: Summary, progress: Progress, report: Su
 def outvoters(local: ReplicaState, copies: Copies, loser: Incarnation) -> list[Incarnation]:
     """Return a majority of voters whose copies of the state agree, but differ from ``loser``'s.
 
-    The result is [] if there is no such majority. A copy may vote only if its ``trust`` shows that
-    it is right at least as far into the log as the loser's. Any other copy may have computed new
-    results for changes that another version of the program has acknowledged.
+    The result is [] if there is no such majority. A copy's ``trust`` is its *rank*: a number that
+    says up to which log position the copy is right, and whether that is certain or only likely.
     """
-    # ``uncertain`` lowers the bar from "certainly right that far" to "likely right that far". Only
-    # an application's program needs a bar: all versions of the library's own compute the same.
+    # A copy may vote only if its rank reaches the loser's log position; ``uncertain`` makes
+    # "likely" enough. A copy with a lower rank may have recomputed, with other results, changes
+    # that another version of the application has acknowledged. The library's own state machines
+    # need no minimum, because all their versions compute the same results.
     min_rank = uncertain(copies[loser].trust) if local.program > LIBRARY_PROGRAM else 0
     others = {
         name: copy.digests
