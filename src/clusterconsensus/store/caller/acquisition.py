@@ -77,9 +77,10 @@ class Acquisition(LeaseState):
         self.wrapper: Callable[[], object] = lambda: None
         """Returns the public ``Lease`` of this acquisition, while a program refers to it."""
         self.is_work = False
-        """Whether the lease holds an entry or a tick, whose block a closing store lets finish."""
+        """Whether the lease is for a job: a queue entry, or one run of a schedule. A closing store
+        gives such a job time to finish."""
         self.is_fulfilled = False
-        """Whether ``fulfil`` has succeeded."""
+        """Whether the job was acknowledged early, by a request that also revoked the lease."""
         self._store = store.internals.store
         """The store that sends the requests. It stays the same if a test's redirection ends."""
         self._in_flight: asyncio.Task[Any] | None = None
@@ -220,12 +221,14 @@ class Acquisition(LeaseState):
     # -- ending
 
     async def fulfil(self, request: Awaitable[bool]) -> bool:
-        """Await a request that finishes the work and revokes the lease; return whether it did.
+        """Await a request that acknowledges a queue entry, and return whether it succeeded.
 
-        The lease is renewed meanwhile, so a refusal costs nothing. After a success, the lease stays
-        alive locally until it is ended: the rest of the holder's block still counts as running.
+        A successful request also revokes this lease, which holds the entry. Locally the lease stays
+        alive until it is ended, because the holder's ``async with`` block is still running.
+        Renewals continue during the request, so the holder keeps the entry if it is refused.
         """
-        # While the request may have revoked the lease, a missing lease is not reported as lost.
+        # This flag keeps a revoked lease from being reported as lost. It stays set afterwards if
+        # the request has revoked the lease, or may have.
         was_expected = self.expects_revocation
         self.expects_revocation = True
         try:

@@ -277,13 +277,14 @@ class ThreadConnection(LineConnection):
                     # A part of the response has arrived, which renews the wait.
                     deadline = max(deadline, min(time.monotonic() + seconds, began + max_seconds))
         except OSError as error:
-            # A signal handler can raise ``OSError`` too, and that must reach the caller. An error
-            # from Python code has a deeper traceback than one from the socket. TLS and a tracing
-            # tool's wrapper are Python code as well, so their errors are recognized by their kind.
+            # A deeper traceback shows that Python code has raised the error, not the socket itself.
+            # An error of TLS, or a network error from a wrapper of the socket, ends the request as
+            # usual. Any other comes from a signal handler, and must reach the caller.
             if error.__traceback__ and error.__traceback__.tb_next:
                 if error.errno not in _BROKEN and not isinstance(error, ssl.SSLError):
                     raise
-                failure = line.UNKNOWN  # a handler can raise this too, after the frame was sent
+                # A signal handler may have raised even this error, at any point.
+                failure = line.UNKNOWN  # the frame may have been sent just before
         self._socket = None
         self.waited_seconds = time.monotonic() - began
         return failure
