@@ -76,15 +76,18 @@ class _Change(IntEnum):
 
 
 def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -> bytes:
-    """Return an encoded call that gives every member the same arguments.
+    """Return the encoded call to log, so that every member gets the same arguments.
 
-    ``data`` is the call as it was sent. ``bound`` holds the positional arguments, beginning with
-    ``self``, and the named ones, after this member has converted them to their annotated types. The
-    result is one of three forms of the call, in this order of preference:
+    Each member converts a logged call's arguments to their annotated types, which computes the
+    defaults of omitted fields. ``data`` is the call as it was sent. ``bound`` is the result of this
+    member's conversion: the positional arguments, beginning with ``self``, and the named ones.
+
+    The result is one of three forms of the call:
 
     1. *As sent*, if the conversion has computed nothing that needs to be logged.
     2. *Filled*: the caller's own data, plus the values of omitted fields, such as a random id.
-    3. *Complete*: the encoding of ``bound``. Hooks then run again on their own results.
+    3. *Complete*: the encoding of ``bound``. This is the last resort, because validators then run
+       again on their own results.
 
     Raises:
         TypeError, msgspec.ValidationError: no form gives every member the same arguments.
@@ -123,7 +126,8 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
     # ``deviates`` needs several samples to tell the effects of filling from random differences.
     # This series is lazy and endless: each further item fills the call again.
     filled_samples = map(trial.arguments_from, chain([filled_form], iter(fill, None)))
-    # The filler checks each record alone, but its parent or a custom codec may change its data.
+    # The filler has already checked each record alone. That is enough, unless an enclosing record
+    # or a custom codec can still change the filled data.
     is_checked_by_filler = not filler.has_filled_nested and type(codec) is MsgpackCodec
     filling_keeps_arguments = is_checked_by_filler or not deviates(
         filled_samples, trial.original_arguments, convert_as_sent, method
@@ -284,10 +288,11 @@ class _Filler(Adapter):
     def __init__(self, *, is_as_sent: bool = False) -> None:
         """Prepare to add the values of omitted fields to the records of one call.
 
-        ``is_as_sent`` means that a conversion of the call has shown that no validator or
-        ``__post_init__`` changes any of its records.
+        ``is_as_sent`` means that the records were already built once from the data that was sent,
+        and that no validator or ``__post_init__`` changed them.
         """
-        # There is no other version to adapt from.
+        # The base class adapts data that another version of the application wrote. Only its walk
+        # through the records is needed here, so the schema of that version is empty.
         super().__init__(WriterSchema(fields=None, current={}))
         self.has_filled_nested = False
         """Whether fields were added to a record inside another record."""

@@ -27,9 +27,10 @@ def fork_hazard() -> str:
     if sys.platform != "linux":
         return "it needs Linux"
     thread_ids = set(map(int, os.listdir("/proc/self/task")))
+    # The safe threads are those that run Python code, and this library's native disk writers.
     expected_count = count_python_threads() + count_disk_threads()
-    # Count Python's threads, and then each other thread whose name does not show it to be harmless.
-    # A total above the expected count proves that there is a foreign thread.
+    # ``threading`` does not list all of those, so compare numbers instead of ids. Count all threads
+    # of the process, except those with a harmless name, such as io_uring's. Any excess is a hazard.
     other_thread_ids = thread_ids - {thread.native_id for thread in threading.enumerate()}
     counted = len(thread_ids) - len(other_thread_ids)
     for thread_id in other_thread_ids:

@@ -131,6 +131,7 @@ class Relocation:
                 continue
             search = self._searches[name] = search or Search(self._messenger.address(seat), now)
             if seat.id in self._initial_members:
+                # The initial member list may have been updated with the peer's new address.
                 search.set_candidate("list", self._initial_members[seat.id])
             self._probe_addresses(search)
         # ``emptied`` has the ids of the members that have responded with an empty directory. Forget
@@ -152,7 +153,8 @@ class Relocation:
         """Search for a peer if the address ``at`` that it advertises is not the known one."""
         configuration = self._local.log.configuration
         seat = configuration.seat(source)
-        # A member that is not in its own configuration uses the advertised addresses anyway.
+        # Only a peer in the configuration has an address to correct. And while the configuration
+        # lacks the local member, messages already go to the addresses that the peers advertise.
         if seat is None or source == self._local.name or not configuration.seat(self._local.name):
             return
         known_address = self._messenger.address(seat)

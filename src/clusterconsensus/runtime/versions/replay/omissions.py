@@ -79,9 +79,11 @@ class _Search:
         """Prepare to search a machine's bytecode for calls that rely on default values.
 
         ``classes`` has the machine's class, and then its record types, such as dataclasses.
+
+        Normally any mention of a record or function counts as a use that may omit every parameter.
+        With ``only_direct``, only a direct call counts, which gives fewer false alarms.
         """
         self._only_direct = only_direct
-        """Whether only a direct call counts as a use."""
         machine, *self._records = classes
         self.passed: dict[Owner, set[str]] = {}
         """Each record or function that the code uses, with the parameters that every use passes."""
@@ -92,7 +94,7 @@ class _Search:
         )
         """For each name, those classes and modules that have it, each with its value."""
         self._functions_by_attribute: defaultdict[str, list[FunctionType]] = defaultdict(list)
-        """For each name, the functions that have looked it up since it last gained a value."""
+        """For each name, the functions to search again if another class or module defines it."""
         self._visited_ids: set[int] = set()
         """The objects that need no further visit."""
         self._package = machine.__module__.partition(".")[0]
@@ -168,14 +170,14 @@ class _Search:
         for value, passed_names in uses:
             self._pending.append(value)
             if passed_names is None and self._only_direct:
-                continue
+                continue  # this search ignores uses that only might omit a parameter
             if type(value) is FunctionType or issubclass(type(value), type):
                 # Keep only the parameters that every use passes.
                 passed_here = passed_names or set()
                 self.passed[value] = self.passed.get(value, passed_here) & passed_here
             # A pydantic model builds its nested records from plain data, and so may a type that is
             # handed to other code, such as a decoder. Any field of those records may then be
-            # omitted.
+            # omitted. That is no direct call of them, so a search for direct calls ignores it.
             may_build_nested_records = _is_record_or_generic(value) and (
                 passed_names is None or hasattr(value, "__pydantic_fields__")
             )
@@ -197,6 +199,7 @@ class _Search:
         for name, is_attribute, arguments in _loads(code):
             yield from self._indirect_uses(name, is_attribute, variables)
             if is_attribute:
+                # Search this function again if a class or module with that attribute turns up.
                 self._functions_by_attribute[name].append(function)
             for target in self._attribute_targets(name) if is_attribute else [variables.get(name)]:
                 passed_names = _passed_names(unwrapped(target), arguments, is_method=is_attribute)
@@ -237,18 +240,19 @@ class _Search:
     ) -> list[Use]:
         """Return the records that code may build without naming them, given a name that it loads.
 
-        Reflection, as in ``type(order)(...)``, can build any record and omit any field, which is
-        marked by None. ``dataclasses.replace`` builds a copy, and passes all fields that are
-        parameters. Any other name gives an empty list.
+        Each record comes with the fields that are passed to it, or with None if any may be omitted.
+        ``variables`` are the globals and closure variables of the code.
         """
-        if (name, is_attribute) in _REFLECTION:
+        if (name, is_attribute) in _REFLECTION:  # ``type(order)(...)`` can build any record
             return [(record, None) for record in self._records]
         if is_attribute:
-            may_be_replace = name == "replace"
+            may_be_replace = name == "replace"  # the ``x`` in ``x.replace`` may be ``dataclasses``
         else:
             may_be_replace = variables.get(name) is dataclasses.replace
         if may_be_replace:
-            return [  # a copy gets the default of each field that has ``init=False``
+            # ``dataclasses.replace`` copies every field except those with ``init=False``, which get
+            # their defaults. So only a dataclass with such a field matters.
+            return [
                 (record, {field.name for field in dataclasses.fields(record) if field.init})
                 for record in self._records
                 if dataclasses.is_dataclass(record)
@@ -285,8 +289,8 @@ def _loads(code: CodeType) -> tuple[Load, ...]:
     """Return the names that some code loads, including the code that is nested in it.
 
     Each item is ``(name, is_attribute, arguments)``, where ``arguments`` is None unless the name is
-    called. An import can lead to any class, and so counts as a load of ``import_module``. An
-    operator counts as a load of every special method that implements one, such as ``__add__``.
+    called. Imports and operators reach other code without loading its name, so they are reported
+    under substitute names.
     """
     instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
     loads: list[Load] = []
@@ -298,8 +302,11 @@ def _loads(code: CodeType) -> tuple[Load, ...]:
             instruction.opname == "IMPORT_NAME"
             and instruction.argval.partition(".")[0] not in LIBRARIES
         ):
+            # The search cannot follow a local import, so treat it as reflection, which may build
+            # any record. ``LIBRARIES``, such as the standard library, hold no application code.
             loads.append(("import_module", False, None))
         elif instruction.opname.startswith(("BINARY_", "UNARY_")):
+            # Assume that an operator may call any operator method, such as ``__add__``.
             loads += [(name, True, None) for name in _OPERATORS]
     for constant in code.co_consts:
         loads += _loads(constant) if isinstance(constant, CodeType) else ()
