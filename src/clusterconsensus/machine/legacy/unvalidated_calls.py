@@ -51,7 +51,7 @@ class UnvalidatedCalls:
             self.methods_with_valid_calls.add(change[0])
 
     def check(self) -> None:
-        """Raise ``ReplayError`` if the log was written for another version of the machine's class.
+        """Raise ``ReplayError`` if the logged calls show that a method was changed or renamed.
 
         A *suspect* is a logged call whose method or arguments the current class does not accept.
         That alone proves nothing, because early releases logged even invalid calls of clients. So
