@@ -65,7 +65,7 @@ def _dismiss_runner(draft: Draft, kv: KeyValue, setback: float) -> None:
 
     A *runner* is a process that queues to run a schedule's job at the next due time (*tick*). It
     may have read the clock before the reset, and would then claim a tick that lies in the future.
-    ``setback`` is unused: all steps of ``adjust_times`` take the same arguments.
+    ``setback`` is unused: ``adjust_times`` passes it for every kind of key.
     """
     name, _, waiter = kv.key.removeprefix(RUNNERS).rpartition(b"/")
     # A runner's key is named after its lease. Any other key is left alone.
@@ -82,7 +82,7 @@ def _rewind_schedule(draft: Draft, kv: KeyValue, setback: float) -> None:
     """If a schedule's record lies in the future after a clock reset, move its times back to now.
 
     The schedule then continues with the first tick after now. A key without a valid record is left
-    alone. ``setback`` is unused: all steps of ``adjust_times`` take the same arguments.
+    alone. ``setback`` is unused: ``adjust_times`` passes it for every kind of key.
     """
     record = _record_in(kv)
     now = draft.time

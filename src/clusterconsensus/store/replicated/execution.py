@@ -222,7 +222,8 @@ def _end_due_leases(draft: Draft, spare_after_ms: int | None) -> None:
     Later checkpoints revoke the remaining leases.
 
     A new master sets ``spare_after_ms`` to a time shortly before its election. A lease that became
-    due after that time is kept for now, so that its holder can still renew it.
+    due after that time is kept for now, so that its holder can still renew it. A lease that only
+    expires a key has no holder, and is not kept.
     """
     # Collect the ids first, because revoking a lease changes the index that ``due`` iterates over.
     ids = []

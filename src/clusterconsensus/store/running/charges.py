@@ -130,7 +130,7 @@ class Charges:
         await asyncio.wait([self.lease.end_soon()])
         with contextlib.suppress(ConsensusError):  # the try then counts as a consumer's death
             while True:
-                # ``read_at_least`` retries during an outage. Revision 0 accepts any state.
+                # ``read_at_least`` retries during an outage. Revision 0 makes it linearizable.
                 [found] = await read_at_least(self._store, [Range(self._record_key)], revision=0)
                 if not found.kvs or (record := found.kvs[0]).create_revision > self._claim_revision:
                     return  # this try is no longer counted: the record is gone, or is a new one
@@ -179,9 +179,9 @@ def _losses_explained_by(other: KeyValue, first_delivery_revision: int) -> int:
     first delivered in ``first_delivery_revision``.
     """
     if (dead := layout.parse_failure(other)) and dead.error == CONSUMER_LOST:
-        # The other entry was dead-lettered for losing consumers. After ``SUSPECT_LOSSES`` losses an
-        # entry runs alone, so a further loss proves it guilty. Each of its tries may then have
-        # killed a consumer.
+        # The other entry was dead-lettered for losing consumers. An entry runs alone only after
+        # ``SUSPECT_LOSSES`` losses, so it counts as a culprit only if it had more tries. Each of
+        # them may then have killed a consumer.
         return dead.tries if dead.tries > SUSPECT_LOSSES else 0
     is_newer = other.create_revision > first_delivery_revision
     if (live := layout.parse_deliveries(other)) and is_newer:

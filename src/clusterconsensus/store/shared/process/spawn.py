@@ -85,7 +85,7 @@ async def spawn(directory: str, connection: socket.socket) -> None:
             (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),  # standard output is discarded
         ],
         setpgroup=0,  # a process group of its own
-        # The child must not inherit the application's blocked or ignored signals.
+        # Unblock all signals, and restore these two, which the application may have ignored.
         setsigmask=(),
         setsigdef=(signal.SIGTERM, signal.SIGINT),
     )
