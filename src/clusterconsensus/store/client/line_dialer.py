@@ -50,7 +50,8 @@ class Dialer:
         self._pauses: dict[str, tuple[float, float]] = {}
         """The end and the length of the pause, for each address whose latest attempt has failed."""
         self._misses = 0
-        """How many recent requests have found no open line. One is opened only after several."""
+        """How many recent requests have found no open line. Over TCP, it takes several to open
+        one."""
         self._missed_at = -math.inf
         """When the latest of them was made. A long gap restarts the count."""
 

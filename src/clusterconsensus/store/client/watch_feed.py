@@ -212,7 +212,7 @@ class WatchFeed:
 
         If a stream sends no data, either the member is frozen or a proxy buffers the response. To
         find out which, the next call for this address polls, and the call after that tries a stream
-        again. If only the poll works, a proxy is the cause, and the client keeps to polling.
+        again. If only the poll works, a proxy is the cause, and the client polls for a while.
         """
         subscriptions = self.subscriptions
         failover = self._failover

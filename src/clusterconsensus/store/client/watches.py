@@ -60,8 +60,8 @@ class Cursor:
         self.changed = asyncio.Event()
         """Set to wake the reader."""
         self.on_current: Callable[[int, float], None] | None = None
-        """Called at heartbeats with a revision up to which the reader has all events, and a time at
-        which that revision was still the latest."""
+        """Called at heartbeats with a revision up to which the reader has all events, and a time
+        before which no later revision was acknowledged."""
 
 
 class Subscriptions:

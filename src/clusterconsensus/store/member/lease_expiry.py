@@ -132,7 +132,7 @@ class LeaseExpiry:
             # Some timers are waiting to be logged, so a checkpoint is wanted at once.
             checkpoint_wanted_at = -math.inf
         else:
-            # Only a checkpoint can end a lease that has a deadline.
+            # A lease that has a deadline expires only through a checkpoint.
             checkpoint_wanted_at = self._earliest_deadline_at
         checkpoint_at = max(checkpoint_wanted_at, self._no_checkpoint_before)
         return min(self._next_timer_at, checkpoint_at)
@@ -406,7 +406,8 @@ class LeaseExpiry:
         without a renewal. It names the previous checkpoint, and is void if another comes between.
         """
         self._no_checkpoint_before = now + PAUSE_SECONDS
-        # During a new master's grace period, leases with a deadline after this time are not ended.
+        # During a new master's grace period, leases with a deadline after this time are not ended,
+        # except those that only give a key its TTL.
         spare_after_ms = self._spare_after_ms if now < self._grace_until else None
         clock_ms = int(1000 * (now - self._lease_clock_origin))
         previous_checkpoint_seq = self._leases.checkpoint

@@ -60,7 +60,7 @@ def required_permissions(request: op.Change | op.Question) -> frozenset[Permissi
         return needed | _READ
     if not isinstance(request, op.Transaction):
         return needed
-    if not changes_something(request):  # a read-only transaction
+    if not changes_something(request):
         return _READ
     reveals_data = any(map(_reveals_data, walk(request)))
     return (needed | _READ) if reveals_data else needed
