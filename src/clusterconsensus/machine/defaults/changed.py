@@ -354,8 +354,9 @@ class CallAdapter(Adapter):
         )
         is_listed_by_record = record.name in writer.defaults_by_record
         is_of_this_record = (has_one_owner and not may_be_moved) or is_listed_by_record
-        # A signature does not say whether decoding restores the very same value. Assume that it
-        # does, unless this version's default is known, and would not be restored exactly.
+        # Releases up to 0.9.0 logged only the signature, which does not say whether decoding
+        # restores the very same value. Assume that it does, unless this version's default is known,
+        # and would not be restored exactly.
         own_default = default_of(field)
         is_own_default_unknown = not own_default.data
         is_exact = is_of_this_record and (own_default.is_exact or is_own_default_unknown)

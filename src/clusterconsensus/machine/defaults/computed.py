@@ -394,9 +394,9 @@ class _Filler(Adapter):
         """Return ``value``, the result of a field's factory, as plain data for the log.
 
         The value is first tried out, by building the record from ``data`` with it. The record's own
-        hooks (validators or ``__post_init__``) may change it, as they would have changed the
-        default. But records inside the value have already run their hooks, so they must stay the
-        same when each member builds them again.
+        hooks (validators or ``__post_init__``) may still change it on each member. But records
+        inside the value have already run their hooks, so they must stay the same when each member
+        builds them again.
 
         Raises:
             TypeError: the record refuses that result, or the records inside it would change.
@@ -494,7 +494,8 @@ def _changed_keys(record: Record, data: Data, built: object, is_equal: Compariso
     """Build a record from ``data``, and return the keys of the fields that differ from ``built``.
 
     This tests whether adding a default to a record's data is harmless. All keys count as changed if
-    ``data`` is invalid, or if an attribute differs that is not a field, and so cannot be logged.
+    ``data`` is invalid. With the strict comparison, they also do if an attribute differs that is
+    not a field, and so cannot be logged.
     """
     with suppress(Exception):  # validators may raise anything
         before = attribute_values(built)

@@ -92,6 +92,7 @@ def default_of(field: Field, *, assume_constant: bool = False) -> Default:
 
     Only a constant default is described. If the default may vary, or there is none, the result is
     an empty ``Default``. With ``assume_constant``, the result of any factory counts as constant.
+    This may call the field's factory.
     """
     is_declared_constant = not callable(field.factory) or bool(constant_of(field))
     is_constant = assume_constant or is_declared_constant
