@@ -134,7 +134,7 @@ class Acquisition(LeaseState):
             LeaseLostError, LeaseNotFoundError: the response took longer than the TTL.
             ParticipantClosedError: the store was closed meanwhile.
         """
-        self.undo = _undo_of(change)  # ending the lease sends this, whatever the request's outcome
+        self.undo = _undo_of(change)  # it works whether or not the request gets applied
         sent_at = self._store.now()
         result = await self._send(self._store.internals.atomic(change, kind, timeout))
         if not self.id:  # the lease had not been granted before this request

@@ -48,7 +48,7 @@ def suspects(applier: Applier, equal_seq: int, attributes: Collection[str]) -> s
     called = [name for name in called if last_calls[name] > equal_seq] or called
     called = [name for name in called if _names_used(state_class, name) & {*attributes}] or called
     if not last_calls:
-        called = ["apply"]  # a state that is no ``Machine`` has only this method
+        called = ["apply"]  # a state that is no ``Machine`` gets all changes through this method
     text = " or ".join(f"{state_class.__name__}.{name}" for name in called[:MAX_SUSPECTS])
     # If the list is empty or was cut short, say that it may be any method.
     if not text or len(called) > MAX_SUSPECTS:

@@ -105,8 +105,8 @@ class DeployGate:
         self._logged_defaults = {
             name: logged_defaults_of(method) for name, method in methods.items()
         }
-        """By method, the computed defaults in its arguments. Their values are logged with each
-        call, because other code could compute different ones."""
+        """By method, the defaults that are not plain constants of its signature. Their values are
+        logged with each call that omits them."""
         self._has_attachments = type(self._codec) is MsgpackCodec and any(
             defaults.exist for defaults in self._logged_defaults.values()
         )
@@ -165,9 +165,9 @@ class DeployGate:
         """Move the attachments of a group's calls into its signatures; return both for the log.
 
         The *signatures* describe the called methods, and are logged beside the group. An
-        *attachment* holds the default values of the arguments that a caller has omitted, so that
-        all members apply the call with the same ones. Attachments that would exceed the size limit
-        are dropped with a warning.
+        *attachment* holds the values of a call's omitted fields and parameters, except for plain
+        constants, so that all members apply the call with the same ones. If the attachments would
+        exceed the size limit, they are all dropped with a warning.
         """
         detached_calls: dict[int, bytes] = {}
         attachments: dict[bytes, bytes] = {}
@@ -259,7 +259,7 @@ class DeployGate:
                 if len(message.group.body) + len(signatures) <= self._max_bytes:
                     message = messages.Submit(message.attempt, message.group, signatures)
         # Skip the queue if no voter must be asked, which only an established master can tell. The
-        # queue must be empty, because groups must reach the core in order.
+        # queue must be empty, because groups must reach the core in order (X4).
         if not self._queue and self._local.role is Role.MASTER:
             voters_to_ask, _ = self._voters_to_ask()
             if not voters_to_ask:

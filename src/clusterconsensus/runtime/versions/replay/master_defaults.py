@@ -134,7 +134,7 @@ class MasterDefaults:
         # The checksum of a factory depends on the interpreter, so nothing can be compared.
         if master.python != _PYTHON:
             return set(), False
-        # This member has all of the master's checksums, as it does outside a deploy.
+        # This member has all of the master's checksums, as is usual outside a deploy.
         if master.table.items() <= self._defaults.usage.table.items():
             return set(), False
         # ``used`` is ``table`` without the fields that the master's code passes explicitly. A class
