@@ -134,7 +134,7 @@ def _seconds_since_master_contact(driver: Driver, now: float) -> float | None:
 
 
 def _missing_members(driver: Driver, identity: Identity) -> tuple[Member, ...]:
-    """Return the members that the application has listed, but that are not in the cluster."""
+    """Return the application's listed members that are not in the cluster, but still needed."""
     configuration = driver.replica.local.log.configuration
     missing = [
         member for member in driver.parts.expected if not configuration.seat_of_id(member.id)

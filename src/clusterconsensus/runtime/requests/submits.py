@@ -79,10 +79,7 @@ class SubmitQueue:
     """
 
     def __init__(self, host: Host, window: SendWindow, *, is_signed: bool = False) -> None:
-        """Prepare to send this member's own changes to the master, and resend them until answered.
-
-        ``is_signed`` says whether each group is sent with the signatures of the methods it calls.
-        """
+        """Prepare to send this member's own changes to the master, and resend unanswered ones."""
         settings = self._settings = host.settings
         self._max_group_bytes = settings.max_batch_bytes
         if is_signed:

@@ -190,7 +190,7 @@ class Scrubber:
 
     def _verify(self, snapshot: SnapshotId) -> Iterator[int]:
         """Verify a snapshot in slices, yielding their sizes. A corrupt one is set aside."""
-        # The first verification after startup is faster than the configured rate, so it uses
+        # The first verification after startup may exceed the configured rate, so it uses
         # slices of the full size.
         slice_bytes = SLICE_BYTES if self.is_verifying else self._slice_bytes
         try:

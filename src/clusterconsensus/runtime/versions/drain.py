@@ -94,8 +94,8 @@ class Drain:
         """Send a closing master's last heartbeat, and wait briefly for the followers to respond.
 
         The heartbeat carries the commit position and the checksum of the results. The master does
-        not wait for a follower that is ``probing``: it has accepted nothing since its connection
-        broke or its log failed to match, so it may be down.
+        not wait for a follower that is ``probing``: the master has yet to learn where its log
+        matches, for example after a broken connection. Such a follower may be down.
         """
         began = self._host.clock()
         master = self._master
