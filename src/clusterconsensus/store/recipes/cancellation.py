@@ -111,8 +111,8 @@ class Cancellation:
         try:
             return await self._apply(with_writes)
         except QuotaExceededError:
-            # A full store refuses puts, but not deletions. The periodic cleanup drops the arguments
-            # later.
+            # A store whose history is above its quota refuses puts, but not deletions. The periodic
+            # cleanup drops the arguments later.
             return await self._apply(removals)
 
     async def _find_timer(self, name: bytes) -> bytes | None:

@@ -139,8 +139,9 @@ class HeldEntry:
 
         If the store refuses the move, the entry keeps its position, and only pauses.
 
-        The move changes the entry's id. If a separate key (``id_key``) stores that id, the key is
-        renamed to ``new_id_key``. Otherwise a client that still knows the old id could delete it.
+        The move changes the entry's id. If a separate key (``id_key``) stores that id, the move
+        needs a ``new_id_key``. It renames the key, so that a client that cleans up after the old id
+        cannot delete it.
         """
         with contextlib.suppress(ConsensusError):
             while await self._move_to_end(new_id_key) is False:
