@@ -103,9 +103,8 @@ class InitialState:
                 await call(self._worker, self._install_saved)
             elif self._is_just_restored(log) and not data.is_encoded_in_steps:
                 # The command ``restore`` or ``recover`` has made this directory, without a saved
-                # state. Nothing is applied yet, so it can be saved as in a new directory. A plain
-                # ``Machine`` (``is_encoded_in_steps``) can do without: it lives only in memory, so
-                # a later start does not find the log's changes already applied to it.
+                # state. Nothing is applied yet, so it can be saved as in a new directory. This is
+                # skipped for a ``Machine`` without a ``snapshot`` method of its own.
                 await self._save_new()
         except ReplayError as error:
             data.abandon_install(seq=0, error=error)  # marks the state as undefined

@@ -223,7 +223,7 @@ class JournalWriter:
             self.flush()
         elif isinstance(error, DiskFullError):
             # Retry the same batch after a pause. If the disk stays full for longer than
-            # ``disk_timeout_seconds``, the core makes a master step down.
+            # ``disk_timeout_seconds``, the core makes a master step down (E9).
             self._host.note_shortage(error)
             self._queued[:0] = batch
             self._busy = True  # no write may start during the pause

@@ -110,7 +110,7 @@ class WriterSchema:
         without the record type.
         """
         if (written_fields := self.defaults_by_record.get(record.name)) is not None:
-            # Defaults that are stored by record type include values such as paths. So does
+            # Defaults that are stored by record type may include values such as paths. So does
             # ``full_default``, whereas ``field.default`` and the defaults by key leave them out.
             default = written_fields.get(field.key)
             return [default] if default and default != field.full_default else []

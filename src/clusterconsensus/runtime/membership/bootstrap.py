@@ -125,7 +125,7 @@ class Bootstrap:
         host: The running member.
         membership: Creates the cluster.
         others: The other members on the initial list.
-        max_age: Maximum age of a usable response, in seconds.
+        max_response_age: Maximum age of a usable response, in seconds.
     """
 
     def __init__(
@@ -154,7 +154,7 @@ class Bootstrap:
     def is_pending(self) -> bool:
         """Whether the bootstrap is pending: there is an initial member list, but the log is empty.
 
-        A cluster id ends it too, because a master has then added this member.
+        A cluster id ends it too, because a master or a candidate has then added this member.
         """
         parts = self._parts
         # The member that creates the cluster is an exception: it has the cluster id before the

@@ -95,7 +95,7 @@ class SplitGuard:
         confirmations = sum(
             (response.cluster_id, member.id) in self._foreign_members for member in response.members
         )
-        # This member is listed but cannot confirm, so a cluster of two could not reach a majority.
+        # Half suffices (I7). This member is among the listed ones, and never confirms.
         if 2 * confirmations >= len(response.members):
             self._stop(peer, response.cluster_id)
 

@@ -92,7 +92,9 @@ class MembershipTracker:
         self._joins = joins
         self._join_sponsor = JoinSponsor(host, requests)
         self.is_joining = False
-        """Whether a cluster id is being saved. Meanwhile, no other cluster may add this member."""
+        """Whether a cluster id is being saved, or ``init_master`` is creating a cluster. Meanwhile,
+        no other cluster may add this member.
+        """
         self._has_bootstrapped = False
         """Whether this member has passed a bootstrap event to the core."""
         self._new_cluster_id = ""
@@ -209,7 +211,7 @@ class MembershipTracker:
         ``make_durable`` runs on the writer thread, and ``message`` is logged after it has
         succeeded. Does nothing while another id is being persisted.
         """
-        if self.is_joining:  # set while any cluster id is being persisted, also in a bootstrap
+        if self.is_joining:  # also set while this member creates a cluster
             return
         self.is_joining = True
 
