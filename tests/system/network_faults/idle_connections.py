@@ -67,8 +67,8 @@ async def on_line(stack, address):
     """A client falls back to HTTP if its line is dead, so note which line responds."""
     client, responding, ask = sync.StoreClient(address, timeout=60), [], ThreadConnection.ask
 
-    async def noting(connection, request, seconds):
-        response = await ask(connection, request, seconds)
+    async def noting(connection, request, *seconds):
+        response = await ask(connection, request, *seconds)
         responding.append(connection if connection.is_usable() else None)
         return response
 
