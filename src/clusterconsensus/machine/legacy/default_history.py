@@ -124,14 +124,14 @@ def set_exact_defaults(
     """
     for key, saved in defaults.items():
         field = record.fields[key]
-        # If a hook has changed the value, its result is kept, provided that it can be trusted.
         is_untouched = not has_hook(record.kind) or saved.resembles(getattr(built, field.name))
         is_inexact_as_plain_data = bool(saved.corrections)
-        if is_untouched:
+        if is_untouched:  # no hook has changed the value, so put the exact default in its place
             force_setattr(built, field.name, saved.load(field.annotation, adapt))
         elif is_inexact_as_plain_data or is_model(record.kind):
-            # The result cannot be trusted. Either the hook saw an inexact value, or it might not
-            # have run for an omitted field, because pydantic normally does not validate defaults.
+            # A hook has changed the value, and might not have done the same for an omitted field:
+            # it saw an inexact value, or it belongs to a pydantic model, which normally does not
+            # validate defaults. Any other hook saw the exact default, so its result stays.
             raise lost_default_error(record.name, key)
         if is_model(record.kind):
             built.model_fields_set.discard(field.name)

@@ -494,6 +494,10 @@ class SubmitQueue:
 
         A new session cannot detect duplicates from the old one. So only two kinds of request move
         to it: those that were never sent, and those that the caller knows to be ``unexecuted``.
+
+        Clearing the other tables leaves no caller waiting. The requests in ``_unknown`` failed when
+        they timed out, and now can no longer be retried. ``_maybe_executed`` only marks sent
+        requests, which the first loop fails unless the master has refused them since.
         """
         for attempt in tuple(self._attempts.values()):
             for number in range(attempt.first, attempt.last + 1):

@@ -37,6 +37,7 @@ class Dialer:
     """Opens the lines of one client in one process."""
 
     def __init__(self, failover: Failover, now: Callable[[], float]) -> None:
+        """Prepare to open *lines*: connections to members on which requests bypass HTTP."""
         self.loop: asyncio.AbstractEventLoop | None = None
         """The client's event loop, to which other threads hand the work of connecting."""
         self.is_closed = False
@@ -44,14 +45,15 @@ class Dialer:
         self._failover = failover
         connector = failover.connector
         self._upgrader = connector if isinstance(connector, Upgrader) else None
-        """The connector, or None if it cannot open lines, the connections that bypass HTTP."""
+        """The connector, or None if it cannot open lines."""
         self._tasks: dict[object, asyncio.Task[None]] = {}
-        """The running task of each owner; see ``spawn``."""
+        """The background tasks, by the object that asked for each: a holder of a connection, or the
+        search for the master. Each such *owner* has at most one task at a time."""
         self._pauses: dict[str, tuple[float, float]] = {}
         """The end and the length of the pause, for each address whose latest attempt has failed."""
         self._misses = 0
-        """How many recent requests have found no open line. Over TCP, it takes several to open
-        one."""
+        """How many recent requests have found no open line. A TCP line is opened only after
+        ``MIN_MISSES`` of them, because it would not pay off for a few requests."""
         self._missed_at = -math.inf
         """When the latest of them was made. A long gap restarts the count."""
 

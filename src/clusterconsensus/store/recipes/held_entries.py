@@ -240,7 +240,7 @@ class Claim:
             removing: Finished entries. To save a request, each claim also removes one if it can.
         """
         self.has_left_entries = False
-        """Whether the queue had further available entries. ``entries`` sets it."""
+        """Whether entries may be left, so that another claim need not wait. ``entries`` sets it."""
         self._store = store
         self._queue = queue.encode()
         terms = Terms(self._queue, label=queue, ttl=ttl, max_tries=MAX_COUNT)
@@ -261,20 +261,24 @@ class Claim:
     async def entries(self) -> list[tuple[HeldEntry, bytes]]:
         """Return the claimed entries with their values, in the order of the queue.
 
+        Also sets ``has_left_entries``: whether the queue may still have available entries.
         After an error or a **cancellation**, all claimed entries return to the queue.
         """
         try:
             results = await asyncio.gather(*self._claim_tasks.values())
         except (LeaseLostError, LeaseNotFoundError, KeyNotFoundError):
+            # A lease has ended. A waiting claim can notice that as ``KeyNotFoundError``, because
+            # its key among the idle consumers is deleted with its lease.
             is_closed = any(lease.loss == CLOSED for lease in self._claim_tasks)
             self.abandon()
             if is_closed:
                 raise ParticipantClosedError(CLOSED) from None
-            self.has_left_entries = True  # a lease has expired, so the caller must claim again
+            self.has_left_entries = True  # unknown, so the caller must claim again to find out
             return []
         except (Exception, asyncio.CancelledError):
             self.abandon()
             raise
+        # The claims ran in an unknown order. If any of them left no entry, the queue was drained.
         self.has_left_entries = all(result.more for result in results)
         claimed = []
         for lease, result in zip(self._claim_tasks, results, strict=True):

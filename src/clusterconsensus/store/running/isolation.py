@@ -284,13 +284,17 @@ class Isolation:
         return self._running <= enclosing  # no other job is running
 
     async def _give_way(self, window: Window, is_alone: bool) -> None:
-        """Let other work start again when a suspect's time alone is over but its job still runs.
+        """End a suspect's overdue window, at the latest when other work wants to start.
 
         A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
         Its *window* is the period in which no other work starts. After that, a death of the process
         could be another job's fault, so this first records that the suspect is not to blame.
+
+        ``is_alone`` says that no other job was still running when the suspect's job started.
         """
-        if is_alone:  # let it stay alone until other work wants to start
+        # While the suspect is alone, a death has no other explanation. So extend its window for as
+        # long as that delays nobody.
+        if is_alone:
             await window.has_waiter.wait()
         # ``record_blame`` writes to the store, which may be down. Other work must not wait for the
         # whole outage, so this timer ends the window if the write takes too long.

@@ -116,28 +116,27 @@ class _Search:
     def follow(self, roots: Iterable[Any]) -> None:
         """Visit all application code that the roots lead to, and record which arguments it passes.
 
-        Each function's bytecode is searched for the objects that it uses, which are visited in
-        turn. Classes and modules are remembered, so that names of attributes can be looked up in
-        them.
+        A *use* is a pair of an object and the names of the parameters that a call passes to it. The
+        names are None if they are unknown, so that any parameter may be omitted.
         """
         self._pending = list(roots)
         visited_ids = self._visited_ids
-        for value in self._pending:  # the list grows
+        for value in self._pending:  # ``_record_uses`` appends each used object to this list
             kind = type(value)
             if id(value) in visited_ids or len(visited_ids) > MAX_OBJECTS:
                 continue
             visited_ids.add(id(value))
             if f"{kind.__module__}.{kind.__name__}" in _DECODERS:
-                # A decoder can build any record, and omit any of its fields.
+                # A decoder can build any record, from data whose fields are unknown.
                 self._record_uses((each, None) for each in self._records)
             elif is_third_party(value, self._package):
                 continue
             elif kind is FunctionType:
                 self._record_uses(self._uses(value) if is_application_code(value) else ())
             elif kind is ModuleType:
-                self._add_namespace(value)
+                self._add_namespace(value)  # ``x.name`` may now refer to one of its members
             elif not issubclass(kind, type):
-                # A container or an instance may hold functions and classes.
+                # A container or an instance may hold functions and classes, with unknown calls.
                 self._record_uses((unwrapped(part), None) for part in parts_of(value))
             elif is_application_code(value):
                 self._add_namespace(value)
