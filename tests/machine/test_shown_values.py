@@ -228,7 +228,7 @@ class Operator:
             await self.read(name)
 
     async def snapshot(self):
-        with suppress(SnapshotError):  # the member is being repaired
+        with suppress(SnapshotError, DivergedError):  # the member awaits or gets a repair
             await self.shops.on(self.any_member(), Participant.snapshot)
 
     async def restore_backup(self):
