@@ -57,7 +57,7 @@ def test_deploy_compares_each_group_once_and_searches_each_function_once(monkeyp
     comparisons, searches = counted(monkeypatch, "differences"), counted(monkeypatch, "omissions")
     check_every_mix(master, follower)
     assert comparisons.call_count == len(MIXES)
-    assert searches.call_count == 3 * len(METHODS)  # methods on both members, and the factories
+    assert searches.call_count == 2 * len(METHODS)  # on both members; factories at the start
 
 
 def test_search_of_a_long_chain_of_classes_takes_linear_time(monkeypatch):

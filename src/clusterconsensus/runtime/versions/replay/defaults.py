@@ -236,6 +236,11 @@ class ClassDefaults:
         # Repeat until nothing is added, because a factory may use a field that was just found.
         return extended if extended == places else self._with_dependent_fields(extended)
 
+    def with_defaults_of_factories(self, places: set[Place]) -> set[Place]:
+        """Return ``places`` and all defaults that their factories may use, at any depth."""
+        extended = places.union(*map(self._defaults_of_factory, places))
+        return extended if extended == places else self.with_defaults_of_factories(extended)
+
     def check_filled(self, changed: set[Place]) -> None:
         """Raise ``ReplayError`` if data that is older than a field has got a changed default."""
         for place in sorted(changed & self.usage.filled):
@@ -289,14 +294,18 @@ class ClassDefaults:
     def _search_factory(self, place: Place) -> set[Place]:
         """Return the defaults that a field's factory may use; none if it has no factory."""
         _, factory = declared_default(*self._fields[place])
-        if factory is None:
+        if factory is None or factory in (list, dict, set):  # these are common, and use no default
             return set()
         # As a ``partial``, the factory itself counts as used, with no argument passed.
         return self._omitted_defaults(omissions([partial(factory)], self._classes))
 
     def _reached_defaults(self, owners: Collection[Owner]) -> set[Place]:
-        """Return the defaults of some records and functions, and of the records nested in them."""
-        return self._places_of([*owners, *record_types_in(*filter(record_fields, owners))])
+        """Return the defaults of some records and functions, and of the records nested in them.
+
+        The result includes the defaults that the factories among those may use.
+        """
+        nested_records = record_types_in(*filter(record_fields, owners))
+        return self.with_defaults_of_factories(self._places_of([*owners, *nested_records]))
 
     def _places_of(self, owners: Collection[Owner]) -> set[Place]:
         """Return the defaults of some records and functions."""

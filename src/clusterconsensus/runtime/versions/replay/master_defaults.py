@@ -94,9 +94,10 @@ class MasterDefaults:
         source_checksums = self._declarations
         for only_direct in (False, True):  # the full description, and then the smaller one
             reached = defaults.reached_by(methods, only_direct=only_direct)
-            # The fields that the methods always pass, so that their defaults go unused.
-            used_by_each_method = (defaults.used_by(name, reached) for name in methods)
-            always_passed = reached.difference(*used_by_each_method)
+            # The fields that the methods always pass, so that their defaults go unused. A field
+            # that is omitted by the factory of an omitted field is not among them.
+            omitted = {place for name in methods for place in defaults.used_by(name, reached)}
+            always_passed = reached - defaults.with_defaults_of_factories(omitted)
             # Each reached default is a pair: its owner (a record or function), and its field.
             value_checksums = {owner: defaults.usage.table[owner] for owner, _ in sorted(reached)}
             declarations = sorted(
