@@ -139,8 +139,8 @@ class QuorumMonitor:
 
         Arguments:
             for_operator: True for a status report, False for an error message. Only a status report
-                suggests ``recover`` when voters are unreachable. Whoever gets the error has heard
-                from only this member, which may merely be cut off from a working cluster.
+                suggests ``recover`` when voters are unreachable. An error's recipient has only
+                this member's view, and the member may merely be partitioned from a working cluster.
         """
         since = self._leadership.leaderless_since()
         local = self._local

@@ -123,8 +123,8 @@ def _align_with_snapshot(
         DamagedError: the snapshot conflicts with a committed entry of the log.
     """
     # Accepting a master's snapshot implies a promise to its ballot, but the crash may have come
-    # before that promise was durable. A ticket identifies a write to whoever waits for it. Nobody
-    # waits here, so it is 0.
+    # before that promise was durable. The core uses a ticket to wait for a write. No core runs
+    # yet, so the ticket is 0.
     if scan.promised < (ballot := newest.position.ballot):
         journal.append([Persist(ticket=0, promised=ballot)])
         scan = msgspec.structs.replace(scan, promised=ballot)

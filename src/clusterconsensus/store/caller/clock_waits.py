@@ -24,7 +24,7 @@ class ClockWaits:
         """Let a test store end the enclosed wait, without an error, when it advances its clock.
 
         ``pause`` gets the seconds that the clock is about to skip. It returns after how many of
-        them the clock must stop on its way, for example at a schedule's tick, or None for no stop.
+        them the clock must stop early, for example at a schedule's tick, or None for no stop.
         """
         # This timeout has no deadline. ``interrupt`` expires it to cancel the block.
         alarm = asyncio.timeout(None)

@@ -36,7 +36,8 @@ def suspects(applier: Applier, equal_seq: int, attributes: Collection[str]) -> s
         equal_seq: The copies were equal up to this sequence; 0 if unknown.
         attributes: The attributes that are known to differ.
     """
-    state_class, last_calls = type(applier.state), applier.last_calls
+    state_class = type(applier.state)
+    last_calls = applier.last_calls
     # ``last_calls`` has the sequence of each method's latest call, or 0 if it was never called.
     called = [
         name

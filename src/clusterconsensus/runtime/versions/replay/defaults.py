@@ -74,7 +74,8 @@ class ClassDefaults:
         its initial values. A *place* is an owner's name together with the key of one of its fields.
         """
         machine_class = self._machine_class = type(machine)
-        self._methods, attributes = methods_of(machine_class), attributes_of(machine_class)
+        self._methods = methods_of(machine_class)
+        attributes = attributes_of(machine_class)
         annotations = list(attributes.annotations.values())
         for method in self._methods.values():
             annotations += method.annotations.values()
