@@ -10,7 +10,7 @@ from clusterconsensus.machine.fields import record_types_in
 from clusterconsensus.runtime.versions.repair.comparison import StateComparison
 from clusterconsensus.runtime.versions.replay import recorder
 from clusterconsensus.runtime.versions.replay.master_defaults import MasterDefaults
-from clusterconsensus.runtime.versions.replay.omissions import omissions
+from clusterconsensus.runtime.versions.replay.omissions import Scope, omissions
 from tests.machine.declared import treat_as_large
 from tests.machine.shops import Shops, order, record, shop
 
@@ -105,7 +105,7 @@ PASSING = [
 def test_search_tells_a_passed_field_from_an_omitted_one(kind, expression):
     machine = building(expression, order(kind, CURRENCY))[1]
     (record_type,) = machine.__annotations__["orders"].__args__
-    passed = omissions([machine.build], [machine, record_type])[record_type]
+    passed = omissions([machine.build], Scope(machine, [record_type]))[record_type]
     assert ("currency" in passed) == (expression in PASSING)
 
 
@@ -114,7 +114,9 @@ def test_search_tells_a_passed_field_from_an_omitted_one(kind, expression):
 def test_search_counts_positional_arguments(kind, arguments, expected):
     machine = building(f"Order({arguments})", order(kind, CURRENCY))[1]
     (record_type,) = machine.__annotations__["orders"].__args__
-    assert omissions([machine.build], [machine])[record_type] == {*["name", "currency"][:expected]}
+    assert omissions([machine.build], Scope(machine))[record_type] == {
+        *["name", "currency"][:expected]
+    }
 
 
 NESTED = record("model", "Payer", CURRENCY)
@@ -220,14 +222,14 @@ def test_search_finds_the_record_that_a_defaultdict_builds():
     source += order("dataclass", "payers: defaultdict[str, Payer]")
     machine = building("self.orders[0].payers[name]", source)[1]
     records = record_types_in(machine.__annotations__["orders"])
-    assert omissions([machine.build], [machine, *records]) == {records[1]: set()}
+    assert omissions([machine.build], Scope(machine, records)) == {records[1]: set()}
 
 
 def test_search_knows_that_a_copy_resets_a_field_which_is_no_parameter():
     source = order("dataclass", "currency: str = dataclasses.field(default='EUR', init=False)")
     machine = building("dataclasses.replace(self.orders[0])", source)[1]
     (kind,) = record_types_in(machine.__annotations__["orders"])
-    assert omissions([machine.build], [machine, kind])[kind] == {"name"}
+    assert omissions([machine.build], Scope(machine, [kind]))[kind] == {"name"}
 
 
 @pytest.mark.usefixtures("large_state")
@@ -375,4 +377,4 @@ def test_search_does_not_enter_other_packages():
     def method(self):
         return pytest.main([])
 
-    assert list(omissions([method], [building()[1]])) == [pytest.main]
+    assert list(omissions([method], Scope(building()[1]))) == [pytest.main]

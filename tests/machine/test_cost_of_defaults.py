@@ -55,9 +55,19 @@ def test_master_examines_the_records_of_each_method_once(monkeypatch):
 def test_deploy_compares_each_group_once_and_searches_each_function_once(monkeypatch):
     master, follower = checker(1), checker(2)
     comparisons, searches = counted(monkeypatch, "differences"), counted(monkeypatch, "omissions")
+    factories = Mock(wraps=omissions.omissions)
+    monkeypatch.setattr(omissions, "omissions", factories)
     check_every_mix(master, follower)
     assert comparisons.call_count == len(MIXES)
-    assert searches.call_count == 2 * len(METHODS)  # on both members; factories at the start
+    assert searches.call_count == 2 * len(METHODS)  # on both members
+    assert factories.call_count == 0  # they were searched at the start
+
+
+def test_start_indexes_the_class_once_for_all_factories(monkeypatch):
+    indexes = Mock(wraps=omissions.attributes_of)
+    monkeypatch.setattr(omissions, "attributes_of", indexes)
+    checker(1).describe(METHODS)
+    assert indexes.call_count == 1
 
 
 def test_search_of_a_long_chain_of_classes_takes_linear_time(monkeypatch):
@@ -71,6 +81,6 @@ def test_search_of_a_long_chain_of_classes_takes_linear_time(monkeypatch):
     machine = shop(source, 1, more=more)
     visits = Mock(wraps=omissions.names_in)
     monkeypatch.setattr(omissions, "names_in", visits)
-    passed = omissions.omissions([machine.build], [machine])
+    passed = omissions.omissions([machine.build], omissions.Scope(machine))
     assert [names for owner, names in passed.items() if owner.__name__ == "Order"] == [{"name"}]
     assert length <= visits.call_count <= 3 * length

@@ -11,7 +11,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache
 from types import FunctionType
 from typing import Any, NamedTuple
 
@@ -49,7 +49,11 @@ from clusterconsensus.runtime.versions.replay.fingerprint import (
     is_constant,
     is_third_party,
 )
-from clusterconsensus.runtime.versions.replay.omissions import omissions
+from clusterconsensus.runtime.versions.replay.omissions import (
+    Scope,
+    omissions,
+    omissions_of_factory,
+)
 from clusterconsensus.runtime.versions.replay.records import Program
 from clusterconsensus.util.checksum import crc32
 from clusterconsensus.util.printable import printable
@@ -82,9 +86,10 @@ class ClassDefaults:
         annotated_records = record_types_in(*annotations)
         self._classes = [machine_class, *annotated_records]
         """The machine's class, followed by the records that its annotations name."""
+        self._scope = Scope(machine_class, annotated_records)
         # Search the methods' bytecode for the records and functions whose defaults they may use.
         used_owners = omissions(
-            [getattr(machine_class, name) for name in self._methods], self._classes
+            [getattr(machine_class, name) for name in self._methods], self._scope
         )
         owners, names = self._collect_owners(annotated_records, used_owners)
         self._fields = {
@@ -107,8 +112,10 @@ class ClassDefaults:
         # event loop needs them for each group of calls.
         self._defaults_of_method = cache(self._search_method)
         self._defaults_of_factory = cache(self._search_factory)
-        self._reachable_defaults = self._reached_defaults(used_owners)
-        """The defaults that any method can reach, including those of nested records."""
+        self._reachable_defaults = self.with_owners_of_factories(
+            self._reached_defaults(used_owners)
+        )
+        """The defaults that any method can reach, also through nested records and factories."""
         self.is_reached_by_methods = bool(self._places_of(used_owners))
         """Whether the code of any method names a record or function that has a default."""
 
@@ -132,7 +139,15 @@ class ClassDefaults:
         application_owners = list(filter(is_application_code, used_owners))
         # Add the records, such as dataclasses. ``record_fields`` returns nothing for a function.
         candidates: list[Owner] = [*annotated_records, *application_owners]
-        owners |= {record: fields for record in candidates if (fields := record_fields(record))}
+        for record in candidates:  # the list grows
+            if record not in owners and (fields := record_fields(record)):
+                owners[record] = fields
+                # The checksum of such a field does not cover the record that its factory builds.
+                candidates += [
+                    field.annotation
+                    for field in fields
+                    if _is_factory_its_record_type(record, field)
+                ]
         names = names_of(owners) | {machine_class: ATTRIBUTES}
         # Add the helper functions, whose fields are their parameters with a constant default.
         other_owners = [each for each in application_owners if each not in owners]
@@ -197,11 +212,18 @@ class ClassDefaults:
         # A default also differs if its factory uses one that differs.
         return changed & self._with_dependent_fields(differing)
 
-    def differences_from(self, before: Table) -> tuple[set[Place], set[Place]]:
-        """Return the changed and the added defaults since a table."""
+    def differences_from(
+        self, before: Table, *, only_direct: bool = False
+    ) -> tuple[set[Place], set[Place]]:
+        """Return the changed and the added defaults since a table.
+
+        A field has also changed if its factory may use a changed default. With ``only_direct``, the
+        factory must omit that default in a direct call.
+        """
         changed, added = differences(before, self.usage.table)
         changed = {place for place in changed if not self._has_only_grown(place, before, added)}
-        return changed | (self._with_dependent_fields(changed) - added), added
+        dependent = self._with_dependent_fields(changed, only_direct=only_direct)
+        return changed | (dependent - added), added
 
     def _has_only_grown(self, place: Place, saved: Table, added: set[Place]) -> bool:
         """Return whether a default differs from the saved one only by new fields of its records.
@@ -225,22 +247,39 @@ class ClassDefaults:
             return crc32(msgspec.msgpack.encode(without_new_keys)) == saved_checksum
         return False
 
-    def _with_dependent_fields(self, places: set[Place]) -> set[Place]:
+    def _with_dependent_fields(
+        self, places: set[Place], *, only_direct: bool = False
+    ) -> set[Place]:
         """Return ``places`` and all fields whose default factory may use one of those defaults.
 
         A factory that builds a record changes its result whenever a default of that record changes.
         """
         extended = set(places)
         for place in self._fields if places else ():
-            if places & self._defaults_of_factory(place):
+            if places & self._defaults_of_factory(place, only_direct=only_direct):
                 extended.add(place)
+        if extended == places:
+            return extended
         # Repeat until nothing is added, because a factory may use a field that was just found.
-        return extended if extended == places else self._with_dependent_fields(extended)
+        return self._with_dependent_fields(extended, only_direct=only_direct)
 
     def with_defaults_of_factories(self, places: set[Place]) -> set[Place]:
         """Return ``places`` and all defaults that their factories may use, at any depth."""
-        extended = places.union(*map(self._defaults_of_factory, places))
+        extended = places | self._used_by_factories(places)
         return extended if extended == places else self.with_defaults_of_factories(extended)
+
+    def with_owners_of_factories(self, places: set[Place]) -> set[Place]:
+        """Return ``places`` and all defaults of each record or function that their factories need.
+
+        Unlike ``with_defaults_of_factories``, this includes the fields that those factories pass.
+        """
+        owners = {self._fields[place][0] for place in self._used_by_factories(places)}
+        extended = places | self._places_of(owners)
+        return extended if extended == places else self.with_owners_of_factories(extended)
+
+    def _used_by_factories(self, places: set[Place]) -> set[Place]:
+        searches = [self._defaults_of_factory(place, only_direct=False) for place in places]
+        return set().union(*searches)
 
     def check_filled(self, changed: set[Place]) -> None:
         """Raise ``ReplayError`` if data that is older than a field has got a changed default."""
@@ -288,25 +327,20 @@ class ClassDefaults:
 
     def _search_method(self, name: str, *, only_direct: bool) -> _MethodDefaults:
         passed = omissions(
-            [getattr(self._machine_class, name)], self._classes, only_direct=only_direct
+            [getattr(self._machine_class, name)], self._scope, only_direct=only_direct
         )
         return _MethodDefaults(self._reached_defaults(passed), self._omitted_defaults(passed))
 
-    def _search_factory(self, place: Place) -> set[Place]:
+    def _search_factory(self, place: Place, *, only_direct: bool) -> set[Place]:
         """Return the defaults that a field's factory may use; none if it has no factory."""
         _, factory = declared_default(*self._fields[place])
-        if factory is None or factory in (list, dict, set):  # these are common, and use no default
-            return set()
-        # As a ``partial``, the factory itself counts as used, with no argument passed.
-        return self._omitted_defaults(omissions([partial(factory)], self._classes))
+        passed = omissions_of_factory(factory, self._scope, only_direct=only_direct)
+        return self._omitted_defaults(passed)
 
     def _reached_defaults(self, owners: Collection[Owner]) -> set[Place]:
-        """Return the defaults of some records and functions, and of the records nested in them.
-
-        The result includes the defaults that the factories among those may use.
-        """
+        """Return the defaults of some records and functions, and of the records nested in them."""
         nested_records = record_types_in(*filter(record_fields, owners))
-        return self.with_defaults_of_factories(self._places_of([*owners, *nested_records]))
+        return self._places_of([*owners, *nested_records])
 
     def _places_of(self, owners: Collection[Owner]) -> set[Place]:
         """Return the defaults of some records and functions."""

@@ -12,7 +12,7 @@ declare it with the same source code, and between equal versions only a direct c
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from functools import lru_cache
 
 import msgspec
@@ -86,14 +86,12 @@ class MasterDefaults:
         """Encode the checksums of the defaults that the code of some methods can reach.
 
         The master logs the result with calls of those methods, so that each member can check that
-        it has the same defaults. If it is too large, only the defaults that the methods reach by a
-        direct call are described. It is empty if that is too large as well, or there are no
-        defaults.
+        it has the same defaults. It describes the first of the ``_selections`` that fits in
+        ``MAX_ITEM_BYTES``. It is empty if none fits, or there are no defaults.
         """
         defaults = self._defaults
         source_checksums = self._declarations
-        for only_direct in (False, True):  # the full description, and then the smaller one
-            reached = defaults.reached_by(methods, only_direct=only_direct)
+        for reached in self._selections(methods):
             # The fields that the methods always pass, so that their defaults go unused. A field
             # that is omitted by the factory of an omitted field is not among them.
             omitted = {place for name in methods for place in defaults.used_by(name, reached)}
@@ -109,6 +107,17 @@ class MasterDefaults:
             if value_checksums and len(encoded := msgspec.msgpack.encode(logged)) <= MAX_ITEM_BYTES:
                 return encoded
         return b""
+
+    def _selections(self, methods: frozenset[str]) -> Iterator[set[Place]]:
+        """Yield all defaults that some methods can reach, and then smaller selections of them.
+
+        One mention of ``type`` or one local import reaches every record. If it is in a factory, a
+        selection without the factories is small. If it is in a method, one of direct calls is.
+        """
+        for only_direct in (False, True):
+            reached = self._defaults.reached_by(methods, only_direct=only_direct)
+            yield self._defaults.with_owners_of_factories(reached)
+            yield reached
 
     def check_replayed(self, method: str, item: bytes, changed: set[Place]) -> None:
         """Check a call that was logged before some of this member's defaults changed."""
@@ -149,8 +158,9 @@ class MasterDefaults:
         unedited = {
             place for place, source in self._declarations.items() if source in master_sources
         }
-        changed, _ = self._defaults.differences_from(_without(master_checksums, unedited))
         # Between equal versions only a direct call counts as a use, because a use that is merely
         # possible must not quarantine a healthy member.
         only_direct = master.version == self._version
+        compared = _without(master_checksums, unedited)
+        changed, _ = self._defaults.differences_from(compared, only_direct=only_direct)
         return changed, only_direct

@@ -14,7 +14,8 @@ import inspect
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
+from itertools import chain
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, get_args, get_origin
 
@@ -53,10 +54,39 @@ Load = tuple[str, bool, Arguments | None]
 """A loaded name, whether it is an attribute, and the arguments if it is called."""
 Use = tuple[Any, set[str] | None]
 """An object, and the parameters that are passed if it is called directly."""
+Attribute = tuple[type | ModuleType, Any]
+"""A class or module, and the value of one of its attributes."""
+
+
+class Scope:
+    """A machine's class and its records, indexed once for all searches of their code."""
+
+    def __init__(self, machine: type, records: Sequence[type] = ()) -> None:
+        self.records = records
+        """The record types, such as dataclasses, that the class's annotations name."""
+        self.package = machine.__module__.partition(".")[0]
+        """The application's top-level package, to tell its code from third-party code."""
+        fields = [field for kind in records for field in record_fields(kind) or ()]
+        annotations = [*attributes_of(machine).annotations.items()]
+        annotations += [(field.name, field.annotation) for field in fields]
+        self.defaultdict_records = [
+            (name, kind)
+            for name, annotation in annotations
+            for kind in _built_on_demand(annotation)
+        ]
+        """The name of each ``defaultdict`` field, with the record for its missing keys."""
+        bases = {id(base): base for kind in (machine, *records) for base in kind.__mro__}
+        self.class_ids = frozenset(bases)
+        """The machine's class, the records, and all their bases."""
+        self.attributes_by_name: dict[str, list[Attribute]] = {}
+        """The attributes of those classes that are application code."""
+        for base in filter(is_application_code, bases.values()):
+            for name, member in list(vars(base).items()):
+                self.attributes_by_name.setdefault(name, []).append((base, member))
 
 
 def omissions(
-    roots: Iterable[Any], classes: Sequence[type], *, only_direct: bool = False
+    roots: Iterable[Any], scope: Scope, *, only_direct: bool = False
 ) -> dict[Owner, set[str]]:
     """Return the records and functions that some code uses, with the names that it always passes.
 
@@ -64,54 +94,52 @@ def omissions(
 
     Arguments:
         roots: The functions at which the search of the bytecode starts.
-        classes: The machine's class, and then the records that it declares.
+        scope: The classes in which that code may look up an attribute.
         only_direct: Whether to leave out the uses that are not a direct call.
     """
-    search = _Search(classes, only_direct=only_direct)
+    search = _Search(scope, only_direct=only_direct)
     search.follow(map(unwrapped, roots))
     return search.passed
+
+
+def omissions_of_factory(factory: Any, scope: Scope, *, only_direct: bool) -> dict[Owner, set[str]]:
+    """Return the ``omissions`` of a call of a field's default factory, which may be None."""
+    factory = get_origin(factory) or factory  # ``list[Line]`` builds no ``Line``
+    if not callable(factory) or factory in (list, dict, set):  # common, and they use no default
+        return {}
+    call = partial(factory)  # takes over the function and the arguments of another ``partial``
+    passed = omissions([call], scope, only_direct=only_direct)
+    # The search takes a function in a ``partial`` for a mere mention, but this one is called.
+    arguments = len(call.args) + len(call.keywords), tuple(call.keywords)
+    if (names := _passed_names(call.func, arguments, is_method=False)) is not None:
+        passed[call.func] = passed.get(call.func, names) & names
+    return passed
 
 
 class _Search:
     """The uses that have been found, and the places in which an attribute's name is looked up."""
 
-    def __init__(self, classes: Sequence[type], *, only_direct: bool) -> None:
+    def __init__(self, scope: Scope, *, only_direct: bool) -> None:
         """Prepare to search a machine's bytecode for calls that rely on default values.
-
-        ``classes`` has the machine's class, and then its record types, such as dataclasses.
 
         Normally any mention of a record or function counts as a use that may omit every parameter.
         With ``only_direct``, only a direct call counts, which gives fewer false alarms.
         """
         self._only_direct = only_direct
-        machine, *self._records = classes
+        self._scope = scope
+        self._records = scope.records
         self.passed: dict[Owner, set[str]] = {}
         """Each record or function that the code uses, with the parameters that every use passes."""
         self._namespace_ids: set[int] = set()
-        """The classes and modules in which the name of an attribute is looked up."""
-        self._attributes_by_name: defaultdict[str, list[tuple[type | ModuleType, Any]]] = (
-            defaultdict(list)
-        )
-        """For each name, those classes and modules that have it, each with its value."""
+        """The classes and modules in which an attribute is looked up, besides the scope's."""
+        self._attributes_by_name: defaultdict[str, list[Attribute]] = defaultdict(list)
+        """The attributes of those classes and modules."""
         self._functions_by_attribute: defaultdict[str, list[FunctionType]] = defaultdict(list)
         """For each name, the functions to search again if another class or module defines it."""
         self._visited_ids: set[int] = set()
         """The objects that need no further visit."""
-        self._package = machine.__module__.partition(".")[0]
-        """The application's top-level package, to tell its code from third-party code."""
         self._pending: list[Any] = []
         """The objects that the search has reached, in the order of their visits."""
-        fields = [field for kind in self._records for field in record_fields(kind) or ()]
-        annotations = [*attributes_of(machine).annotations.items()]
-        annotations += [(field.name, field.annotation) for field in fields]
-        self._defaultdict_records = [
-            (name, kind)
-            for name, annotation in annotations
-            for kind in _built_on_demand(annotation)
-        ]
-        """The name of each ``defaultdict`` field, with the record for its missing keys."""
-        for kind in classes:
-            self._add_namespace(kind)
 
     def follow(self, roots: Iterable[Any]) -> None:
         """Visit all application code that the roots lead to, and record which arguments it passes.
@@ -129,7 +157,7 @@ class _Search:
             if f"{kind.__module__}.{kind.__name__}" in _DECODERS:
                 # A decoder can build any record, from data whose fields are unknown.
                 self._record_uses((each, None) for each in self._records)
-            elif is_third_party(value, self._package):
+            elif is_third_party(value, self._scope.package):
                 continue
             elif kind is FunctionType:
                 self._record_uses(self._uses(value) if is_application_code(value) else ())
@@ -150,7 +178,10 @@ class _Search:
         code. It is therefore queued for another visit.
         """
         for namespace in holder.__mro__ if isinstance(holder, type) else [holder]:
-            if id(namespace) in self._namespace_ids or not is_application_code(namespace):
+            is_known = (
+                id(namespace) in self._scope.class_ids or id(namespace) in self._namespace_ids
+            )
+            if is_known or not is_application_code(namespace):
                 continue
             self._namespace_ids.add(id(namespace))
             for name, member in list(vars(namespace).items()):
@@ -225,10 +256,11 @@ class _Search:
         # Reading a missing key of a ``defaultdict`` with that name builds a record.
         yield from (
             record_class
-            for field_name, record_class in self._defaultdict_records
+            for field_name, record_class in self._scope.defaultdict_records
             if field_name == name
         )
-        for namespace, member in self._attributes_by_name.get(name, ()):
+        in_scope = self._scope.attributes_by_name.get(name, ())
+        for namespace, member in chain(in_scope, self._attributes_by_name.get(name, ())):
             yield member
             # A class method can build any record that inherits it, by calling ``cls``.
             if type(member) is classmethod:
