@@ -23,6 +23,7 @@ FIELDS = {
     "two deep": "payer: Account = made(Account)",
     "in a list": "payer: list[Payer] = made(lambda: [Payer()])",
     "partial": "payer: Payer = made(functools.partial(Payer))",
+    "alias": "payer: Payer = made(Annotated[Payer, {}])",
     "only its value": "payer: str = made(lambda: Payer().currency)",
 }
 
@@ -154,7 +155,12 @@ def test_factories_that_build_each_other_are_checked():
     assert not applies(new, master=old)
 
 
-def test_factory_that_cannot_be_called_does_not_prevent_the_start():
-    source = order("model", "id: UUID = made(UUID(int=0))")
-    old, new = checkers_of(source, building("Order(name=name, id=UUID(int=1))"))
+@pytest.mark.parametrize(
+    "factory",
+    ["UUID(int=0)", "functools.partial(deque[Annotated[int, {}]], maxlen=3)"],
+    ids=["not callable", "not hashable"],
+)
+def test_unusual_factory_does_not_prevent_the_start(factory):
+    source = "import functools\n" + order("model", f"extra: Any = made({factory})")
+    old, new = checkers_of(source, building("Order(name=name, extra=1)"))
     assert applies(new, master=old)

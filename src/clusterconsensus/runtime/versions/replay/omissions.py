@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import chain
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, get_args, get_origin
+from typing import Annotated, Any, get_args, get_origin
 
 from clusterconsensus.machine.base import attributes_of
 from clusterconsensus.machine.defaults.tables import Owner
@@ -104,16 +104,26 @@ def omissions(
 
 def omissions_of_factory(factory: Any, scope: Scope, *, only_direct: bool) -> dict[Owner, set[str]]:
     """Return the ``omissions`` of a call of a field's default factory, which may be None."""
-    factory = get_origin(factory) or factory  # ``list[Line]`` builds no ``Line``
-    if not callable(factory) or factory in (list, dict, set):  # common, and they use no default
+    if not callable(factory):
         return {}
     call = partial(factory)  # takes over the function and the arguments of another ``partial``
-    passed = omissions([call], scope, only_direct=only_direct)
+    called = _without_type_arguments(call.func)  # ``list[Line]`` builds no ``Line``
+    if called in (list, dict, set):  # these are common, and use no default
+        return {}
+    roots = [partial(called, *call.args, **call.keywords)]
+    passed = omissions(roots, scope, only_direct=only_direct)
     # The search takes a function in a ``partial`` for a mere mention, but this one is called.
     arguments = len(call.args) + len(call.keywords), tuple(call.keywords)
-    if (names := _passed_names(call.func, arguments, is_method=False)) is not None:
-        passed[call.func] = passed.get(call.func, names) & names
+    if (names := _passed_names(called, arguments, is_method=False)) is not None:
+        passed[called] = passed.get(called, names) & names
     return passed
+
+
+def _without_type_arguments(target: Any) -> Any:
+    """Return the class that an alias such as ``Box[int]`` builds, or any other object unchanged."""
+    if get_origin(target) is Annotated:
+        target = get_args(target)[0]
+    return get_origin(target) or target
 
 
 class _Search:
