@@ -357,3 +357,35 @@ def test_item_of_a_class_with_many_records_is_bounded(is_direct):
     if not is_direct:
         with pytest.raises(ReplayError, match=REFUSAL):
             follower.check("build", item)
+
+
+def accepts(check, *arguments):
+    try:
+        check("build", *arguments)
+    except ReplayError:
+        return False
+    return True
+
+
+@pytest.mark.parametrize(("master_version", "is_accepted"), [(1, False), (2, True), (3, True)])
+def test_default_that_the_master_passes_counts_only_if_the_master_is_older(
+    master_version, is_accepted
+):
+    item = checker(1, master_version, "Order(name, 'EUR')").describe(["build"])
+    assert accepts(checker(2, 2, "Order(name)").check, item) == is_accepted
+
+
+@pytest.mark.parametrize(("master_version", "is_accepted"), [(1, False), (2, False), (3, True)])
+def test_replay_ignores_a_default_that_the_master_passed_only_in_a_rollback(
+    master_version, is_accepted
+):
+    item = checker(1, master_version, "Order(name, 'EUR')").describe(["build"])
+    member = checker(2, 2, "Order(name)")
+    assert accepts(member.check_replayed, item, {("Order", "currency")}) == is_accepted
+
+
+def test_replay_checks_the_defaults_of_the_master_although_none_has_changed_here():
+    member = checker(2, 2, "Order(name)")
+    assert accepts(member.check_replayed, member.describe(["build"]), set())
+    other_item = checker(1, 1, "Order(name)").describe(["build"])
+    assert not accepts(member.check_replayed, other_item, set())
