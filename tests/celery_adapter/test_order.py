@@ -58,6 +58,19 @@ async def test_round_in_flight_does_not_overtake_the_messages_of_an_absent_reade
 
 
 @at_levels(9)
+async def test_other_consumer_gets_the_unseen_messages_of_an_absent_reader(cluster):
+    store = cluster.process()
+    await store.queue("celery:a").put_many(numbered(12))
+    worker = SoloWorker(store)
+    running = await started(worker.run(4, 8, lambda: 60 if len(worker.received) == 4 else 0.01))
+    await asyncio.sleep(1)
+    other = new_prefetch().deliveries
+    payloads = [await other.fetch(cluster.process(), "a") for _ in range(8)]
+    assert [each and each["headers"]["number"] for each in payloads] == list(range(4, 12))
+    await running
+
+
+@at_levels(9)
 async def test_claim_waits_for_a_return_that_an_outage_delays_beyond_a_lease(cluster):
     async def refuse_returns(operation, *, timeout=None):
         if isinstance(operation, Settle) and store.now() < 2 * deliveries.LEASE_SECONDS:
