@@ -295,6 +295,8 @@ def test_call_to_unresponsive_peer_is_restarted(monkeypatch: pytest.MonkeyPatch)
             await send_until_given_up(3)
             assert at_a.lost == [b], "only another run is news"
         await server.stop(None)
+        # Without a grace period, gRPC does not wait for the tasks of its handlers.
+        await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
 
     run(main())
 
