@@ -12,7 +12,7 @@ import dataclasses
 import dis
 import inspect
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import chain
@@ -119,7 +119,7 @@ def omissions_of_factory(factory: Any, scope: Scope, *, only_direct: bool) -> di
     return passed
 
 
-def _without_type_arguments(target: Any) -> Any:
+def _without_type_arguments(target: Callable[..., object]) -> Callable[..., object]:
     """Return the class that an alias such as ``Box[int]`` builds, or any other object unchanged."""
     if get_origin(target) is Annotated:
         target = get_args(target)[0]
