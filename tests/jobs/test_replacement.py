@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus.jobs.worker.threads_parent import BEAT_SECONDS, BLOCKED_SECONDS
+from clusterconsensus.store.model.layout import CONSUMER_LOST
 from tests.harness.members import member_pid, stop_member
 from tests.harness.processes import Process, is_alive, read_text
 from tests.jobs.processes import Site
@@ -18,6 +19,7 @@ needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc or
 
 PROGRAM = r"""
 import asyncio, ctypes, os, re, subprocess, threading, time
+from pathlib import Path
 from clusterconsensus import store, sync
 from clusterconsensus.jobs import Jobs
 
@@ -28,7 +30,12 @@ def note(path, *words):
     with open(path, "a") as file:
         file.write(" ".join(map(str, [*words, os.getpid()])) + "\n")
 
+def is_noted_here(path):
+    return os.path.exists(path) and f" {{os.getpid()}}\n" in Path(path).read_text()
+
 def misbehave(how):
+    while " beside " in how and not is_noted_here(how.partition(" beside ")[2]):
+        time.sleep(0.002)
     for _ in range(120 if "threads" in how else 0):
         threading.Thread(target=time.sleep, args=[1000], daemon=True).start()
     if "command" in how:
@@ -77,6 +84,23 @@ def tick(tick):
     note("ticks")
 """
 
+UNSTARTED = """
+import msgspec
+
+class Unstarted(msgspec.Struct):
+    def __post_init__(self):  # runs after the claim, and before the job
+        if not os.path.exists("claimed"):
+            note("claimed", 1)
+            time.sleep(1000)
+
+@jobs.queue("unstarted", Unstarted, max_tries={max_tries}, ttl={ttl})
+def unstarted(_, entry):
+    note("unstarted", entry.tries)
+"""
+
+BESIDE_LIMIT = 3.0 * BUSY
+"""The limit of a job that waits for another job's start before it blocks the process."""
+
 WEB_SERVER = """
 import time
 from clusterconsensus.sync import Store
@@ -100,12 +124,21 @@ def site(tmp_path):
 
 
 def start(
-    site, *arguments, is_async=False, limit=1.0, ttl=600, stops=True, store=None, tick_limit=None
+    site,
+    *arguments,
+    is_async=False,
+    limit=1.0,
+    ttl=600,
+    stops=True,
+    store=None,
+    tick_limit=None,
+    more_jobs="",
 ):
     store = store or f"{'store' if is_async else 'sync'}.StoreClient([{site.address!r}])"
     kind, stubborn = ("async ", STUBBORN) if is_async else ("", "")
     values = {"limit": limit, "ttl": ttl, "stops": stops, "kind": kind, "stubborn": stubborn}
-    site.write("shop.py", PROGRAM.format(store=store, tick_limit=tick_limit or limit, **values))
+    program = PROGRAM.format(store=store, tick_limit=tick_limit or limit, **values)
+    site.write("shop.py", program + more_jobs)
     command = [sys.executable, "-m", "clusterconsensus", "worker", "shop", *arguments]
     options = {"cwd": site.directory, "env": site.environment, "is_group": True}
     return site.enter_context(Process(command, site.directory / "log", **options))
@@ -170,11 +203,16 @@ def test_replacement_is_called_off_when_the_hang_ends(site):
 
 
 @pytest.mark.parametrize(
-    "how", ["sleep", pytest.param("regex", marks=[needs_linux, pytest.mark.slow])]
+    ("how", "limit"),
+    [
+        ("sleep", 0.2),
+        pytest.param("regex beside began", BESIDE_LIMIT, marks=[needs_linux, pytest.mark.slow]),
+    ],
+    ids=["sleep", "regex"],
 )
-def test_healthy_tick_is_repeated_by_the_successor(site, how):
+def test_healthy_tick_is_repeated_by_the_successor(site, how, limit):
     site.write("long-once", "")
-    start(site, "--grace", "0s", limit=0.2, tick_limit=3600)
+    start(site, "--grace", "0s", limit=limit, tick_limit=3600)
     until(lambda: noted(site, "began"))
     site.bad.put(how)
     until(lambda: len(noted(site, "began")) == 2)
@@ -199,16 +237,34 @@ def test_job_that_outlasts_the_grace_period_of_a_replacement_keeps_its_only_try(
 @pytest.mark.slow
 @needs_linux
 def test_regular_expression_uses_its_own_tries_and_none_of_its_neighbour(site):
-    worker = start(site)
+    worker = start(site, limit=BESIDE_LIMIT)
     holding(site)
-    site.bad.put("regex")
+    site.bad.put("regex beside held")
     check_two_failed_tries(site)
     site.write("release", "")
     until(lambda: noted(site, "done"))
-    assert {tries for tries, _ in noted(site, "held")} == {1}
+    assert [tries for tries, _ in noted(site, "held")] == [1, 1, 1]
     assert site.logged("has blocked the worker") == site.logged(" in misbehave") == 2
     worker.terminate()
     assert worker.wait(PATIENCE) == 0
+
+
+@pytest.mark.slow
+@needs_linux
+@pytest.mark.parametrize("max_tries", [1, 2])
+def test_block_between_the_claim_of_an_entry_and_its_start_counts_as_a_crash(site, max_tries):
+    queue = site.store.queue("unstarted")
+    ttl = round(4 * BESIDE_LIMIT)  # the claim outlasts the replacement
+    start(site, limit=BESIDE_LIMIT, more_jobs=UNSTARTED.format(max_tries=max_tries, ttl=ttl))
+    site.bad.put("regex beside claimed")
+    until(lambda: noted(site, "bad"))
+    queue.put("{}")
+    until(lambda: site.logged("has blocked the worker") and not queue.size())
+    if max_tries == 1:
+        [letter] = queue.dead_letters()
+        assert (letter.error, noted(site, "unstarted")) == (CONSUMER_LOST, [])
+    else:
+        assert ([tries for tries, _ in noted(site, "unstarted")], queue.dead()) == ([2], [])
 
 
 @pytest.mark.slow
