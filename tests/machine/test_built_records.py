@@ -26,6 +26,12 @@ def make_fully(name):
 def make_late(name):
     from editable_shop import make
     return make(name)
+def convert(data, kind):
+    return kind(data)
+def digits():
+    import decimal
+    return decimal.getcontext().prec
+ORDERS = list[Order]
 MAKERS = {"order": Order}
 PARTIAL = functools.partial(make, "x")
 class Factory:
@@ -88,12 +94,17 @@ OMITTING = [
     "MAKERS['order'](name=name)",
     "[Order(name=each) for each in name][0]",
     "Order(name=make_fully(name).name)",
+    "isinstance(name, str) and convert({'name': name}, Order)",
+    "convert([{'name': name}], ORDERS)[0]",
     "Order(name=name, currency='EUR') if count else Order(name=name)",
 ]
 PASSING = [
     "Order(name=name, currency='EUR')",
     "Order(name=str(name), currency=name if count else str(count))",
     "make_fully(name)",
+    "make_fully(digits())",
+    "make_fully(type(name) is str)",
+    "dataclasses.replace(make_fully(name))",
     "Order(name=type(self).__name__, currency=self.__class__.__name__)",
     "Order(name=name, currency='EUR' if isinstance(name, Order) else 'CHF')",
     "Order(name=name) if self.context.version != 1 else Order(name=name, currency='EUR')",
@@ -117,6 +128,64 @@ def test_search_counts_positional_arguments(kind, arguments, expected):
     assert omissions([machine.build], Scope(machine))[record_type] == {
         *["name", "currency"][:expected]
     }
+
+
+UNITS = """
+import types
+def unit(code=<'EUR'¦'USD'¦'USD'>, digits=2): return code
+def joined(*parts, code='EUR'): return code
+class Base:
+    def label(self, code='EUR', digits=2): return code
+class Derived(Base):
+    def again(self): return super().label('CHF')
+pricing = types.ModuleType("pricing")
+pricing.unit, pricing.Base = unit, Base
+LABELS = Base()
+"""
+
+
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        ("unit()", set()),
+        ("unit('CHF')", {"code"}),
+        ("pricing.unit()", set()),
+        ("pricing.unit('CHF')", {"code"}),
+        ("pricing.unit(digits=3)", {"digits"}),
+        ("joined('a', 'b', 'c')", set()),
+        ("joined('a', 'b', code='CHF')", {"code"}),
+        ("LABELS.label()", {"self"}),
+        ("LABELS.label('CHF')", {"self", "code"}),
+        ("Base().label('CHF')", {"self", "code"}),
+        ("Derived().again()", {"self", "code"}),
+        ("Base.label(LABELS)", {"self"}),
+        ("Derived.label(LABELS, 'CHF')", {"self", "code"}),
+        ("pricing.Base.label(LABELS)", {"self"}),
+    ],
+)
+def test_search_counts_the_arguments_of_a_helper(expression, expected):
+    machine = building(expression, ORDER + UNITS)[1]
+    passed = omissions([machine.build], Scope(machine))
+    helpers = [each for each in passed if each.__name__ in ("unit", "joined", "label")]
+    assert [passed[each] for each in helpers] == [expected]
+
+
+def test_search_counts_no_receiver_for_a_record_of_a_module():
+    machine = building("app.models.Order(name)")[1]
+    (record_type,) = machine.__annotations__["orders"].__args__
+    assert omissions([machine.build], Scope(machine))[record_type] == {"name"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "expression"),
+    [("dataclass", "convert(name, Order)"), ("model", "Order(name=name, payer={})")],
+)
+def test_nested_record_that_other_code_may_build_is_no_direct_call(kind, expression):
+    machine = building(expression, record(kind, "Payer", CURRENCY) + order(kind, "payer: Payer"))[1]
+    records = record_types_in(machine.__annotations__["orders"])
+    scope = Scope(machine, records)
+    assert omissions([machine.build], scope)[records[1]] == set()
+    assert records[1] not in omissions([machine.build], scope, only_direct=True)
 
 
 NESTED = record("model", "Payer", CURRENCY)
@@ -181,6 +250,11 @@ HARMFUL = {
     "by a helper's parameter": (
         "Order(name, unit())",
         order("struct", "currency: str") + "def unit(code=<'EUR'¦'USD'¦'USD'>): return code\n",
+        "unit.code",
+    ),
+    "by a parameter of a module's helper": (
+        "Order(name, pricing.unit())",
+        order("struct", "currency: str") + UNITS,
         "unit.code",
     ),
 }

@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import chain
 from types import CodeType, FunctionType, ModuleType
-from typing import Annotated, Any, get_args, get_origin
+from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
 from clusterconsensus.machine.base import attributes_of
 from clusterconsensus.machine.defaults.tables import Owner
@@ -50,12 +50,21 @@ _DECODERS = ("pydantic.type_adapter.TypeAdapter", "msgspec.json.Decoder", "msgsp
 
 Arguments = tuple[int, tuple[str, ...]]
 """The number of a call's arguments, and the names of those that have one."""
-Load = tuple[str, bool, Arguments | None]
-"""A loaded name, whether it is an attribute, and the arguments if it is called."""
 Use = tuple[Any, set[str] | None]
 """An object, and the parameters that are passed if it is called directly."""
 Attribute = tuple[type | ModuleType, Any]
 """A class or module, and the value of one of its attributes."""
+
+
+class _Load(NamedTuple):
+    """A name that some code loads."""
+
+    name: str
+    is_attribute: bool
+    arguments: Arguments | None = None
+    """None unless the name is called."""
+    receiver: str = ""
+    """The global or attribute that precedes a called attribute, as ``Base`` in ``Base.total()``."""
 
 
 class Scope:
@@ -236,13 +245,18 @@ class _Search:
                 variables[name] = cell.cell_contents
         # By the id of each object: the object, and the parameters that each of its uses passes.
         uses_by_id: dict[int, tuple[Any, list[set[str] | None]]] = {}
-        for name, is_attribute, arguments in _loads(code):
+        for name, is_attribute, arguments, receiver in _loads(code):
             yield from self._indirect_uses(name, is_attribute, variables)
             if is_attribute:
                 # Search this function again if a class or module with that attribute turns up.
                 self._functions_by_attribute[name].append(function)
-            for target in self._attribute_targets(name) if is_attribute else [variables.get(name)]:
-                passed_names = _passed_names(unwrapped(target), arguments, is_method=is_attribute)
+                targets = list(self._attribute_targets(name))
+            else:
+                targets = [(variables.get(name), False)]
+            for target, is_in_class in targets:
+                # Only a call through an instance passes ``self`` besides its arguments.
+                is_method = is_in_class and not self._may_be_class(receiver, variables)
+                passed_names = _passed_names(unwrapped(target), arguments, is_method=is_method)
                 _, names_per_use = uses_by_id.setdefault(id(target), (unwrapped(target), []))
                 names_per_use.append(passed_names)
         # Normally each use is yielded by itself. But a function that reads ``context.version`` has
@@ -257,24 +271,29 @@ class _Search:
             else:
                 yield from ((target, names) for names in names_per_use)
 
-    def _attribute_targets(self, name: str) -> Iterator[Any]:
+    def _may_be_class(self, name: str, variables: Mapping[str, Any]) -> bool:
+        """Return whether a name refers to a class, in ``variables`` or as an attribute."""
+        values = [variables.get(name), *(target for target, _ in self._attribute_targets(name))]
+        return any(issubclass(type(value), type) for value in values)
+
+    def _attribute_targets(self, name: str) -> Iterator[tuple[Any, bool]]:
         """Yield every object that an attribute access such as ``x.name`` may refer to, or build.
 
         The type of ``x`` is unknown, so the name is looked up in all classes and modules found so
-        far.
+        far. Each object comes with whether it is a member of a class.
         """
         # Reading a missing key of a ``defaultdict`` with that name builds a record.
         yield from (
-            record_class
+            (record_class, False)
             for field_name, record_class in self._scope.defaultdict_records
             if field_name == name
         )
         in_scope = self._scope.attributes_by_name.get(name, ())
         for namespace, member in chain(in_scope, self._attributes_by_name.get(name, ())):
-            yield member
+            yield member, isinstance(namespace, type)
             # A class method can build any record that inherits it, by calling ``cls``.
             if type(member) is classmethod:
-                yield from (record for record in self._records if namespace in record.__mro__)
+                yield from ((each, False) for each in self._records if namespace in each.__mro__)
 
     def _indirect_uses(
         self, name: str, is_attribute: bool, variables: Mapping[str, Any]
@@ -326,29 +345,32 @@ def _is_record_or_generic(value: Any) -> bool:
 
 
 @lru_cache(maxsize=4096)
-def _loads(code: CodeType) -> tuple[Load, ...]:
+def _loads(code: CodeType) -> tuple[_Load, ...]:
     """Return the names that some code loads, including the code that is nested in it.
 
-    Each item is ``(name, is_attribute, arguments)``, where ``arguments`` is None unless the name is
-    called. Imports and operators reach other code without loading its name, so they are reported
-    under substitute names.
+    Imports and operators reach other code without loading its name, so they are reported under
+    substitute names.
     """
     instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
-    loads: list[Load] = []
+    loads: list[_Load] = []
     for index, instruction in enumerate(instructions):
         if instruction.opname in _LOADS and not _is_only_inspected(instructions, index):
             is_attribute = instruction.opname not in ("LOAD_GLOBAL", "LOAD_DEREF")
-            loads.append((instruction.argval, is_attribute, _arguments(code, instructions, index)))
+            arguments = _arguments(code, instructions, index)
+            before = instructions[index - 1]
+            has_receiver = is_attribute and arguments is not None and before.opname in _LOADS
+            receiver = before.argval if has_receiver else ""
+            loads.append(_Load(instruction.argval, is_attribute, arguments, receiver))
         elif (
             instruction.opname == "IMPORT_NAME"
             and instruction.argval.partition(".")[0] not in LIBRARIES
         ):
             # The search cannot follow a local import, so treat it as reflection, which may build
             # any record. ``LIBRARIES``, such as the standard library, hold no application code.
-            loads.append(("import_module", False, None))
+            loads.append(_Load("import_module", is_attribute=False))
         elif instruction.opname.startswith(("BINARY_", "UNARY_")):
             # Assume that an operator may call any operator method, such as ``__add__``.
-            loads += [(name, True, None) for name in _OPERATORS]
+            loads += [_Load(name, is_attribute=True) for name in _OPERATORS]
     for constant in code.co_consts:
         loads += _loads(constant) if isinstance(constant, CodeType) else ()
     return tuple(dict.fromkeys(loads))  # in order, without duplicates
@@ -436,10 +458,15 @@ def _passed_names(target: Any, arguments: Arguments | None, *, is_method: bool) 
     if not positional_count:
         return set(keywords)
     with suppress(Exception):  # a signature evaluates annotations
-        return {*keywords, *_parameter_names(target)[:positional_count]}
+        return {*keywords, *_positional_names(target)[:positional_count]}
     return None
 
 
 @lru_cache(maxsize=4096)
-def _parameter_names(target: Owner) -> tuple[str, ...]:
-    return tuple(inspect.signature(target).parameters)
+def _positional_names(target: Owner) -> tuple[str, ...]:
+    """Return the names of the parameters that take one positional argument each."""
+    return tuple(
+        name
+        for name, parameter in inspect.signature(target).parameters.items()
+        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
+    )
