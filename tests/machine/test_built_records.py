@@ -291,6 +291,21 @@ def test_only_voter_accepts_a_method_that_passes_the_old_value(expression):
     Shops("a", versions[1]).run(scenario)
 
 
+@pytest.mark.usefixtures("large_state")
+def test_only_voter_accepts_a_nested_default_that_the_method_and_the_factory_pass():
+    async def scenario(shops):
+        await build(shops, "a")
+        await shops.restart("a", versions[2])
+        await shops.check("a")
+
+    factory = "<Payer¦lambda: Payer('USD')¦lambda: Payer('USD')>"
+    source = record("dataclass", "Payer", CURRENCY)
+    source += order("dataclass", f"payer: Payer = made({factory})")
+    passing = "Order(name, Payer('EUR'))"
+    versions = building(f"<Order(name)¦{passing}¦{passing}>", source)
+    Shops("a", versions[1]).run(scenario)
+
+
 def test_search_finds_the_record_that_a_defaultdict_builds():
     source = "from collections import defaultdict\n" + NESTED
     source += order("dataclass", "payers: defaultdict[str, Payer]")
