@@ -15,6 +15,7 @@ from clusterconsensus.store import StoreError
 from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
+from clusterconsensus.util.loggers import call_after_logging
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import Background, until
 
@@ -173,6 +174,9 @@ def test_variables_of_failed_jobs_are_freed_without_the_garbage_collector(twin, 
         pass
 
     def upload():
+        # The log's thread frees the variables of the previous job, after its record.
+        call_after_logging((has_logged := threading.Event()).set)
+        has_logged.wait(PATIENCE)
         alive.add(data := Data())
         counts.append(len(alive))
         raise ConnectionError(type(data))
