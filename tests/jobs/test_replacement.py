@@ -98,6 +98,19 @@ def unstarted(_, entry):
     note("unstarted", entry.tries)
 """
 
+UNSTARTED_TICK = """
+import contextlib, sys, types
+
+def isolation_scope():  # Sentry's hook runs after the claim, and before the job
+    if is_noted_here("bad") and not os.path.exists("claimed"):
+        note("long-once")  # the next tick that runs notes its time
+        note("claimed", int(time.time()))
+        time.sleep(1000)
+    return contextlib.nullcontext()
+
+sys.modules["sentry_sdk"] = types.SimpleNamespace(isolation_scope=isolation_scope)
+"""
+
 BESIDE_LIMIT = 3.0 * BUSY
 """The limit of a job that waits for another job's start before it blocks the process."""
 
@@ -265,6 +278,18 @@ def test_block_between_the_claim_of_an_entry_and_its_start_counts_as_a_crash(sit
         assert (letter.error, noted(site, "unstarted")) == (CONSUMER_LOST, [])
     else:
         assert ([tries for tries, _ in noted(site, "unstarted")], queue.dead()) == ([2], [])
+
+
+@pytest.mark.slow
+@needs_linux
+def test_tick_is_not_repeated_after_a_block_between_its_claim_and_its_start(site):
+    start(site, limit=BESIDE_LIMIT, tick_limit=3600, more_jobs=UNSTARTED_TICK)
+    site.bad.put("regex beside claimed")
+    until(lambda: noted(site, "began"))
+    [(claimed_at, blocked)] = noted(site, "claimed")
+    _, due_at, successor = noted(site, "began")[0]
+    assert (site.logged("has blocked the worker"), successor != blocked) == (1, True)
+    assert due_at > claimed_at
 
 
 @pytest.mark.slow
