@@ -9,6 +9,7 @@ from clusterconsensus import Participant, ReadFailedError, ReplayError
 from clusterconsensus.machine.fields import record_types_in
 from clusterconsensus.runtime.versions.repair.comparison import StateComparison
 from clusterconsensus.runtime.versions.replay import recorder
+from clusterconsensus.runtime.versions.replay.fingerprint import MAX_OBJECTS
 from clusterconsensus.runtime.versions.replay.master_defaults import MasterDefaults
 from clusterconsensus.runtime.versions.replay.omissions import Scope, omissions
 from tests.machine.declared import treat_as_large
@@ -176,6 +177,13 @@ def test_search_counts_no_receiver_for_a_record_of_a_module():
     assert omissions([machine.build], Scope(machine))[record_type] == {"name"}
 
 
+def test_search_counts_no_receiver_for_a_record_that_is_an_attribute_of_a_class():
+    source = ORDER + "class Kinds:\n    Order = Order\nKINDS = Kinds()\n"
+    machine = building("KINDS.Order(name)", source)[1]
+    (record_type,) = machine.__annotations__["orders"].__args__
+    assert omissions([machine.build], Scope(machine))[record_type] == {"name"}
+
+
 @pytest.mark.parametrize(
     ("kind", "expression"),
     [("dataclass", "convert(name, Order)"), ("model", "Order(name=name, payer={})")],
@@ -312,6 +320,12 @@ def test_search_finds_the_record_that_a_defaultdict_builds():
     machine = building("self.orders[0].payers[name]", source)[1]
     records = record_types_in(machine.__annotations__["orders"])
     assert omissions([machine.build], Scope(machine, records)) == {records[1]: set()}
+
+
+def test_search_knows_that_a_copy_uses_no_default_of_a_parameter():
+    machine = building("dataclasses.replace(self.orders[0])")[1]
+    (kind,) = record_types_in(machine.__annotations__["orders"])
+    assert kind not in omissions([machine.build], Scope(machine, [kind]))
 
 
 def test_search_knows_that_a_copy_resets_a_field_which_is_no_parameter():
@@ -467,3 +481,13 @@ def test_search_does_not_enter_other_packages():
         return pytest.main([])
 
     assert list(omissions([method], Scope(building()[1]))) == [pytest.main]
+
+
+def test_search_ends_after_its_limit_of_objects():
+    def linked(previous):
+        return lambda: previous()
+
+    last = print
+    for _ in range(MAX_OBJECTS + 100):
+        last = linked(last)
+    assert len(omissions([last], Scope(building()[1]))) == MAX_OBJECTS + 1
