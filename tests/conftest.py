@@ -198,6 +198,15 @@ def restart_timeout() -> Callable[[object], None]:
 
 
 @pytest.fixture
+def without_collections() -> Iterator[None]:
+    """Pause the garbage collector for a test that exhausts the stack. A collection near the
+    recursion limit would make the finalizers of other tests' garbage fail."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.fixture
 def short_path() -> Iterator[Path]:
     """Provide a folder for releases before 0.8.0, whose sockets need a short path without /proc."""
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:

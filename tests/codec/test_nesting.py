@@ -45,6 +45,7 @@ def depth(value: Any) -> int:
 
 @pytest.mark.parametrize("dicts", [False, True])
 @pytest.mark.parametrize("inside", [1, "x" * 500, date(2026, 1, 1), []])
+@pytest.mark.usefixtures("without_collections")
 def test_value_deeper_than_max_nesting_is_rejected(inside: Any, dicts: bool) -> None:
     codec = MsgpackCodec()
     levels = MAX_NESTING - (inside == [])
@@ -69,6 +70,7 @@ def test_objects_count_toward_nesting_limit(wrap: Callable[[Any], Any]) -> None:
         check_nesting(wrap(value))
 
 
+@pytest.mark.usefixtures("without_collections")
 def test_self_referential_value_is_rejected() -> None:
     endless: list[Any] = []
     endless += [endless, endless, {"again": endless}]
@@ -95,6 +97,7 @@ def test_data_from_earlier_version_is_decoded_at_any_depth() -> None:
         assert depth(codec.decode_result(data)) == VERY_DEEP
 
 
+@pytest.mark.usefixtures("without_collections")
 def test_typed_codec_decodes_data_at_any_depth() -> None:
     @dataclasses.dataclass
     class Put:

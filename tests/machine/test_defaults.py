@@ -594,6 +594,7 @@ def test_clock_is_logged_if_a_hook_uses_it_only_for_a_later_record():
 
 
 @pytest.mark.parametrize("hold", [lambda record: record, lambda _: count(), lambda _: object()])
+@pytest.mark.usefixtures("without_collections")
 def test_ids_are_logged_beside_an_object_that_cannot_be_encoded(hold):
     @dataclass
     class Holder:

@@ -333,6 +333,7 @@ def cycles():
 
 
 @pytest.mark.parametrize("index", range(4))
+@pytest.mark.usefixtures("without_collections")
 def test_cycle_is_reported_after_few_steps(index):
     steps = digest_steps(holding(Any, cycles()[index]))
     with pytest.raises(ValueError, match=r"Holder\.value: it contains itself"):

@@ -210,6 +210,7 @@ def test_record_with_a_logged_default_can_become_a_dict():
     assert after[0].lines == [{"size": 2}, {"size": 1}]
 
 
+@pytest.mark.usefixtures("without_collections")
 def test_record_that_refers_to_itself_keeps_its_default():
     source = order(
         "dataclass", "fee: float = 0", "me: Any = None", "def __post_init__(self): self.me = self"

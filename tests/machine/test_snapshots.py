@@ -82,6 +82,7 @@ def unsavable():
 
 
 @pytest.mark.parametrize(("annotation", "value", "cause"), unsavable())
+@pytest.mark.usefixtures("without_collections")
 def test_value_that_would_change_is_not_saved(annotation, value, cause):
     with pytest.raises(TypeError, match=cause):
         holding(annotation, value).snapshot()

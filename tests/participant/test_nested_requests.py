@@ -63,6 +63,7 @@ async def check(member: Participant[Book], submit: Submit) -> None:
 
 
 @pytest.mark.parametrize("kind", ["admin", "http", "grpc"])
+@pytest.mark.usefixtures("without_collections")
 def test_deeply_nested_change_is_rejected_and_member_keeps_running(
     tmp_path: Path, kind: str
 ) -> None:
