@@ -38,6 +38,7 @@ ALL_RELEASES = [
     Release(9, "7be35e00"),  # 0.9.0
     Release(9, "0417d319"),  # 0.10.0
     Release(9, "0d2792a5"),  # 0.11.0
+    Release(9, "33bda6c5"),  # 0.12.0
 ]
 """The releases, oldest first. The store and ``Machine`` begin at level 3."""
 
