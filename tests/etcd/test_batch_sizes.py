@@ -28,7 +28,9 @@ def test_sliced_response_equals_the_unsliced_one(limit, monkeypatch):
     outer = op.TransactionResult(revision=9, succeeded=False, responses=tuple(nested))
 
     async def in_grpc(response):
-        return b"".join([each async for each in responses.grpc_chunks(response, budget.Pacer())])
+        return b"".join(
+            [each async for each in responses.grpc_chunks(response, budget.TimeSlicer())]
+        )
 
     for result in (*plain, *nested, outer):
         with monkeypatch.context() as patch:

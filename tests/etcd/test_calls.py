@@ -183,17 +183,17 @@ def test_unread_results_of_writes_hold_back_only_writes_that_return_data(tmp_pat
 
 
 @pytest.mark.parametrize("steps_per_slice", [1, 30])
-def test_pacer_fills_one_slice_per_loop_iteration(monkeypatch, steps_per_slice):
+def test_slicer_fills_one_slice_per_loop_iteration(monkeypatch, steps_per_slice):
     monkeypatch.setattr(budget, "SLICE_SECONDS", steps_per_slice)
     slices = []
     monkeypatch.setattr(budget, "time", SimpleNamespace(monotonic=lambda: len(slices)))
 
     async def main():
-        pacer, iteration = budget.Pacer(), 0
+        slicer, iteration = budget.TimeSlicer(), 0
 
         async def work():
             for _ in range(3):
-                await pacer.pace()
+                await slicer.pace()
                 slices.append(iteration)
 
         working = asyncio.gather(*(work() for _ in range(100)))

@@ -10,7 +10,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from clusterconsensus.etcd import json_codec, responses, translate
-from clusterconsensus.etcd.budget import Pacer
+from clusterconsensus.etcd.budget import TimeSlicer
 from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store.model.operations import (
@@ -90,7 +90,7 @@ def test_sliced_response_equals_the_response_encoded_at_once(monkeypatch, buffer
             if not result.responses:
                 continue
             sliced = translate.response(result, header)
-            chunks = [chunk async for chunk in responses.grpc_chunks(sliced, Pacer())]
+            chunks = [chunk async for chunk in responses.grpc_chunks(sliced, TimeSlicer())]
             assert max(map(len, chunks)) < 500
             assert chunks[0] == responses.grpc_prefix(message.ByteSize())
             assert messages.TxnResponse.FromString(b"".join(chunks[1:])) == message

@@ -10,7 +10,7 @@ from hashlib import blake2b
 from typing import TypeVar
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.etcd.budget import Pacer
+from clusterconsensus.etcd.budget import TimeSlicer
 from clusterconsensus.etcd.errors import LEADER_FAILED, NO_LEADER, Code, EtcdError, translated
 from clusterconsensus.etcd.leader import LeaderMonitor
 from clusterconsensus.etcd.schema import messages
@@ -39,7 +39,7 @@ class Backend:
 
     def __init__(self, store: StoreOnParticipant) -> None:
         self.store = store
-        self.pacer = Pacer()
+        self.slicer = TimeSlicer()
         self.leader = LeaderMonitor(lambda: store.participant.has_master)
         self.election_seconds = store.participant.settings.election_timeout_seconds
         self._leaderless_seconds = max(1.0, LEADERLESS_ELECTIONS * self.election_seconds)
@@ -152,7 +152,7 @@ class Backend:
             with contextlib.suppress(EtcdError):  # the leader has just failed
                 await self.catch_up()
         if paced:
-            await self.pacer.pace()
+            await self.slicer.pace()
         try:
             return read(self.state)
         except ConsensusError as error:

@@ -16,7 +16,7 @@ WAKEUPS = 128
 """How many waiting calls may try to use each slice."""
 
 PACED_BYTES = 2048
-"""A larger request may take long to process, and waits for the pacer."""
+"""A larger request may take long to process, and waits for the slicer."""
 
 
 class Budget:
@@ -86,7 +86,7 @@ class Budget:
             self._parent.release(size)
 
 
-class Pacer:
+class TimeSlicer:
     """Spreads the work of all calls over loop iterations, so that heartbeats run in between.
 
     It is not enough for each call to yield after a slice: a thousand calls would then run a

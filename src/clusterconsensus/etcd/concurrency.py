@@ -243,7 +243,7 @@ class Elections:
                         yield messages.LeaderResponse(
                             header=self._backend.header(revision), kv=translate.key_value(kv)
                         )
-                    await self._backend.pacer.pace()
+                    await self._backend.slicer.pace()
 
     async def _term(self, name: bytes) -> AsyncGenerator[tuple[int, KeyValue], None]:
         """Yield every value of the current or next leader. End early if some were compacted."""

@@ -226,7 +226,7 @@ class Call(ABC):
     async def _requests(self) -> AsyncIterator[Message]:
         while (request := await self._receive()) is not None:
             yield request
-            await self._backend.pacer.pace()
+            await self._backend.slicer.pace()
 
     async def _send(self, response: Response) -> None:
         if self._has_ended:

@@ -132,7 +132,7 @@ class _JsonCall(Call):
     async def _receive(self) -> Message | None:
         if self._decoded is None:
             if len(self._body) > PACED_BYTES:
-                await self._backend.pacer.pace()
+                await self._backend.slicer.pace()
             if self._has_ended:  # the body is gone, and must not be read as an empty request
                 return None
             body, method = bytes(self._body), self.method
@@ -141,7 +141,7 @@ class _JsonCall(Call):
                 json_codec.decode(method.request, body, is_stream=method.takes_stream)
             )
             if len(body) > PACED_BYTES:
-                await self._backend.pacer.pace()
+                await self._backend.slicer.pace()
         return next(self._decoded, None)
 
     async def _send_message(self, message: Message) -> None:
@@ -160,7 +160,7 @@ class _JsonCall(Call):
             if len(buffer) >= (BUFFER_BYTES if is_stream else SLICE_BYTES):
                 await self._write(bytes(buffer))
                 buffer.clear()
-            await self._backend.pacer.pace()
+            await self._backend.slicer.pace()
         await self._write(bytes(buffer + b"}\n" if is_stream else buffer))
 
     async def _write(self, data: bytes, *, is_last: bool = False) -> None:

@@ -115,7 +115,7 @@ class _GrpcCall(Call, Request):
             await self._arrival
         is_compressed = bool(buffer[0])
         if is_compressed or end > PACED_BYTES:
-            await self._backend.pacer.pace()
+            await self._backend.slicer.pace()
         if self._has_ended:  # a stream's reader task is cancelled after the buffer is released
             return None
         data = bytes(buffer[_PREFIX_BYTES:end])
@@ -170,7 +170,7 @@ class _GrpcCall(Call, Request):
 
     async def _send_sliced(self, response: Sliced) -> None:
         self._send_headers()
-        async with aclosing(grpc_chunks(response, self._backend.pacer)) as chunks:
+        async with aclosing(grpc_chunks(response, self._backend.slicer)) as chunks:
             async for chunk in chunks:
                 if not self._stream.try_send(chunk):
                     await self._write(chunk)

@@ -36,7 +36,7 @@ class KV:
     async def txn(self, request: messages.TxnRequest) -> Response:
         transaction = translate.transaction_of(request)
         if request.ByteSize() > PACED_BYTES:
-            await self._backend.pacer.pace()
+            await self._backend.slicer.pace()
         if changes_something(transaction):
             return self._response(await self._backend.change(transaction))
         check(transaction)

@@ -103,7 +103,7 @@ class Maintenance:
             checksum = crc32(array_header, checksum)
             for run in split(batch, key_value_size, SLICE_BYTES):
                 checksum = crc32(b"".join(map(_encode, run)), checksum)
-                await self._backend.pacer.pace()
+                await self._backend.slicer.pace()
         return messages.HashKVResponse(
             header=self._backend.header(result.revision), hash=checksum, compact_revision=compacted
         )

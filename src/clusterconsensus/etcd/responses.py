@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 from google.protobuf.message import Message
 
 from clusterconsensus.etcd import json_codec
-from clusterconsensus.etcd.budget import Pacer
+from clusterconsensus.etcd.budget import TimeSlicer
 from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.schema import messages
 
@@ -141,7 +141,7 @@ def grpc_prefix(size: int) -> bytes:
     return b"\0" + size.to_bytes(4, "big")
 
 
-async def grpc_chunks(response: Sliced, pacer: Pacer) -> AsyncGenerator[bytes, None]:
+async def grpc_chunks(response: Sliced, slicer: TimeSlicer) -> AsyncGenerator[bytes, None]:
     """Yield the gRPC message of a response in chunks.
 
     The message and each nested response begin with their length, so a first pass measures them.
@@ -160,7 +160,7 @@ async def grpc_chunks(response: Sliced, pacer: Pacer) -> AsyncGenerator[bytes, N
             kept.append(chunk)
         else:
             kept.clear()
-        await pacer.pace()
+        await slicer.pace()
     size += sum(map(len, prefixes))
     if size > MAX_MESSAGE_BYTES:
         raise EtcdError(
@@ -170,7 +170,7 @@ async def grpc_chunks(response: Sliced, pacer: Pacer) -> AsyncGenerator[bytes, N
     yield grpc_prefix(size)
     for chunk in kept or _protobuf_chunks(response, iter(prefixes).__next__):
         yield bytes(chunk)
-        await pacer.pace()
+        await slicer.pace()
 
 
 def _protobuf_chunks(

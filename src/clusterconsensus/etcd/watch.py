@@ -107,12 +107,12 @@ class _Stream:
                     if self._is_progress_requested and (progress := self._progress()) is not None:
                         yield progress
                     await self._wakeup.wait()
-                    await self._backend.pacer.pace()
+                    await self._backend.slicer.pace()
                     continue
                 for response in responses:
                     yield response
                     del response
-                await self._backend.pacer.pace()
+                await self._backend.slicer.pace()
         finally:
             if self._timer is not None:
                 self._timer.cancel()
