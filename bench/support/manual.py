@@ -101,7 +101,6 @@ TABLES = (
         {
             "durable": "durable Redis",
             "shared": _SHARED,
-            "client": "`sync.StoreClient`",
             "redis": "default Redis",
         },
         {
