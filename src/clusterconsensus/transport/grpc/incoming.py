@@ -323,6 +323,7 @@ class IncomingCall:
         """Clean up after the call, and probe its members unless this side ended it."""
         if self._writer is not None:
             self._writer.cancel()
+            self._writer = None  # the traceback of its cancellation refers to this call
         channels = [each for each in self._channels.values() if each.attachment is not None]
         self._channels.clear()
         if self._calls.is_stopped or self._is_dropped or not channels:
