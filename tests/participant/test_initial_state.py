@@ -212,6 +212,52 @@ def test_store_saves_no_initial_state():
     run(main())
 
 
+class Lines:
+    """A state that reads the snapshot of the empty list as one line, which ``parse`` may refuse."""
+
+    def __init__(self, parse):
+        self.parse = parse
+        self.rows = []
+
+    def apply(self, change, context):
+        self.rows.append(self.parse(change))
+        return len(self.rows)
+
+    def snapshot(self):
+        yield "\n".join(map(str, self.rows)).encode()
+
+    def install(self, snapshot):
+        self.rows = [self.parse(line) for line in snapshot.read().decode().split("\n")]
+
+
+@pytest.mark.parametrize("parse", [int, str], ids=["raises", "misreads"])
+@pytest.mark.parametrize("names", ["a", "ab"], ids=["first_entry", "snapshot_for_a_join"])
+def test_state_that_cannot_install_its_empty_snapshot_restarts(tmp_path, parse, names):
+    async def main():
+        async with cluster(tmp_path, "a", state=Lines(parse), settings=LOG_ONLY) as members:
+            for name in names[1:]:
+                await members.start(name, state=Lines(parse))
+                await members["a"].add_participant(members.member(name))
+            await members["a"].submit("7")
+            last = names[-1]
+            await members.stop(last)
+            member = await members.start(last, state=Lines(parse))
+            assert await member.read(lambda lines: lines.rows) == [parse("7")]
+            assert "diverged.snap" not in files_of(members, last)
+
+    run(main())
+
+
+def test_own_initial_state_is_not_installed_into_an_equal_object(tmp_path):
+    async def main():
+        async with cluster(tmp_path, settings=LOG_ONLY) as members:
+            await join_cluster_without_initial_state(members, Counted())
+            member = await members.start("b", state=Counted())
+            assert (await items_of(member), member.state.installs) == ({"x": 100}, 0)
+
+    run(main())
+
+
 # -- new members
 
 

@@ -36,6 +36,13 @@ class Notes:
         self.text = snapshot.read()
 
 
+class NotesWithoutSnapshots(Notes):
+    """As a founder, it writes a first entry without a state, as releases before 0.12 did."""
+
+    def snapshot(self):
+        raise RuntimeError("no snapshots")
+
+
 def without_list(*, member, members, **options):
     return Participant(member=Member(member, member), **options)
 
@@ -55,14 +62,19 @@ def read_text(member):
     return member.read(lambda notes: notes.text)
 
 
-def run_with_failure(victim, operation, data, is_listed):
+def run_with_failure(victim, operation, data, is_listed, founder=Notes):
     """Return the members' final texts, and whether the power has failed."""
     world = World(operation)
     network = Network(world, world.chance("network"), Trace(None, lambda: world.now))
     disks = {name: Disk() for name in NAMES}
     states = {"a": Notes(data), "b": Notes()}
+
+    def state_of(name):
+        """Reuse the object, like a state on disk, unless no snapshot could reset it."""
+        return founder() if name == "a" and founder is not Notes else states[name]
+
     running = {
-        name: process.Process(world, network, NAMES, name, disks[name], lambda n=name: states[n])
+        name: process.Process(world, network, NAMES, name, disks[name], lambda n=name: state_of(n))
         for name in NAMES
     }
     first = running[victim]
@@ -129,3 +141,11 @@ def test_power_failure_at_each_operation_keeps_the_data(
         if not has_failed:
             break
     assert operation > 20
+
+
+@pytest.mark.parametrize("seed", [0, 1, 2])
+def test_own_initial_state_survives_a_power_failure(seed):
+    """Only a first entry without a state makes a restart read ``initial.snap``."""
+    operation = 1000 + seed  # never reached, so the power fails only at the end
+    texts, _ = run_with_failure("b", operation, b"", is_listed=True, founder=NotesWithoutSnapshots)
+    assert texts == [b"!", b"!"]

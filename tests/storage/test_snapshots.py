@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 from collections.abc import Iterable, Iterator
 
@@ -55,6 +56,34 @@ def test_written_snapshot_survives_power_failure() -> None:
     files = disk()
     found = opened(files).write(head(7), SESSIONS, STATE)
     assert opened(after_power_failure(files)).ids == (found,)
+
+
+def test_initial_state_survives_power_failure() -> None:
+    files = disk()
+    opened(files).write_initial([STATE])
+    assert opened(after_power_failure(files)).load_initial().read() == STATE
+
+
+@pytest.mark.parametrize("method", ["write", "write_diverged"])
+@pytest.mark.parametrize(
+    ("free", "size", "taken_meanwhile", "fits"),
+    [(10, 6, 0, True), (10, 7, 0, False), (10, 6, 1, False), (3, 1, 0, True), (3, 2, 0, False)],
+)
+def test_snapshot_leaves_the_reserve_or_half_of_the_free_space(
+    method, free, size, taken_meanwhile, fits
+):
+    files = disk()
+    files.capacity_bytes = free * CHUNK_BYTES
+    store = opened(files)
+    store.reserve_bytes = 3 * CHUNK_BYTES
+
+    def chunks():
+        files.capacity_bytes -= taken_meanwhile * CHUNK_BYTES
+        yield bytes(size * CHUNK_BYTES)
+
+    with contextlib.nullcontext() if fits else pytest.raises(DiskFullError, match="stay free"):
+        getattr(store, method)(head(7), [], chunks())
+    assert len(files.list_directory(PATH)) == fits
 
 
 def test_writing_snapshot_that_is_not_newer_is_refused() -> None:

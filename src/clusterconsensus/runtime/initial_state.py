@@ -7,11 +7,15 @@ the snapshot of sequence 1, which replaces that entry.
 
 The first entry of an earlier release's cluster may have no state. Every new directory therefore
 also saves its own, in ``initial.snap``. A large state waits there until a cluster is created.
+
+A small initial state is not installed into an object that equals it already, because many an
+``install`` cannot read the snapshot of an empty state.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -23,7 +27,7 @@ import msgspec
 from clusterconsensus.consensus.events import Bootstrap
 from clusterconsensus.consensus.founding import first_entry
 from clusterconsensus.consensus.log import decode_configuration
-from clusterconsensus.consensus.types import Incarnation, Position
+from clusterconsensus.consensus.types import Incarnation, Position, SnapshotId
 from clusterconsensus.errors import (
     DamagedError,
     DiskFullError,
@@ -57,6 +61,7 @@ class InitialState:
     Arguments:
         name: The member's incarnation.
         worker: Consumes the state's chunks, and installs it.
+        reopen: For a ``DiskState``, opens it again on an empty directory. Blocks.
     """
 
     def __init__(
@@ -66,7 +71,9 @@ class InitialState:
         store: SnapshotStore,
         worker: Worker,
         settings: Settings,
+        reopen: Callable[[], None] | None = None,
     ) -> None:
+        self._reopen = reopen
         self._name = name
         self._data = data
         self._store = store
@@ -96,10 +103,12 @@ class InitialState:
         try:
             if configurations and (initial := configurations[0].initial) is not None:
                 # The log's first entry carries the cluster's initial state.
+                await self._note_content()
                 await call(self._worker, partial(data.install_initial, initial))
             elif not (log.last_seq or log.recovering):  # a new directory
                 await self._save_new()
             elif self._store.has_initial:  # an earlier start has saved the state
+                await self._note_content()
                 await call(self._worker, self._install_saved)
             elif self._is_just_restored(log) and not data.is_encoded_in_steps:
                 # The command ``restore`` or ``recover`` has made this directory, without a saved
@@ -109,6 +118,21 @@ class InitialState:
         except ReplayError as error:
             data.abandon_install(seq=0, error=error)  # marks the state as undefined
             raise
+
+    async def prepare_for(self, snapshot: SnapshotId) -> None:
+        """Prepare a start from a snapshot, which is the initial state if it holds no change."""
+        head = await call(self._worker, partial(self._store.head, snapshot))
+        if not head.version:
+            await self._note_content()
+
+    async def _note_content(self) -> None:
+        """Note what the application's object holds, if it is small and has its own ``install``."""
+        data = self._data
+        if data.is_built_in or data.is_encoded_in_steps:
+            return
+        with contextlib.suppress(SnapshotError):  # an unknown content is replaced
+            state = data.capture().state
+            data.initial = await call(self._worker, partial(_joined_if_small, state))
 
     def _is_just_restored(self, log: ScanResult) -> bool:
         """Return whether the log is still as the command ``restore`` or ``recover`` has left it.
@@ -130,7 +154,9 @@ class InitialState:
         path = self._store.initial_path
         remedy = f"To replay the log onto the state as it was constructed, delete {path}"
         try:
-            self._data.replace_state(self._store.load_initial(), "the member's initial state")
+            if not self._data.still_equals(self._store.load_initial):
+                self._data.initial = None
+                self._data.replace_state(self._store.load_initial(), "the member's initial state")
         except (DamagedError, SnapshotError, ReplayError) as error:
             raise ReplayError(f"{error}. {remedy}") from error
 
@@ -139,6 +165,22 @@ class InitialState:
             await self.capture(lambda: None, is_durable=True)
         except (DiskFullError, InvalidChangeError) as error:  # too large must not prevent a start
             self._warn(error)
+        if self._reopen is not None and not self._has_warned:
+            await call(self._worker, partial(self._try_install, self._reopen))
+
+    def _try_install(self, reopen: Callable[[], None]) -> None:
+        """Report a ``DiskState`` that cannot install its snapshot, before a crash needs that."""
+        try:
+            self._data.replace_state(self._store.load_initial(), "the snapshot of the new state")
+        except ReplayError as error:
+            logger.error(
+                "%s: %s. Correct %s.install, or the member may fail to rebuild after a crash",
+                self._name.partition("@")[0],
+                printable(error, LONGEST_ERROR),
+                type(self._data.state).__name__,
+                exc_info=error.__cause__,
+            )
+            reopen()  # the failure has left the state undefined
 
     # -- before a cluster is created
 
@@ -300,6 +342,19 @@ class InitialState:
         data.initial = snapshot  # notes that the state equals this snapshot, so it is not installed
         store.remove_initial()  # the snapshot now holds what that file did
         return msgspec.structs.replace(event, snapshot=snapshot)
+
+
+def _joined_if_small(state: bytes | Iterable[bytes]) -> bytes | None:
+    """Return a snapshot's content, or None if it exceeds ``MAX_ENTRY_BYTES``. Blocks."""
+    content = bytearray()
+    try:
+        for chunk in [state] if isinstance(state, bytes) else checked_chunks(state):
+            if len(content) + len(chunk) > MAX_ENTRY_BYTES:
+                return None
+            content += chunk
+    finally:
+        close_chunks(state)
+    return bytes(content)
 
 
 def _chunks_of_saved(reader: Readable) -> Iterator[bytes]:

@@ -111,10 +111,11 @@ class SimulatedStateFiles:
         self._name = f"{directory}/{STATE}"
         return self._path
 
-    def empty(self, path: Path) -> None:
+    def empty(self, path: Path) -> Path:
         self._disk.begin("remove", self._name)
         RealStateFiles().empty(path)
         self._is_torn = False
+        return path
 
     def stamps(self, path: Path) -> list[Stamp]:
         if not self._is_torn:

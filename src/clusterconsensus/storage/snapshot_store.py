@@ -18,6 +18,7 @@ calls block and should run on worker threads.
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import re
 import threading
@@ -186,6 +187,8 @@ class SnapshotStore:
         self._files = files
         self._directory = directory
         self._max_snapshot_bytes = max_snapshot_bytes
+        self.reserve_bytes = 0
+        """The free space that writing a snapshot must leave for others."""
         self._lock = threading.Lock()
         self._ids: tuple[SnapshotId, ...] = ()
         self._incoming: Incoming | None = None
@@ -297,7 +300,7 @@ class SnapshotStore:
         )
         with self._cleanup_on_error(path, temporary):
             with contextlib.closing(LargeFile(self._files, temporary)) as file:
-                for part in parts:
+                for part in self._leaving_reserve(parts):
                     file.append(part)
                     pacer.did(len(part))
                 file.sync()
@@ -332,11 +335,24 @@ class SnapshotStore:
     def _replace(self, path: str, parts: Iterable[Data]) -> None:
         with self._cleanup_on_error(path, f"{path}.new"):
             with contextlib.closing(LargeFile(self._files, f"{path}.new")) as file:
-                for part in parts:
+                for part in self._leaving_reserve(parts):
                     file.append(part)
                 file.sync()
             self._files.rename(f"{path}.new", path)
             self._files.sync_directory(self._directory)
+
+    def _leaving_reserve(self, parts: Iterable[Data]) -> Iterator[Data]:
+        """Yield the parts of a file, but raise ``OSError`` before one would use the reserve."""
+        if not self.reserve_bytes:
+            yield from parts
+            return
+        # On a volume that is nearly full, a small snapshot must still be able to compact the log.
+        reserve_bytes = min(self.reserve_bytes, self._files.free_bytes(self._directory) // 2)
+        for part in parts:
+            if self._files.free_bytes(self._directory) - len(part) < reserve_bytes:
+                text = f"no space: {reserve_bytes} bytes must stay free for the journal and state"
+                raise OSError(errno.ENOSPC, text)
+            yield part
 
     def _refuse_older(self, path: str, seq: int) -> None:
         if self._ids and seq <= self._ids[0].seq:

@@ -32,6 +32,12 @@ STATE = "state"
 LOST_AND_FOUND = "lost+found"
 """Belongs to the file system, if a volume is mounted on the state's directory."""
 
+ON_VOLUME = "clusterconsensus-files"
+"""The state's directory inside a volume that is mounted at ``STATE``, whose root is not empty.
+
+Release 0.12 used the root. Such files stay there until the next rebuild.
+"""
+
 COARSEST_TICK_SECONDS = 2.5
 """More than the resolution of any file system's timestamps."""
 TICK_POLL_SECONDS = 0.002
@@ -55,8 +61,8 @@ class StateFiles(Protocol):
         """Return the state's directory for a member's directory, which is on ``files``."""
         ...
 
-    def empty(self, path: Path) -> None:
-        """Make ``path`` an empty directory. This need not be durable."""
+    def empty(self, path: Path) -> Path:
+        """Delete the files at ``path``, and return an empty directory. This need not be durable."""
         ...
 
     def stamps(self, path: Path) -> list[Stamp]:
@@ -78,10 +84,11 @@ class RealStateFiles:
             identity = (real / IDENTITY).read_bytes()
             # A subclass may encrypt its files, and another class may delegate to ``RealFiles``.
             if isinstance(files, RealFiles) or identity == files.read(f"{directory}/{IDENTITY}"):
-                return real / STATE
+                inner = real / STATE / ON_VOLUME
+                return inner if os.path.ismount(inner.parent) and inner.exists() else inner.parent
         raise OSError(errno.ENOTSUP, "the member's directory is not on the real file system")
 
-    def empty(self, path: Path) -> None:
+    def empty(self, path: Path) -> Path:
         if path.is_symlink():
             logger.warning(
                 "%s is a symbolic link, and is replaced by a directory. Its target is unchanged. "
@@ -96,6 +103,11 @@ class RealStateFiles:
                 shutil.rmtree(entry.path)
             else:
                 os.unlink(entry.path)
+        if os.path.ismount(path):
+            path /= ON_VOLUME
+            path.mkdir(0o700)
+            _sync(str(path.parent))  # ``seal`` covers only what is below the new directory
+        return path
 
     def stamps(self, path: Path) -> list[Stamp]:
         start = len(os.fsencode(path)) + 1

@@ -1,0 +1,97 @@
+"""A ``DiskState`` on a mounted or small volume, and one whose first ``install`` fails."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from clusterconsensus import DiskFullError
+from clusterconsensus.storage.files import RealFiles
+from tests.participant.helpers import run
+from tests.runtime.disk_state.helpers import AMOUNTS, has_resumed, running, stopped
+from tests.runtime.disk_state.states import Ledger
+
+
+class Listing(Ledger):
+    def open(self, directory):
+        self.found = os.listdir(directory)
+        super().open(directory)
+
+
+def mount(tmp_path, monkeypatch):
+    (tmp_path / "a").mkdir(0o700, exist_ok=True)
+    (tmp_path / "a/state/lost+found").mkdir(parents=True)
+    monkeypatch.setattr(os.path, "ismount", lambda path: Path(path).name == "state")
+
+
+async def restart(members, *, is_clean):
+    await members.stop("a")
+    if not is_clean:
+        (members.base / "a/bookmark").unlink()
+    member = await members.start("a", state=Listing())
+    assert await member.read(Ledger.amounts) == AMOUNTS
+    assert has_resumed(member) is is_clean
+    return member.state.found
+
+
+def test_state_on_a_mounted_volume_finds_only_its_own_files(tmp_path, monkeypatch):
+    async def main():
+        async with running(tmp_path, make_state=Listing) as members:
+            assert members["a"].state.found == []
+            assert await restart(members, is_clean=True) == ["ledger.sqlite"]
+            assert await restart(members, is_clean=False) == []
+
+    mount(tmp_path, monkeypatch)
+    run(main())
+
+
+def test_files_in_the_root_of_a_volume_resume_until_a_rebuild_deletes_them(tmp_path, monkeypatch):
+    async def main():
+        async with running(tmp_path) as members:
+            mount(tmp_path, monkeypatch)
+            assert "ledger.sqlite" in await restart(members, is_clean=True)
+            assert await restart(members, is_clean=False) == []
+            assert set(os.listdir(tmp_path / "a/state")) == {"lost+found", "clusterconsensus-files"}
+
+    run(main())
+
+
+def test_snapshot_that_would_nearly_fill_the_volume_fails_and_the_member_serves(tmp_path):
+    class SmallVolume(RealFiles):
+        spare_bytes = 1 << 40
+
+        def free_bytes(self, path):
+            return self.spare_bytes - sum(each.stat().st_size for each in Path(path).glob("sn*"))
+
+    class Padded(Ledger):
+        def snapshot(self):
+            return [b" " * 900_000, *super().snapshot()]
+
+    async def main():
+        async with stopped(tmp_path) as members:
+            files = SmallVolume()
+            member = await members.start("a", state=Padded(), files=files)
+            await member.submit(1)
+            files.spare_bytes = 1_900_000  # the start has taken one snapshot
+            with pytest.raises(DiskFullError, match="must stay free"):
+                await member.snapshot()
+            assert "must stay free" in str(member.status())
+            assert await member.submit(1) == sum(AMOUNTS) + 2
+
+    run(main())
+
+
+def test_install_that_fails_for_the_empty_state_is_reported_at_the_first_start(tmp_path, caplog):
+    class Faulty(Ledger):
+        def install(self, snapshot):
+            self.db.execute("DROP TABLE amounts")
+            int(snapshot.readline())
+
+    async def main():
+        async with running(tmp_path, make_state=Faulty) as members:
+            assert await members["a"].read(Ledger.amounts) == AMOUNTS
+
+    run(main())
+    (error,) = (each.message for each in caplog.records if each.levelname == "ERROR")
+    assert "ValueError" in error
+    assert "Correct Faulty.install" in error
