@@ -262,7 +262,7 @@ def test_removed_attribute_is_logged(caplog):
         amount: int = 0
 
     Renamed().install(io.BytesIO(Till().snapshot()))
-    assert "Renamed has no attribute by_hour, sales, sold any more" in caplog.text
+    assert "Renamed does not declare by_hour, sales, sold, which" in caplog.text
 
 
 T = TypeVar("T")
@@ -348,3 +348,19 @@ def test_decimal_in_untyped_dict_is_not_saved():
     purse.accounts["ann"] = Decimal("11.50")
     with pytest.raises(TypeError, match="accounts holds a Decimal"):
         purse.snapshot()
+
+
+def test_old_class_is_not_advised_to_discard_an_attribute_of_a_newer_one(caplog):
+    class Old(Machine):
+        sold: int = 0
+
+    class New(Old, version=2):
+        waiting: int = 0
+
+    old, new, upgraded = Old(), New(), New()
+    new.waiting = 3
+    old.install(io.BytesIO(new.snapshot()))
+    assert "Old does not declare waiting, which a newer or an older version" in caplog.text
+    assert "retired" not in caplog.text
+    upgraded.install(io.BytesIO(old.snapshot()))
+    assert upgraded.waiting == 3

@@ -16,14 +16,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Literal, TypeVar
+from typing import Any, Concatenate, Literal, TypeVar, overload
 
 from opentelemetry import trace
 from opentelemetry.trace import SpanKind
 
 from clusterconsensus.errors import ConsensusError, Outcome, OutcomeUnknownError
+from clusterconsensus.machine.methods.queries import with_arguments
 from clusterconsensus.participant import Participant
-from clusterconsensus.participant.participant import StateT
+from clusterconsensus.participant.participant import P, StateT, Ts
 
 AnswerT = TypeVar("AnswerT")
 
@@ -56,17 +57,34 @@ class TracedParticipant(Participant[StateT]):
         with self._span("retry"):
             return await super().retry(error, timeout=timeout)
 
+    @overload
     async def read(
         self,
-        query: Callable[[StateT], AnswerT],
-        *,
+        query: Callable[[StateT, *Ts], AnswerT],
+        *arguments: *Ts,
         consistency: Literal["linearizable", "lease", "local"] = "linearizable",
         max_staleness_seconds: float | None = None,
         timeout: float | None = None,
+    ) -> AnswerT: ...
+    @overload
+    async def read(
+        self,
+        query: Callable[Concatenate[StateT, P], AnswerT],
+        *arguments: P.args,
+        **named: P.kwargs,
+    ) -> AnswerT: ...
+    async def read(
+        self,
+        query: Callable[..., AnswerT],
+        *arguments: Any,
+        consistency: Literal["linearizable", "lease", "local"] = "linearizable",
+        max_staleness_seconds: float | None = None,
+        timeout: float | None = None,
+        **named: Any,
     ) -> AnswerT:
         """Call ``Participant.read`` in a span."""
         reading = super().read(
-            query,
+            with_arguments(query, arguments, named) if arguments or named else query,
             consistency=consistency,
             max_staleness_seconds=max_staleness_seconds,
             timeout=timeout,

@@ -13,6 +13,7 @@ pytest::
         print(examine(TestMine).describe())
 
 ``TemporaryStore`` and ``BlockingTemporaryStore`` are stores for the unit tests of an application.
+``with_context`` calls a method of a ``Machine`` in a unit test.
 
 Reading order: ``suite``; ``transports`` with its helpers ``messages`` (test messages and a checking
 receiver), ``proxies`` (network faults), ``peer_process`` (a peer in a subprocess), ``harness`` and
@@ -20,6 +21,7 @@ receiver), ``proxies`` (network faults), ``peer_process`` (a peer in a subproces
 """
 
 from clusterconsensus.testing.files import FilesSuite
+from clusterconsensus.testing.methods import with_context
 from clusterconsensus.testing.states import StateSuite
 from clusterconsensus.testing.store import BlockingTemporaryStore, TemporaryStore
 from clusterconsensus.testing.suite import ConformanceError, Suite, examine
@@ -34,4 +36,5 @@ __all__ = [
     "TemporaryStore",
     "TransportSuite",
     "examine",
+    "with_context",
 ]

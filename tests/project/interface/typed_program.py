@@ -7,6 +7,7 @@ from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 from clusterconsensus.jobs import Jobs, RunningTask, TaskResult, current_task
 from clusterconsensus.store import Lock, SharedStore, Store, StoreClient
+from clusterconsensus.testing import with_context
 
 M = {"a": "127.0.0.1:7001"}
 
@@ -101,6 +102,19 @@ async def calls_with_timeouts(
     assert_type(await shop.call(Till.left, "apple", timeout=1), list[str])
     assert_type(await client.call(Till.left, "apple", timeout=1), list[str])
     assert_type(blocking.call(Till.sell, 2, call_timeout=1), int)
+
+
+async def reads_with_arguments(shop: Participant[Till], blocking: sync.Participant[Till]) -> None:
+    assert_type(await shop.read(lambda till: till.sold), int)
+    assert_type(await shop.read(query=lambda till: till.sold, timeout=1), int)
+    assert_type(await shop.read(Till.left, "apple", consistency="local"), list[str])
+    assert_type(blocking.read(Till.left, item="apple", reserve=1), list[str])
+    blocking.read(Till.left, 5)  # type: ignore[arg-type]
+
+
+def unit_test(till: Till) -> None:
+    assert_type(with_context(till.sell, time=1.0, version=1)(count=2), int)
+    with_context(till.sell)("two")  # type: ignore[arg-type]
 
 
 def blocking_tasks(jobs: Jobs[sync.StoreClient]) -> None:
