@@ -2,7 +2,9 @@
 
 import json
 import sqlite3
+import time
 from contextlib import closing
+from itertools import chain
 
 from clusterconsensus import DiskState
 
@@ -83,3 +85,24 @@ class Tally(DiskState):
 
 def any_amount(rng):
     return rng.randrange(1000)
+
+
+class Slow(Ledger):
+    """A ledger whose methods keep working for as long as a test lists them in ``held``."""
+
+    def __init__(self, *held):
+        super().__init__()
+        self.held = set(held)
+        self.working = set()
+
+    def work(self, method):
+        while method in self.held:
+            self.working.add(method)
+            time.sleep(0.005)
+            yield b""
+
+    def snapshot(self):
+        return chain(super().snapshot(), self.work("snapshot"))
+
+    def state_digest(self):
+        return chain([super().state_digest()], self.work("state_digest"))

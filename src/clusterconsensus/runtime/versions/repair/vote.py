@@ -15,7 +15,7 @@ from clusterconsensus.consensus.quorum import is_majority
 from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.trust import LIBRARY_PROGRAM, uncertain
 from clusterconsensus.consensus.types import Incarnation
-from clusterconsensus.runtime.versions.repair.digester import Summary
+from clusterconsensus.runtime.versions.repair.digester import Digests, Summary
 
 Copies = Mapping[Incarnation, Summary]
 
@@ -50,8 +50,25 @@ def outvoters(local: ReplicaState, copies: Copies, loser: Incarnation) -> list[I
         for name, copy in copies.items()
         if copy.trust >= min_rank and copy.digests != copies[loser].digests
     }
-    for digests in others.values():
-        equal = [name for name in others if others[name] == digests]
+    return _equal_majority(local, others)
+
+
+def readable_majority(local: ReplicaState, copies: Copies, own: Summary) -> list[Incarnation]:
+    """Return a majority with equal digests and the results of an unreadable master, or [].
+
+    Ranks and programs do not count, because an unreadable copy could repair no other.
+    """
+    readable = {
+        name: copy.digests
+        for name, copy in copies.items()
+        if copy.digests and copy.checksum == own.checksum
+    }
+    return _equal_majority(local, readable)
+
+
+def _equal_majority(local: ReplicaState, copies: dict[Incarnation, Digests]) -> list[Incarnation]:
+    for digests in copies.values():
+        equal = [name for name in copies if copies[name] == digests]
         if is_majority(local.log.voters, equal):
             return equal
     return []

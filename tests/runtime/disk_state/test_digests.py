@@ -1,0 +1,146 @@
+"""Digests of a ``DiskState`` that are slow (V3), or that raise (V10)."""
+
+import pytest
+from msgspec.structs import replace
+
+from clusterconsensus.runtime.versions.repair import schedule
+from clusterconsensus.runtime.versions.repair.digester import MAX_UNREADABLE_COPIES
+from tests.participant.helpers import STEADY, run
+from tests.runtime.disk_state.helpers import AMOUNTS, driver_of, running
+from tests.runtime.disk_state.states import Ledger, Slow
+from tests.support.patience import until
+
+pytestmark = pytest.mark.slow
+
+BRISK = replace(STEADY, election_timeout_seconds=1.0)
+
+
+class Edited(Slow):
+    def total(self):
+        return sum(self.amounts())
+
+
+async def deploy(members, names, *held):
+    for name in names:
+        await members[name].read(Ledger.amounts)
+        await members.stop(name)
+        await members.start(name, state=Edited(*held))
+    await members["a"].submit(0)
+    for name in names:
+        await until(lambda name=name: members[name].state.amounts() == [*AMOUNTS, 0])
+
+
+@pytest.mark.parametrize("event", ["transfer", "failover"])
+def test_changes_pass_an_endless_digest_and_the_comparison_ends_later(tmp_path, event):
+    async def main():
+        async with running(tmp_path, "abc", Slow, settings=BRISK) as members:
+            members["a"].state.held.add("state_digest")
+            await deploy(members, "bc", "state_digest")
+            members["c"].state.db.execute("INSERT INTO amounts VALUES (0)")  # no result shows it
+            if event == "transfer":
+                await members["a"].transfer_master("b")
+            else:
+                members.cuts.isolate("a", "b", "c")
+            await members.stop("a")
+            assert await members["b"].submit(1) == sum(AMOUNTS) + 1
+            for name in "bc":
+                members[name].state.held.clear()
+            await until(lambda: members["b"].status().repairs + members["c"].status().repairs)
+            copies = [await members[name].read(Ledger.amounts) for name in "bc"]
+            assert copies[0] == copies[1]
+
+    run(main())
+
+
+def test_quick_digest_repairs_a_successor_before_it_leads(tmp_path):
+    async def main():
+        async with running(tmp_path, "abc", Slow) as members:
+            await deploy(members, "b")
+            members["b"].state.db.execute("INSERT INTO amounts VALUES (0)")
+            await members["a"].transfer_master("b")
+            assert await members["b"].read(Ledger.amounts) == [*AMOUNTS, 0]
+
+    run(main())
+
+
+class Fragile(Slow):
+    """A ledger that can be neither scanned nor replaced while the file ``corrupt`` exists."""
+
+    is_faulty = False
+    failures = 0
+
+    def check(self):
+        if self.path.with_name("corrupt").exists():
+            raise OSError("malformed page")
+
+    def state_digest(self):
+        yield from super().state_digest()
+        self.check()
+        if self.is_faulty:
+            self.failures += 1
+            raise NameError("tabel")
+
+    def install(self, snapshot):
+        self.check()
+        super().install(snapshot)
+
+
+class FragileAtOnce(Fragile):
+    def state_digest(self):
+        self.check()
+        return Ledger.state_digest(self)
+
+
+@pytest.fixture
+def frequent_rounds(monkeypatch):
+    monkeypatch.setattr(schedule, "PERIOD_TIMEOUTS", 0.02)
+    monkeypatch.setattr(schedule, "PERIODIC_SHARE", 0.5)
+
+
+@pytest.mark.usefixtures("frequent_rounds")
+@pytest.mark.parametrize(
+    ("kind", "corrupt"), [(Fragile, "a"), (Fragile, "bc"), (FragileAtOnce, "b")]
+)
+def test_copy_whose_digest_raises_is_replaced(tmp_path, kind, corrupt):
+    async def main():
+        async with running(tmp_path, "abc", kind) as members:
+            for name in corrupt:
+                members[name].state.path.with_name("corrupt").touch()
+            await until(lambda: all(members[name].status().repairs for name in corrupt))
+            for name, member in members.running.items():
+                assert await member.read(Ledger.amounts) == AMOUNTS
+                assert ("state_digest raised" in member.status().divergence) == (name in corrupt)
+                member.state.check()
+
+    run(main())
+
+
+def test_digest_that_raises_everywhere_is_reported_and_repairs_nothing(tmp_path, caplog):
+    class Faulty(Ledger):
+        def state_digest(self):
+            is_filled = bool(self.amounts())
+            yield b""
+            if is_filled:
+                raise NameError("tabel")
+
+    async def main():
+        async with running(tmp_path, "abc", Faulty) as members:
+            await members["a"].transfer_master("b")
+            await until(lambda: "correct the class Faulty" in caplog.text)
+            assert await members["c"].submit(1) == sum(AMOUNTS) + 1
+            assert not any(each.status().divergences for each in members.running.values())
+
+    run(main())
+
+
+@pytest.mark.usefixtures("frequent_rounds")
+def test_repairs_end_if_they_do_not_cure_the_digest(tmp_path):
+    async def main():
+        async with running(tmp_path, "abc", Fragile) as members:
+            member = members["b"]
+            member.state.is_faulty = True
+            await until(lambda: member.state.failures > 4 * MAX_UNREADABLE_COPIES)
+            assert member.status().repairs == MAX_UNREADABLE_COPIES
+            assert not driver_of(member).replica.local.quarantined
+
+    run(main())
