@@ -20,6 +20,16 @@ _INVALID = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 _decode_failure = msgspec.json.Decoder(calls.Failure).decode
 
 
+class Answer(msgspec.Struct, frozen=True):
+    """A successful response."""
+
+    body: bytes
+    is_frames: bool
+    """Whether it has a store's binary format instead of JSON."""
+    is_legacy: bool
+    """Whether the member is below feature level 4."""
+
+
 class _Status(msgspec.Struct):
     """Fields that the status of every version has."""
 

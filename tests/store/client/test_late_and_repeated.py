@@ -18,7 +18,9 @@ from tests.store.client.rig import simulate, take
 
 
 def respond(failover, info):
-    failover.check("a", "read", Mock(status=200, headers={INFO_HEADER.lower(): info.header()}), b"")
+    failover.http.check(
+        "a", "read", Mock(status=200, headers={INFO_HEADER.lower(): info.header()}), b""
+    )
 
 
 def test_response_of_a_lagging_member_lowers_neither_era_nor_level():
@@ -26,8 +28,8 @@ def test_response_of_a_lagging_member_lowers_neither_era_nor_level():
         failover = (await rig.client())._channel.failover
         respond(failover, ClusterInfo("c1", FEATURE_LEVEL, era=7))
         respond(failover, ClusterInfo("", OLDEST_LEVEL))
-        assert (failover.era, failover.info.feature_level) == (7, FEATURE_LEVEL)
-        assert failover.cluster_id == "c1"
+        assert (failover.cluster.era, failover.cluster.info.feature_level) == (7, FEATURE_LEVEL)
+        assert failover.cluster.id == "c1"
 
     simulate(main)
 
@@ -38,7 +40,7 @@ def test_client_stays_with_the_first_cluster_that_has_responded():
         respond(failover, ClusterInfo("c1", FEATURE_LEVEL))
         with pytest.raises(ResponseLostError, match="another cluster"):
             respond(failover, ClusterInfo("c2", FEATURE_LEVEL, era=7))
-        assert (failover.cluster_id, failover.era) == ("c1", 0)
+        assert (failover.cluster.id, failover.cluster.era) == ("c1", 0)
 
     simulate(main)
 

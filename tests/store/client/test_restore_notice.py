@@ -55,7 +55,7 @@ def test_background_work_does_not_consume_the_error(replace_cluster, work):
         task = await started(BACKGROUND[work](client))
         replace_cluster()
         await asyncio.sleep(5)
-        assert client._channel.failover.restores_followed == 1
+        assert client._channel.failover.cluster.restores_followed == 1
         await expect_one_error(client, store)
         await stop(task)
 
@@ -166,7 +166,7 @@ def test_loop_waits_for_a_later_era_only_while_the_member_may_load(
     async def main(rig):
         _, client = await rig.cluster("a"), await rig.client()
         task = await started(BACKGROUND["queue"](client))
-        client._channel.failover.era = 5
+        client._channel.failover.cluster.era = 5
         replace_cluster(era=era)
         client.disturb(lambda exchange: "broken")
         client.fault = lambda exchange: None
@@ -178,7 +178,7 @@ def test_loop_waits_for_a_later_era_only_while_the_member_may_load(
         with pytest.raises(WrongClusterError):
             await asyncio.wait_for(task, 5)
 
-    monkeypatch.setattr("clusterconsensus.client.failover.LOADING_SECONDS", 8)
+    monkeypatch.setattr("clusterconsensus.client.known_cluster.LOADING_SECONDS", 8)
     monkeypatch.setattr(ClientAccess, "is_loading", lambda _: is_loading)
     simulate(main)
 

@@ -139,9 +139,13 @@ def test_response_that_outlasts_the_limit_of_one_attempt(stalls, monkeypatch):
         await rig.cluster("a")
         client = await rig.client("a")
         failover, body = client._channel.failover, [b"1"] * PIECES
-        monkeypatch.setattr(failover, "send", AsyncMock(return_value=Trickle(body, 0.4, stalls)))
-        monkeypatch.setattr(failover, "check", lambda address, endpoint, response, content: content)
-        began, post = now(), failover.post("a", "watch", {}, b"", 1.0, now() + 100)
+        monkeypatch.setattr(
+            failover.http, "send", AsyncMock(return_value=Trickle(body, 0.4, stalls))
+        )
+        monkeypatch.setattr(
+            failover.http, "check", lambda address, endpoint, response, content: content
+        )
+        began, post = now(), failover.http.post("a", "watch", {}, b"", 1.0, now() + 100)
         [found] = await asyncio.gather(post, return_exceptions=True)
         assert isinstance(found, ResponseLostError) if stalls else found == b"".join(body)
         assert now() - began < 0.4 * PIECES + 1

@@ -146,13 +146,15 @@ def test_client_does_not_fall_back_on_the_report_of_a_member_without_master(no_f
         client = await rig.client("a")
         await restart_alone(rig, 3)
         failover = client._channel.failover
-        failover.info = ClusterInfo.parse(rig.stores["a"].participant.client_access.info().header())
+        failover.cluster.info = ClusterInfo.parse(
+            rig.stores["a"].participant.client_access.info().header()
+        )
         with pytest.raises(NoMasterError):
             await client.counter("hits").add(timeout=1)
         call = asyncio.ensure_future(client.counter("hits").add(timeout=30))
         await rig.start("bc", "abc")
         assert await call == 1
-        assert failover.info.feature_level == FEATURE_LEVEL
+        assert failover.cluster.info.feature_level == FEATURE_LEVEL
 
     simulate(main)
 

@@ -42,8 +42,8 @@ def add(count):
 def wait_for_line():
     """Make calls until neither a change nor a read uses HTTP."""
     failover = store._async._channel.failover
-    sent, send = ["none yet"], failover.send
-    failover.send = lambda *arguments: sent.append(arguments) or send(*arguments)
+    sent, send = ["none yet"], failover.http.send
+    failover.http.send = lambda *arguments: sent.append(arguments) or send(*arguments)
     while sent:
         sent.clear()
         store.get("unused")  # first, as in ``lines.wait_for_line``

@@ -7,7 +7,7 @@ import socket
 import sys
 from pathlib import Path
 
-from clusterconsensus.client.failover import Failover
+from clusterconsensus.client.http_sender import HttpSender
 from clusterconsensus.store import line
 from clusterconsensus.transport import paths
 from clusterconsensus.transport.address import parse_address
@@ -21,13 +21,13 @@ PROGRAMS = Path(__file__).with_name("line_programs.py")
 
 def record_http(monkeypatch):
     """Return a list that gets the endpoint of each HTTP request of this process."""
-    sent, send = [], Failover.send
+    sent, send = [], HttpSender.send
 
     def recording(self, address, endpoint, *rest):
         sent.append(endpoint)
         return send(self, address, endpoint, *rest)
 
-    monkeypatch.setattr(Failover, "send", recording)
+    monkeypatch.setattr(HttpSender, "send", recording)
     return sent
 
 

@@ -51,9 +51,8 @@ async def feed_response(data, transport):
             return connection
 
     failover = Failover(Connector(), ["a"], "store", "", "")
-    failover.is_open = True
     with suppress(ConsensusError, ConnectError, ResponseLostError):
-        answer = await failover.post("a", "read", {}, b"", 60, float("inf"))
+        answer = await failover.http.post("a", "read", {}, b"", 60, float("inf"))
         msgspec.json.decode(answer.body)
     assert not pool.idle
     assert not pool.connections

@@ -137,7 +137,7 @@ class RestoreScenario:
         calls: list[Awaitable[object]] = []
         for client in clients.left:
             client.line.simulated = new
-            client.failover.cluster_id = ""  # like a client that does not check it
+            client.failover.cluster.id = ""  # like a client that does not check it
             # After a successful retry, the client would return the old cluster's cached result.
             if client.unknown is not None and client.unknown[0].outcome == "unknown":
                 calls.append(self._ask_again(client))

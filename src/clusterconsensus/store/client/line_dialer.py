@@ -97,7 +97,7 @@ class Dialer:
         """
         if self._upgrader is None or self.is_paused(address):
             return None
-        cluster_id = self._failover.cluster_id
+        cluster_id = self._failover.cluster.id
         headers = {"Upgrade": paths.LINE_PROTOCOL, paths.CLUSTER_ID_HEADER: cluster_id}
         try:
             upgraded = await self._upgrader.upgrade(address, paths.LINE_ENDPOINT, headers)

@@ -34,7 +34,7 @@ async def poll(
     """Make one long poll for all watches, and deliver to each the events in its range.
 
     The member waits up to ``seconds`` for events, and may take ``patience_seconds`` longer to
-    respond. The errors are those of ``Failover.post``.
+    respond. The errors are those of ``HttpSender.post``.
     """
     subscriptions.remove_abandoned()
     # A member keeps no watches between polls, so it needs no notice of removed ones.
@@ -51,7 +51,7 @@ async def poll(
     follow = Follow(min(starts), last_end, oldest_revision, seconds)
     request = msgspec.json.encode(calls.Read(question=follow))
     try:
-        answer = await failover.post(
+        answer = await failover.http.post(
             address,
             "read",
             headers={},

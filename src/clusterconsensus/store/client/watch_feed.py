@@ -24,15 +24,14 @@ from clusterconsensus import calls
 from clusterconsensus.client.attempts import TIMED_OUT
 from clusterconsensus.client.connector import ConnectError, Response, ResponseLostError
 from clusterconsensus.client.failover import (
-    MAX_ERROR_BYTES,
     MAX_PAUSE_SECONDS,
-    MEMBER_ERRORS,
     PATIENCE,
     PAUSE_SECONDS,
     UPLOAD_BYTES_PER_SECOND,
     Failover,
-    is_timeout,
 )
+from clusterconsensus.client.failures import MEMBER_ERRORS, is_timeout
+from clusterconsensus.client.http_sender import MAX_ERROR_BYTES
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.store import wire
 from clusterconsensus.store.client.long_poll import poll
@@ -171,7 +170,7 @@ class WatchFeed:
         failover.note_failure(address, failure)
         failover.move_on_from(address)
         # If the failures show that the cluster was restored from a backup, switch to the new one.
-        failover.follow_restore(self._failures)
+        failover.cluster.follow_restore(self._failures)
         if isinstance(failure, ConsensusError) and self._is_permanent(failure):
             self.subscriptions.end_all(failure)
             return
@@ -232,7 +231,7 @@ class WatchFeed:
         clock = asyncio.get_running_loop().time
         began = clock()
         async with asyncio.timeout(seconds):
-            response = await failover.send(address, WATCH_ENDPOINT, {}, request, seconds)
+            response = await failover.http.send(address, WATCH_ENDPOINT, {}, request, seconds)
         with closing(response):
             try:
                 async with asyncio.timeout(seconds + len(request) / UPLOAD_BYTES_PER_SECOND):
@@ -246,7 +245,7 @@ class WatchFeed:
                 self._poll_until[address] = clock() + POLL_SECONDS
                 return
             if response.status != HTTPStatus.BAD_REQUEST:
-                failover.check(address, WATCH_ENDPOINT, response, chunk)
+                failover.http.check(address, WATCH_ENDPOINT, response, chunk)
                 failover.response_seconds = clock() - began
                 await _race(
                     self._receive(response, chunk), self._send_updates(address, stream_name)
@@ -306,7 +305,7 @@ class WatchFeed:
                 continue  # nothing to send, so wait again
             request = self._take_request(name)
             seconds = self._patience_seconds + len(request) / UPLOAD_BYTES_PER_SECOND
-            answer = await self._failover.post(
+            answer = await self._failover.http.post(
                 address,
                 WATCH_ENDPOINT,
                 headers={},
@@ -358,7 +357,7 @@ class WatchFeed:
                         subscriptions.confirm(*position, min(frame.current_at, self._now()))
                     self._reset_outage()
                     # This cluster still runs, so the client must not move to a restored one.
-                    self._failover.cancel_pending_move()
+                    self._failover.cluster.cancel_pending_move()
                     subscriptions.remove_abandoned()
                     if was_idle and not subscriptions.active:
                         return
@@ -401,7 +400,11 @@ class WatchFeed:
             # If no time is set for this address, a stream is due after the first pass.
             is_stream_due = now >= self._poll_until.get(address, ONE_POLL_ONLY)
             # A member that reports no cluster id is too old for streams.
-            if is_stream_due and failover.info is not None and failover.info.cluster_id:
+            if (
+                is_stream_due
+                and failover.cluster.info is not None
+                and failover.cluster.info.cluster_id
+            ):
                 self._poll_until.pop(address, None)
                 # Record that the member is alive. If the next stream sends no data, ``_follow``
                 # then concludes that a proxy buffers it.

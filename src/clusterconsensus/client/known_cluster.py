@@ -1,0 +1,265 @@
+"""Tracks which cluster a client belongs to, and follows that cluster's restores.
+
+A client moves to a later restore of its cluster unless a member shows that this cluster still runs.
+The move is permanent, so an unreachable member first gets time to respond. A task probes the
+members meanwhile, because the program's own calls may be too short or too rare to find out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.client.attempts import Attempts
+from clusterconsensus.client.connector import (
+    ResponseLostError,
+)
+from clusterconsensus.client.failures import (
+    MEMBER_ERRORS,
+    Failures,
+    has_no_cluster,
+)
+from clusterconsensus.client.responses import (
+    Answer,
+)
+from clusterconsensus.client.restore_notice import RESTORED
+from clusterconsensus.consensus.lineage import are_related
+from clusterconsensus.errors import (
+    ConsensusError,
+    DeniedError,
+    WrongClusterError,
+)
+from clusterconsensus.feature_levels import OLDEST_LEVEL
+from clusterconsensus.transport import paths
+from clusterconsensus.transport.paths import ClusterInfo
+
+PROBES = 9
+PROBE_SECONDS = 0.95
+"""After finding a restore, a client probes each member this often, at this interval, which together
+stay below a call's default timeout. It counts the probes, so that its own pause is not silence."""
+LOADING_SECONDS = 900.0
+"""A member up to 0.9.0 does not report whether it loads. Without an era, it gets this long."""
+
+
+class KnownCluster:
+    """The facts that a client has learned about its cluster. The owner must call ``aclose``.
+
+    Arguments:
+        id: The id that members must have; empty to adopt the first one seen.
+        addresses: The client's addresses, which may change at any ``await``.
+        probe_member: Sends a request without effect, given an address and a permitted endpoint.
+        on_restored: Called when the client moves to a restored cluster. None forbids such a move.
+    """
+
+    def __init__(
+        self,
+        id: str,
+        era: int,
+        addresses: Sequence[str],
+        probe_member: Callable[[str, str], Coroutine[Any, Any, Answer]],
+        on_restored: Callable[[WrongClusterError], None] | None,
+    ) -> None:
+        self.id = id
+        self.era = era
+        """The highest era that this client's cluster has reported. Each restore from a backup
+        raises a cluster's era."""
+        self.info: ClusterInfo | None = None
+        """The cluster's description in the latest successful response; None before the first."""
+        self._info_header: str | None = None
+        """The text from which ``info`` was parsed, so that an unchanged header is not parsed
+        again."""
+        self._addresses = addresses
+        self._probe_member = probe_member
+        self._on_restored = on_restored
+        self.restores_followed = 0
+        """How often the client has moved to a restored cluster."""
+        self._restored_cluster: ClusterInfo | None = None
+        """A restored cluster that has refused a request, and to which the client may move."""
+        self._restored_seen_at = -math.inf
+        """When a member of a restored cluster last refused a request."""
+        self._probing: asyncio.Task[None] | None = None
+        """The task that decides whether the client moves to ``_restored_cluster``."""
+        self._foreign_addresses: set[str] = set()
+        """The addresses whose member, in its latest refusal, rejected this client's cluster id."""
+        self._foreign_ids: dict[str, str] = {}
+        """By address, the other cluster that it named last."""
+        self._loading_until: dict[str, float] = {}
+        """By the id of a cluster that may be a restore of this one, until when it counts as still
+        loading its data."""
+
+    async def aclose(self) -> None:
+        """Stop probing, and follow no further restore."""
+        self._on_restored = None
+        if self._probing is not None and self._probing.cancel():
+            await asyncio.wait([self._probing])
+
+    def check_no_restore_since(self, restores_before: int) -> None:
+        """Raise ``WrongClusterError`` if the client has followed a restore since a call began."""
+        if self.restores_followed != restores_before:
+            raise WrongClusterError(RESTORED) from None
+
+    def saw_restored_copy(self, seconds: float) -> bool:
+        """Return whether a restored cluster has refused a request in the last ``seconds``."""
+        return self._restored_seen_at >= asyncio.get_running_loop().time() - seconds
+
+    def may_be_loading_restore(self) -> bool:
+        """Return whether another cluster is still loading, and may yet turn out to be a restore."""
+        now = asyncio.get_running_loop().time()
+        return any(now < self._loading_until.get(id, now) for id in self._foreign_ids.values())
+
+    def forget_unlisted_addresses(self) -> None:
+        """Drop the records of addresses that have left the list."""
+        self._foreign_addresses.intersection_update(self._addresses)
+        for address in self._foreign_ids.keys() - self._addresses:
+            del self._foreign_ids[address]
+
+    def note_success(self, header: str) -> None:
+        """Record a success with its ``INFO_HEADER``. It shows that the cluster still runs."""
+        if header != self._info_header:
+            self._update_info(header)
+        if self._restored_cluster is not None:
+            self.cancel_pending_move()
+
+    def _update_info(self, header: str) -> None:
+        """Record what the header of a successful response reports about the cluster.
+
+        ``header`` is empty if an old member has sent none. Raises ``ResponseLostError`` if it is
+        invalid, or names another cluster.
+        """
+        try:
+            info = ClusterInfo.parse(header) if header else ClusterInfo()
+        except ValueError as error:
+            raise ResponseLostError(f"invalid header {paths.INFO_HEADER}: {error}") from None
+        self.id = self.id or info.cluster_id
+        # A request that was sent before the client knew the id names no cluster, so a member of
+        # another cluster may have accepted it.
+        if info.cluster_id not in ("", self.id):
+            raise ResponseLostError("the response came from another cluster")
+        if header and self.info is not None and info.feature_level <= OLDEST_LEVEL:
+            # A member reports the oldest level if it does not know the real one, for example
+            # without a master. Keep the level that is already known.
+            level = max(info.feature_level, self.info.feature_level)
+            info = msgspec.structs.replace(info, feature_level=level)
+        self.info = info
+        self._info_header = header
+        self.era = max(self.era, info.era)
+
+    def note_refusal(self, address: str, endpoint: str, header: str, error: Exception) -> None:
+        """Record a refusal, and cancel a pending move if it shows that this cluster runs.
+
+        A closed, removed, diverged, unjoined or foreign member does not show that. Nor does a
+        denial, because members check permissions before the cluster id.
+        """
+        self._foreign_addresses.discard(address)
+        # A refusal has ``INFO_HEADER`` only if the member rejects this client's cluster id.
+        with suppress(ValueError):
+            self._note_other_cluster(address, endpoint, ClusterInfo.parse(header))
+        is_outsider = isinstance(error, (*MEMBER_ERRORS, DeniedError)) or has_no_cluster(error)
+        if isinstance(error, ConsensusError) and not is_outsider:
+            self.cancel_pending_move()
+
+    def _note_other_cluster(self, address: str, endpoint: str, other: ClusterInfo) -> None:
+        """Record that an address belongs to another cluster, and probe if that is a later restore.
+
+        The *era* of a cluster rises with each restore. The client moves only to a higher era, so
+        that its fencing tokens only grow. A related cluster that is still loading its data may yet
+        report such an era.
+        """
+        self._foreign_addresses.add(address)
+        # The client may move only to a copy of its own cluster, and only if the program has not
+        # fixed the cluster id, in which case there is no callback.
+        may_move = self._on_restored is not None and are_related(self.id, other.cluster_id)
+        self._foreign_ids[address] = other.cluster_id
+        if may_move and other.era <= self.era:
+            self._note_loading(other)  # it is not a later restore, at least so far
+        if may_move and other.era > self.era:
+            # It is a later restore. A probe finds out whether the current cluster is really gone.
+            self._restored_cluster = other
+            self._restored_seen_at = asyncio.get_running_loop().time()
+            if self._probing is None or self._probing.done() or self._probing.cancelling():
+                self._probing = asyncio.create_task(self._probe(endpoint), name="restore probe")
+
+    def _note_loading(self, other: ClusterInfo) -> None:
+        """Record until when another cluster counts as still loading its data.
+
+        Until then it may turn out to be a later restore of this client's cluster, so its refusals
+        are not reported as permanent.
+        """
+        # Infinity means "until further notice", and minus infinity "it has loaded".
+        loading_until = math.inf if other.is_loading else -math.inf
+        # A member up to 0.9.0 does not report whether it is loading. A nonzero era shows that it
+        # has applied a restore. With era 0 it may still be loading one, so allow it a fixed time.
+        if other.is_loading is None and not other.era:
+            loading_until = asyncio.get_running_loop().time() + LOADING_SECONDS
+        # One member that has loaded settles the question for its whole cluster.
+        earlier = self._loading_until.get(other.cluster_id, math.inf)
+        self._loading_until[other.cluster_id] = min(loading_until, earlier)
+
+    def cancel_pending_move(self) -> None:
+        """Stay with the current cluster, because one of its members has responded."""
+        if self._restored_cluster is not None and self._probing is not None:
+            self._restored_cluster = None
+            self._probing.cancel()
+
+    async def _probe(self, endpoint: str) -> None:
+        """Decide whether to move to the restored cluster, by probing all addresses repeatedly.
+
+        The probes' results are not read here, because every response is noted as it arrives.
+        One from the current cluster cancels this task, so the client stays. One from the restored
+        cluster updates ``_restored_seen_at``.
+        """
+        attempts: Attempts[Answer] = Attempts(lambda address, failure: None)
+        now = asyncio.get_running_loop().time
+        try:
+            await asyncio.sleep(PROBE_SECONDS)  # usually the call's next attempt finds a member
+            for _ in range(PROBES):
+                for address in self._addresses:
+                    attempts.start(address, self._probe_member(address, endpoint))
+                await asyncio.sleep(PROBE_SECONDS)
+            # The restored cluster must have responded in one of the last two rounds.
+            is_restored_running = now() - self._restored_seen_at < 2 * PROBE_SECONDS
+            if is_restored_running:
+                self._move_to_restored()
+            self._restored_cluster = None
+        finally:
+            await attempts.aclose()
+
+    def follow_restore(self, failures: Failures) -> None:
+        """Move to a restored copy of the cluster at once if the current cluster is evidently gone.
+
+        It is gone if the member at every address reports another cluster or no cluster, and at
+        least one reports another.
+        """
+        for address in self._addresses:
+            # Members of 0.6.0 also report that they have no cluster while they start, so that
+            # error counts only from an address that is known to be outside this cluster.
+            is_in_no_cluster = (
+                has_no_cluster(failures.get(address)) and address in self._foreign_addresses
+            )
+            if not (is_in_no_cluster or isinstance(failures.get(address), WrongClusterError)):
+                return
+        if WrongClusterError in map(type, failures.values()):
+            self._move_to_restored()
+
+    def _move_to_restored(self) -> None:
+        """Switch to the restored cluster that was found, if any, and notify the client.
+
+        Nothing happens if the client is closed, or has no ``on_restored`` because the program has
+        fixed the cluster id.
+        """
+        restored = self._restored_cluster
+        if restored is None or self._on_restored is None:
+            return
+        self.cancel_pending_move()  # the move is no longer pending, so stop probing
+        self.restores_followed += 1
+        self.id = restored.cluster_id
+        self.era = restored.era
+        self.info = restored
+        # Makes the next response's header be parsed, whatever its text.
+        self._info_header = None
+        self._on_restored(WrongClusterError(RESTORED))
