@@ -130,6 +130,10 @@ class Shops:
             self.processes[name].crash_soon()
         await self.on(name, Participant.start)
 
+    def kill(self, name):
+        """Kill a member's process. Unlike a power failure, that keeps its checkpoints."""
+        self.processes[name].crash(power_share=0)
+
     async def close(self, name):
         await self.on(name, Participant.aclose)
         self.processes[name].crash(power_share=0)
@@ -147,7 +151,8 @@ class Shops:
         if is_fresh:
             await self.on(name, Participant.ping_master)
             return disk.read((await self.on(name, Participant.snapshot)).path)
-        copy = Disk(disk.snapshot_image())
+        paths = [f"/data/{each}" for each in disk.list_directory("/data")]
+        copy = Disk(Image(("/", "/data"), {path: disk.read(path) for path in paths}))
         save(copy, "/data", "/backup")
         return copy.read("/backup")
 

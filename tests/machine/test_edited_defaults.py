@@ -13,17 +13,13 @@ class Rounding:
 """
 
 
-def versions(source, expression="Order(name)"):
-    """Return the defaults of two versions of a shop whose method stores an expression."""
-    more = f"""
-    def build(self, name: str) -> None:
-        self.orders.append({expression})
-"""
-    return [ClassDefaults(shop(source, number, more=more)()) for number in (1, 2)]
+def versions(source):
+    """Return the defaults of two versions of a shop."""
+    return [ClassDefaults(shop(source, number)()) for number in (1, 2)]
 
 
-def changed_keys(source, expression="Order(name)"):
-    old, new = versions(source, expression)
+def changed_keys(source):
+    old, new = versions(source)
     changed, _ = new.differences_from(old.usage.table)
     return {key for _, key in changed}
 
@@ -63,12 +59,7 @@ def test_edit_of_the_special_method_new_is_not_noticed():
 
 def test_edit_of_the_factory_of_a_model_is_a_change():
     field = "extra: int = made(lambda: setting(<1¦2>))"
-    assert changed_keys(order("model", field), "Order(name=name)") == {"extra"}
-
-
-def test_equal_value_of_a_helper_is_no_change():
-    helper = "def unit(code=<Decimal(1)¦Decimal('1')>, digits=<2¦3>): return str(code)\n"
-    assert changed_keys(helper + order("struct"), "Order(unit())") == {"digits"}
+    assert changed_keys(order("model", field)) == {"extra"}
 
 
 def test_snapshot_is_compared_if_the_previous_program_is_unknown():

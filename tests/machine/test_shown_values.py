@@ -1,7 +1,7 @@
 """A value that a read has shown changes only by a call, on every route that data can take (V12).
 
-Each seed draws three versions of a class, and deploys them among kills, clean stops, rollbacks,
-repairs, new hosts and backups. The oracle is what reads have shown.
+Each seed draws three correct versions of a class, and deploys them among kills, clean stops,
+rollbacks, repairs, new hosts and backups. The oracle is what reads have shown.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ METHODS = """
     {budget}
 
     def build(self, name: str) -> None:
-        self.orders.append(Order(name=name))
+        self.orders.append(Order(name=name, payer=Payer({payer}), {order}))
 
     def charge(self{parameter}) -> None:
         self.charges.append({charged})
@@ -74,17 +74,33 @@ def fields(rng, names):
         yield versions(rng, f"{name}: {rng.choice(DECLARATIONS)}", rng.choice([1, 2, 2, 3]))
 
 
+def first_defaults(lines):
+    """Return arguments with which later versions pass the first default of each field."""
+    arguments = ""
+    for line in lines:
+        editions = line[1:-1].split("¦")
+        first = next(filter(None, editions))
+        name, value = re.fullmatch(r"(\w): .*? = (.*)", first).groups()
+        argument = f"{name}={value.replace('made(lambda: ', '(')}, "
+        arguments += f"<{'¦'.join(argument * (each not in ('', first)) for each in editions)}>"
+    return arguments
+
+
 def draw_classes(rng, is_declared):
     kind = rng.choice(["dataclass", "struct", "model"])
     name = rng.choice(["Sale", "Sale", "<Sale¦Sale¦Purchase>", "<Sale¦Purchase¦Purchase>"])
-    source = record(kind, "Payer", "id: int = 0", *fields(rng, "p"))
-    source += record(kind, name, "name: str", "payer: Payer = made(Payer)", *fields(rng, "abc"))
+    payer_fields = list(fields(rng, "p"))
+    order_fields = list(fields(rng, "abc"))
+    source = record(kind, "Payer", "id: int = 0", *payer_fields)
+    source += record(kind, name, "name: str", "payer: Payer = made(Payer)", *order_fields)
     source += f"Order = {name}\n"
     parameter = versions(rng, ", fee: int = {}", rng.choice([1, 2]))
     first_fee = "fee" if parameter.startswith("<,") else re.search(r"\d", parameter)[0]
     more = METHODS.format(
         budget=versions(rng, "budget: int = {}00", rng.choice([1, 2, 2])),
         parameter=parameter,
+        payer=first_defaults(payer_fields),
+        order=first_defaults(order_fields),
         charged=f"<{first_fee}¦fee¦fee>",
     )
     print(source, more)

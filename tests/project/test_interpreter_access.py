@@ -57,7 +57,6 @@ ALLOWED = {
     "runtime/monitors/determinism_monitor": ("hooks", "observes live calls"),
     "runtime/sliced_steps": ("gc", "keeps a snapshot from causing full collections"),
     "runtime/tracebacks": ("frames", "gives a caller the traceback of apply"),
-    "runtime/versions/replay/declarations": ("modules", "finds the source code of a default"),
     "runtime/versions/replay/fingerprint": (
         "modules",
         "tells the application's code from libraries",

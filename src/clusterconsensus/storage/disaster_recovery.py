@@ -50,6 +50,7 @@ from clusterconsensus.errors import (
     StorageError,
 )
 from clusterconsensus.settings import Settings
+from clusterconsensus.storage import evidence
 from clusterconsensus.storage.files import (
     FileLock,
     Files,
@@ -423,6 +424,8 @@ def _build(
     else:
         _copy_initial(files, history.source, directory)
     _copy_defaults(files, history.source, directory)
+    if history.evidence is not None:
+        evidence.install(files, directory, history.evidence)
     _check(files, directory, history, last)
     identity = Identity(
         cluster=new.cluster,

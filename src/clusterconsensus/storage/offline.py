@@ -24,6 +24,7 @@ import msgspec
 from clusterconsensus.consensus.log import decode_configuration
 from clusterconsensus.consensus.types import NOWHERE, Configuration, Entry, EntryKind, SnapshotId
 from clusterconsensus.errors import DamagedError, SnapshotError, StorageError
+from clusterconsensus.storage.evidence import applied_entries, collect
 from clusterconsensus.storage.files import Files
 from clusterconsensus.storage.identity import (
     Identity,
@@ -37,6 +38,7 @@ from clusterconsensus.storage.journal_scan import Scan
 from clusterconsensus.storage.segments import segment_numbers
 from clusterconsensus.storage.snapshot_format import (
     READ_BYTES,
+    Evidence,
     SnapshotFile,
     SnapshotHead,
     SnapshotRecordKind,
@@ -102,6 +104,15 @@ class StoredJournal:
         while found := self._reader.read(seq, self.scan.log.last_seq, READ_BYTES):
             yield from found
             seq = found[-1].seq + 1
+
+    def last_applied_seq(self, evidence: Evidence) -> int:
+        """Return the newest entry of this log that the evidence shows as applied, or 0."""
+        applied_seq = 0
+        for applied in applied_entries(evidence):
+            entry = next(self.entries(applied.seq), None)
+            if entry is not None and (entry.seq, entry.crc) == (applied.seq, applied.entry_crc):
+                applied_seq = max(applied_seq, entry.seq)
+        return applied_seq
 
 
 class MemberDirectory:
@@ -191,6 +202,7 @@ class ClusterHistory:
         damaged_identity: A description of the identity's corruption, or "".
         recovering: Whether the member was still recovering from earlier data loss (W4).
         identity: The directory's identity; None if it is unreadable or the source is a file.
+        evidence: What a replay of the entries must reproduce, if that was recorded.
     """
 
     def __init__(
@@ -199,7 +211,8 @@ class ClusterHistory:
         self._files = files
         self._read = read
         self.source = source
-        self.head = head
+        self.head = msgspec.structs.replace(head, evidence=None)
+        self.evidence = head.evidence
         self.snapshot_path = snapshot_path
         self.last = head.position
         self.time = head.time
@@ -329,6 +342,7 @@ def directory_history(files: Files, directory: str, *, known_only: bool = False)
         raise StorageError(
             damaged_identity or f"{stored.path} holds neither an identity nor a journal"
         )
+    evidence = collect(files, stored.path)  # first, so that the journal has its entries
     journal = stored.journal()
     scan = journal.scan
     damage = _damage(journal.error)
@@ -356,7 +370,10 @@ def directory_history(files: Files, directory: str, *, known_only: bool = False)
         lambda: journal.entries(seq + 1) if continues else iter(()),
     )
     known_seq = max(seq, scan.commit_hint)
+    if evidence is not None and known_only and continues:  # the journal's commit index may lag
+        known_seq = max(known_seq, journal.last_applied_seq(evidence))
     problem = history.walk(known_seq if known_only else None)
+    history.evidence = evidence if history.entry_count else None
     history.damage = damage or problem
     history.damaged_snapshots = damaged_snapshots
     history.damaged_identity = damaged_identity

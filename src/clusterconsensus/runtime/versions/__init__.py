@@ -2,5 +2,5 @@
 
 ``replay`` checks a changed program against the log before it serves. ``repair`` compares the copies
 of running members, and replaces one that differs. ``drain`` preserves the acknowledged results when
-a member closes.
+a member closes. ``deploy_gate`` keeps calls out of the log that a majority could not apply.
 """

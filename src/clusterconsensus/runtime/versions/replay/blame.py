@@ -1,8 +1,9 @@
-"""Names the methods that may have made two copies of one program differ."""
+"""Names the methods that may have made two copies differ."""
 
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Collection
 
 from clusterconsensus.runtime.applier import Applier
@@ -30,11 +31,11 @@ def blame(applier: Applier, equal_seq: int, attributes: Collection[str]) -> str:
 def suspects(applier: Applier, equal_seq: int, attributes: Collection[str]) -> str:
     """Return a text for the log that names the methods that may have made two copies differ.
 
-    The most recently called method comes first.
+    First come the methods that were given a key in the path, and then the most recently called.
 
     Arguments:
         equal_seq: The copies were equal up to this sequence; 0 if unknown.
-        attributes: The attributes that are known to differ.
+        attributes: The attributes that are known to differ, or paths within them.
     """
     state_class = type(applier.state)
     last_calls = applier.last_calls
@@ -47,7 +48,11 @@ def suspects(applier: Applier, equal_seq: int, attributes: Collection[str]) -> s
     # Keep the methods that were called since the copies were equal, and of those the ones whose
     # code names a differing attribute. A filter that would leave no suspect is skipped.
     called = [name for name in called if last_calls[name] > equal_seq] or called
-    called = [name for name in called if _names_used(state_class, name) & {*attributes}] or called
+    roots = {re.split(r"\W", path)[0] for path in attributes}
+    called = [name for name in called if _names_used(state_class, name) & roots] or called
+    if applier.guard is not None:
+        given_key = applier.guard.recent_calls.methods_naming(" ".join(attributes))
+        called = list(dict.fromkeys(given_key + called))
     if not last_calls:
         called = ["apply"]  # a state that is no ``Machine`` gets all changes through this method
     text = " or ".join(f"{state_class.__name__}.{name}" for name in called[:MAX_SUSPECTS])

@@ -6,7 +6,6 @@ master's program, it also sends the calls to the others, which try them on their
 is replaced by a rejection.
 
 This protects availability only: a member that cannot apply a logged call is repaired (V2).
-The master also adds the defaults with which it will apply the calls (V12).
 """
 
 from __future__ import annotations
@@ -33,13 +32,8 @@ from clusterconsensus.machine.base import REJECTED, Machine, methods_of
 from clusterconsensus.machine.defaults.attachments import call_key, decode_attachment, detach
 from clusterconsensus.machine.defaults.logged import TOO_LARGE, logged_defaults_of
 from clusterconsensus.machine.methods.guard import MAX_REASON_CHARACTERS, objection
-from clusterconsensus.machine.methods.signatures import (
-    signatures_of,
-    with_attachments,
-    with_master_defaults,
-)
+from clusterconsensus.machine.methods.signatures import signatures_of, with_attachments
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.versions.replay.master_defaults import MasterDefaults
 from clusterconsensus.util.printable import printable
 
 MAX_REASONS = 16
@@ -74,19 +68,10 @@ class DeployGate:
     Arguments:
         host: The running member.
         receive: Passes a message of another member to the core.
-        defaults: Describes the defaults that methods may use, if there are any.
     """
 
-    def __init__(
-        self, host: Host, receive: Callable[[events.Event], None], defaults: MasterDefaults | None
-    ) -> None:
-        """Prepare to keep calls out of the log that a majority could not apply during a deploy.
-
-        ``receive`` passes an incoming message to the consensus core. ``defaults`` provides the
-        checksums that the master logs of the field defaults that its methods may use. It is None if
-        they use none.
-        """
-        self._defaults = defaults
+    def __init__(self, host: Host, receive: Callable[[events.Event], None]) -> None:
+        """Prepare to keep calls out of the log that a majority could not apply during a deploy."""
         self._host = host
         self._receive = receive
         self._max_bytes = max(host.settings.max_batch_bytes, host.settings.max_change_bytes)
@@ -250,14 +235,6 @@ class DeployGate:
 
         Voters must be asked during a deploy, while no majority runs the master's program.
         """
-        # Add checksums of the master's default values to the logged method signatures, if they fit.
-        # With them, a member can detect that it would apply the calls with other defaults.
-        if self._defaults is not None:
-            # If the signatures are malformed, the group's calls have been rejected already.
-            with contextlib.suppress(msgspec.MsgspecError, ValueError):
-                signatures = with_master_defaults(message.signatures, self._defaults.describe)
-                if len(message.group.body) + len(signatures) <= self._max_bytes:
-                    message = messages.Submit(message.attempt, message.group, signatures)
         # Skip the queue if no voter must be asked, which only an established master can tell. The
         # queue must be empty, because groups must reach the core in order (X4).
         if not self._queue and self._local.role is Role.MASTER:
