@@ -31,6 +31,7 @@ from clusterconsensus.machine.protection import ownership, shallow_copy, time_bu
 from clusterconsensus.machine.protection.ownership import Ownership
 from tests.harness.commands import process_output, run_process
 from tests.harness.forks import Fork
+from tests.harness.waiting import until
 from tests.machine.helpers import NOW, exact, holding, untyped
 from tests.support.patience import PATIENCE
 from tests.system.cluster_lifecycle.releases import releases_from, unpacked
@@ -448,6 +449,85 @@ def test_concurrent_checks_undo_only_their_own_changes(till, owner, monkeypatch)
         sys.setswitchinterval(interval)
     assert [each.result() for each in results] == [None, None]
     assert till.due == [1, 5 + count]
+
+
+def catch(function, *args):
+    with refused():
+        function(*args)
+
+
+@pytest.mark.parametrize("caught_in_read", [False, True])
+def test_caught_method_does_not_run_during_a_write(till, owner, monkeypatch, caught_in_read):
+    monkeypatch.setattr(ownership, "CAUGHT_WAIT_SECONDS", 0)
+    catch(owner.run_query, Till.order) if caught_in_read else catch(till.order)
+    exhaust(owner)
+    with owner:
+        catch(in_thread, till.order)
+        assert in_thread(till.first) == Order()
+    assert len(till.orders) == 1
+
+
+def test_writer_waits_until_the_change_of_a_caught_method_is_undone(till, owner):
+    def write():
+        with owner:
+            till.plan(9)
+
+    def change_slowly(state):
+        state.due.clear()
+        pool.submit(write)
+        until(lambda: owner.own_check().is_cancelled)
+
+    catch(till.run, Till.order)
+    with ThreadPoolExecutor(1) as pool:
+        catch(in_thread, till.run, change_slowly)
+    assert till.due == [1, 5, 9]
+
+
+def test_caught_method_that_outlasts_the_wait_raises_and_keeps_the_write(till, owner, monkeypatch):
+    def write():
+        with owner:
+            till.plan(9)
+
+    monkeypatch.setattr(write_access, "RESTORE_WAIT_SECONDS", 0.001)
+    catch(till.run, Till.order)
+    catch(till.run, lambda _: in_thread(write))
+    assert till.due == [1, 5, 9]
+
+
+def test_reader_that_was_caught_for_the_change_of_another_thread_still_runs(
+    till, owner, monkeypatch
+):
+    monkeypatch.setattr(ownership, "CAUGHT_RUN_SECONDS", math.inf)
+    catch(till.run, lambda state: in_thread(state.due.clear))
+    for _ in range(3):
+        assert in_thread(till.run, lambda state: state.run(Till.first)) == Order()
+    assert not owner.queue
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_method_that_is_caught_again_or_slow_runs_only_in_the_loop(
+    till, owner, monkeypatch, is_slow
+):
+    catch(till.run, Till.order)
+    if is_slow:
+        monkeypatch.setattr(ownership, "CAUGHT_RUN_SECONDS", -1)
+        till.run(id)
+    else:
+        catch(till.run, Till.order)
+    catch(in_thread, till.run, pytest.fail)
+    assert till.run(Till.first) == Order()
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_caught_method_does_not_run_on_a_state_too_large_to_check(
+    till, owner, monkeypatch, is_nested
+):
+    catch(till.plan, 1)
+    monkeypatch.setattr(shallow_copy, "MAX_COST", 1_000)
+    with owner:
+        till.due = list(range(5_000))
+    catch(till.run, lambda state: state.plan(1)) if is_nested else catch(till.plan, 1)
+    assert len(till.due) == 5_000
 
 
 def test_signal_handler_may_read_during_a_check_or_a_write(till, owner):

@@ -3,7 +3,8 @@
 Writers and checks join one queue, in the order of their arrival. A check runs only at the head of
 the queue, and a writer waits only for the checks ahead of it. A check runs code of the application,
 which may block, even on the writer. So every wait is limited: a check that cannot start is skipped,
-and one that takes too long is cancelled and restores nothing.
+and one that takes too long is cancelled and restores nothing. An *exclusive* check keeps writers
+waiting much longer, because its function is likely to change the machine.
 
 The queue needs no lock, because each operation on a list is atomic. That keeps writers fast, and
 leaves nothing that a fork, a signal handler or a greenlet could find locked.
@@ -12,7 +13,8 @@ leaves nothing that a fork, a signal handler or a greenlet could find locked.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from threading import get_ident
 
 from clusterconsensus.machine.protection.time_budget import TimeBudget
@@ -22,7 +24,7 @@ CHECK_WAIT_SECONDS = 0.02
 WRITER_WAIT_SECONDS = 0.05
 """How long a writer waits for checks before it cancels them."""
 RESTORE_WAIT_SECONDS = 5.0
-"""How long a writer waits for a restoration, which only a signal handler can delay that much."""
+"""How long a writer waits for a restoration or an exclusive check."""
 POLL_SECONDS = 0.0001
 
 
@@ -33,6 +35,8 @@ class Check:
         self.thread = get_ident()
         self.is_cancelled = False
         """Whether a writer has stopped waiting for this check, which then must not restore."""
+        self.is_exclusive = False
+        """Whether writers wait for the end of this check, even after they have cancelled it."""
         self._is_restoring = False
         self._undo: list[Callable[[], None]] = []
 
@@ -47,7 +51,7 @@ class Check:
         # noticed below, or sees the flag and waits until the steps have run.
         self._is_restoring = True
         try:
-            if self.is_cancelled:
+            if self.is_cancelled and not self.is_exclusive:
                 return False
             for step in self._undo:
                 step()
@@ -58,7 +62,10 @@ class Check:
     def cancel(self) -> None:
         """Prevent a restoration, or wait for the end of one that has begun."""
         self.is_cancelled = True
-        if not _wait_until(lambda: not self._is_restoring, RESTORE_WAIT_SECONDS):
+        if not _wait_until(
+            lambda: not (self._is_restoring or self.is_exclusive), RESTORE_WAIT_SECONDS
+        ):
+            self.is_exclusive = False
             self._undo.clear()
 
 
@@ -96,10 +103,29 @@ class WriteAccess:
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
         self.queue.remove(get_ident())
 
-    def is_checking(self) -> bool:
-        """Return whether the current thread is inside a check."""
+    def own_check(self) -> Check | None:
+        """Return the check within which the current thread runs, if any."""
         thread = get_ident()
-        return any(isinstance(each, Check) and each.thread == thread for each in self.queue.copy())
+        checks = (each for each in self.queue.copy() if isinstance(each, Check))
+        return next((each for each in checks if each.thread == thread), None)
+
+    @contextmanager
+    def exclusive_check(self) -> Iterator[Check | None]:
+        """Provide an exclusive check, or None if it cannot start soon."""
+        enclosing = self.own_check()
+        check = enclosing or Check()
+        was_exclusive = check.is_exclusive
+        try:
+            if enclosing is None:
+                self.queue.append(check)
+            # Set the flag first: a concurrent ``cancel`` then either is noticed, or waits.
+            check.is_exclusive = _wait_until(lambda: self.queue[0] is check, CHECK_WAIT_SECONDS)
+            has_started = was_exclusive or (check.is_exclusive and not check.is_cancelled)
+            yield check if has_started else None
+        finally:
+            check.is_exclusive = was_exclusive
+            if enclosing is None:
+                self.queue.remove(check)
 
     def wait_for_head(self, check: Check) -> bool:
         """Wait briefly until a check is first in the queue, and return whether it may now run.
