@@ -60,6 +60,15 @@ class TracedParticipant(Participant[StateT]):
     @overload
     async def read(
         self,
+        query: Callable[[StateT], AnswerT],
+        *,
+        consistency: Literal["linearizable", "lease", "local"] = "linearizable",
+        max_staleness_seconds: float | None = None,
+        timeout: float | None = None,
+    ) -> AnswerT: ...
+    @overload
+    async def read(
+        self,
         query: Callable[[StateT, *Ts], AnswerT],
         *arguments: *Ts,
         consistency: Literal["linearizable", "lease", "local"] = "linearizable",
@@ -73,7 +82,7 @@ class TracedParticipant(Participant[StateT]):
         *arguments: P.args,
         **named: P.kwargs,
     ) -> AnswerT: ...
-    async def read(
+    async def read(  # type: ignore[misc]
         self,
         query: Callable[..., AnswerT],
         *arguments: Any,
