@@ -145,7 +145,7 @@ def markdown(tmp_path, values, delay=0):
 class TestTablesOfTheManual:
     def test_readme_has_the_medians_of_the_page(self, tmp_path):
         lines = markdown(tmp_path, {"web.get.shared": ("ms", 0.404, 0.3, 9.97)})
-        assert "| get one key | | 0.40 ms (0.30\N{EN DASH}10) | | |" in lines
+        assert "| get one key | | 0.40 ms (0.30\N{EN DASH}10) | |" in lines
         assert lines[-1] == "| get one key | 0.40 ms | | | |"
 
     def test_simulated_disk_fills_only_its_own_table(self, tmp_path):
