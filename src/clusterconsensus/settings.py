@@ -94,7 +94,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """
     max_connections: int = 4096
     """Maximum number of member and client connections that ``HttpTransport`` and ``GrpcTransport``
-    accept. Capped at half of the process's open-file limit.
+    accept. Capped at half of the process's open-file limit. A value above the default also raises
+    the limit of the admin listener, the etcd port and the Unix socket.
     """
     log_cache_bytes: int = 16 * MIB
     """Memory for caching applied log entries for followers. Older entries are read from disk."""

@@ -93,6 +93,7 @@ class EtcdFront:
             tls,
             lambda certificate: Peer(self._dispatcher, access.identify(certificate)),
             store.participant.client_access.certificates.note,
+            store.participant.settings.max_connections,
         )
 
     @property

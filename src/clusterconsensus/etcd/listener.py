@@ -12,7 +12,7 @@ from starlette.types import ASGIApp
 from clusterconsensus.etcd import grpc
 from clusterconsensus.etcd.dispatch import Peer
 from clusterconsensus.etcd.http2 import PREFACE, Connection
-from clusterconsensus.transport.asgi.listener import Listener
+from clusterconsensus.transport.asgi.listener import Listener, client_port_connections
 from clusterconsensus.transport.certificate_files import Validity
 from clusterconsensus.transport.tls import CONNECTION_SECONDS, Tls
 
@@ -26,6 +26,7 @@ class EtcdListener(Listener):
     Arguments:
         make_peer: Returns the ``Peer`` of a new connection, given the client's certificate.
         on_client: See ``Listener``.
+        max_connections: The setting of that name.
     """
 
     protocols = ("http/1.1", "h2")  # gRPC clients offer only h2
@@ -37,8 +38,12 @@ class EtcdListener(Listener):
         tls: Tls | None,
         make_peer: Callable[[Mapping[str, Any] | None], Peer],
         on_client: Callable[[str, Validity], None],
+        max_connections: int,
     ) -> None:
-        super().__init__(app, address, tls=tls, on_client=on_client, lifespan=False)
+        limit = client_port_connections(max_connections)
+        super().__init__(
+            app, address, tls=tls, max_connections=limit, on_client=on_client, lifespan=False
+        )
         self._make_peer = make_peer
         self._detectors: set[_ProtocolDetector] = set()
 

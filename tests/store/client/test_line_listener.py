@@ -132,7 +132,7 @@ def test_client_takes_no_line_from_a_server_without_the_certificate_of_a_member(
     client.get("k")
     client = client._async
     assert member.store._call(lambda: opens(client, member.admin.address))
-    impostor = listener.Listener(
+    impostor = listener.LineListener(
         member.admin.app, "127.0.0.1:0", tls=member.certificate(name="impostor"), lifespan=False
     )
     member.store._call(impostor.start)
@@ -156,6 +156,9 @@ async def opens(client, address):
         (b"Connection: Upgrade\r\n", b""),
         (b"Connection: Upgrade", b"Connection: close, Upgrade"),
         (b"Upgrade: clusterconsensus-line", b"Upgrade: websocket"),
+        (b"Connection: Upgrade", b"connection: upgrade"),
+        (b"Connection:", b"X-Forwarded-For: 127.0.0.1\r\nConnection:"),
+        (b"\r\n\r\n", b"\r\nClusterconsensus-Cluster-Id: \r\n\r\n"),
         (b"HTTP/1.1", b"HTTP/1.0"),
         (b"POST", b"GET"),
         (b"\r\n\r\n", b"\r\nContent-Length: 12\r\n\r\n"),
@@ -231,6 +234,7 @@ def test_flood_of_requests_is_served_in_slices(start, monkeypatch, has_tls):
 def test_clients_that_do_not_read_are_dropped_above_the_budget(start, monkeypatch, caplog, has_tls):
     monkeypatch.setattr(admission, "MAX_UNREAD_BYTES", 3 * MAX_VALUE_BYTES)
     monkeypatch.setattr(line, "MAX_RESPONSE_BYTES", 100 * MAX_VALUE_BYTES)
+    monkeypatch.setattr(line_server, "SMALL_BYTES", 2 * MAX_VALUE_BYTES)
     member = start(has_tls)
     member.store.put("k", bytes(MAX_VALUE_BYTES))
     for raw in [member.connect() for _ in range(2)]:

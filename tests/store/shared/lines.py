@@ -61,7 +61,7 @@ def run_program(name, options, source=None):
 
 UPGRADE = (
     f"POST {paths.path_of('store', paths.LINE_ENDPOINT)} HTTP/1.1\r\nHost: localhost\r\n"
-    f"Connection: Upgrade\r\nUpgrade: {paths.LINE_PROTOCOL}\r\n\r\n"
+    f"Upgrade: {paths.LINE_PROTOCOL}\r\nConnection: Upgrade\r\n\r\n"
 ).encode()
 
 

@@ -98,6 +98,10 @@ class Admission(Generic[ConnectionT]):
         self._blocked[connection] = size
         self.unread_bytes += size
 
+    def has_spare_room(self, size: int) -> bool:
+        """Return whether a response would leave half of the budget for unread responses free."""
+        return self.unread_bytes + size <= MAX_UNREAD_BYTES // 2
+
     def on_drained(self, connection: ConnectionT) -> None:
         """Stop counting a connection's write buffer."""
         self.unread_bytes -= self._blocked.pop(connection, 0)

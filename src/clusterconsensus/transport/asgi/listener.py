@@ -22,6 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from clusterconsensus.errors import TransportError
+from clusterconsensus.settings import Settings
 from clusterconsensus.transport.address import (
     cannot_listen,
     format_address,
@@ -60,7 +61,7 @@ if TYPE_CHECKING:
 
 MAX_BODY_BYTES = 16 * 1024 * 1024
 MAX_CONNECTIONS = 4096
-"""The default; members use ``Settings.max_connections``."""
+"""The default, which ``Settings.max_connections`` can raise for a member's client ports."""
 PART_OF_FILES = 4
 """A listener uses at most one in this many of the files that the process may open."""
 MAX_HANDSHAKES = 64
@@ -101,6 +102,7 @@ class Listener:
 
     protocols: tuple[str, ...] = ()
     """The ALPN protocols offered in the TLS handshake."""
+    _offers_lines = False
 
     def __init__(
         self,
@@ -123,7 +125,7 @@ class Listener:
         self._expiry = ExpiryTimer(tls)
         self._max_body_bytes = max_body_bytes
         if max_connections is None:
-            max_connections = within_file_limit(MAX_CONNECTIONS, PART_OF_FILES)
+            max_connections = client_port_connections(MAX_CONNECTIONS)
         self._max_connections = max_connections
         self._admission: Admission[HttpConnection] = Admission(max_connections, is_member)
         self._config = Config(
@@ -289,6 +291,7 @@ class Listener:
             math.inf if self._tls is None else CONNECTION_SECONDS,
             self._admission,
             self._note_certificate,
+            offers_lines=self._offers_lines,
         )
 
     def _note_certificate(self, certificate: Mapping[str, Any] | None) -> None:
@@ -306,6 +309,24 @@ class Listener:
             connection.expire(now)
         self._state.default_headers = [(b"date", formatdate(usegmt=True).encode())]
         self._sweep = loop.call_later(TICK_SECONDS, self._tick)
+
+
+class LineListener(Listener):
+    """A listener that lets clients upgrade their connections to lines; see ``store.line``.
+
+    Frames bypass the application, so it must not include a user's code, such as middleware.
+    """
+
+    _offers_lines = True
+
+
+def client_port_connections(max_connections: int) -> int:
+    """Return the connection limit of a port for clients, given the setting of that name.
+
+    A low setting is meant for the members' port, so it does not apply here.
+    """
+    is_raised = max_connections > Settings().max_connections
+    return within_file_limit(max_connections if is_raised else MAX_CONNECTIONS, PART_OF_FILES)
 
 
 def listen_unix(address: str) -> socket.socket:
