@@ -9,6 +9,7 @@ from django.core import checks
 from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 
+from clusterconsensus.django.cache_settings import CacheSettings
 from clusterconsensus.django.testing import temporary_store
 from tests.django_backends.project import BACKEND, project
 
@@ -177,3 +178,18 @@ def test_settings_that_can_end_sessions_are_warnings(engine, alias, expected):
         messages = checks.run_checks(tags=[checks.Tags.caches])
     assert [each.id.removeprefix("clusterconsensus.") for each in messages] == expected
     assert not any(each.is_serious() for each in messages)
+
+
+@pytest.mark.parametrize(
+    ("key", "text", "limit"),
+    [
+        ("MAX_ENTRIES", "20.0", ("max_entries", 20)),
+        ("MAX_ENTRIES", "20.5", ("max_entries", 20)),
+        ("MAX_BYTES", "3.3554432e+07", ("max_bytes", 2**25)),
+        ("CULL_FREQUENCY", "0.0", ("cull", 1)),
+    ],
+)
+def test_limit_that_a_template_has_computed_applies(key, text, limit):
+    read = CacheSettings("", {"OPTIONS": {key: text}})
+    assert limit in read.limits.items()
+    assert not read.problems

@@ -2,10 +2,11 @@
 
 import math
 import random
+from decimal import Decimal
 
 import pytest
 
-from clusterconsensus.util.units import parse_duration, parse_size
+from clusterconsensus.util.units import parse_duration, parse_size, parse_whole_number
 
 
 @pytest.mark.parametrize(
@@ -69,9 +70,28 @@ def test_random_text_gives_a_finite_number_or_a_clear_error(parse):
         try:
             assert (
                 0
-                <= parse("".join(rng.choices("0199.e-_ smhkMiB²\0", k=rng.randrange(7))))
+                <= parse("".join(rng.choices("0199.,e-_ smhkMiB²\0", k=rng.randrange(7))))
                 < math.inf
             )
         except ValueError as error:
             errors.add(str(error)[:9])
     assert errors == {"must be a"}
+
+
+@pytest.mark.parametrize("parse", [parse_whole_number, parse_size])
+def test_whole_number_is_read_exactly_in_each_format(parse):
+    rng = random.Random(1)
+    for _ in range(50):
+        number = rng.randrange(10**6, 10 ** rng.randrange(7, 20))
+        texts = [f"{number}{end}" for end in (".", ".0", ",0", ".000", ".000000 ", "0E-1")]
+        texts += [f"{number:_}".replace("_", separator) for separator in "_., '\xa0"]
+        texts += [f"{number:,}.00", f"{Decimal(number):e}"]
+        assert set(map(parse, texts)) == {number}
+
+
+@pytest.mark.parametrize(
+    "text", ["10.000", " -1,500", "1.000.0", "1,00,0", "1e-1", "1e999", "1e999999999", "nan", "."]
+)
+def test_text_without_one_whole_meaning_is_rejected(text):
+    with pytest.raises(ValueError, match="must be a"):
+        parse_whole_number(text)

@@ -14,7 +14,7 @@ from typing import Any
 
 from django.core import checks
 
-from clusterconsensus.util.units import separator_hint
+from clusterconsensus.util.units import is_ambiguous, parse_whole_number, separator_hint
 
 DEFAULT_OPTIONS = {"STORE": None, "MAX_ENTRIES": 100_000, "MAX_BYTES": 2**27, "CULL_FREQUENCY": 3}
 
@@ -81,8 +81,11 @@ class CacheSettings:
 
     def _read_limit(self, key: str, value: object) -> int:
         """Return an option as an argument of ``store.cache``."""
+        if isinstance(value, str):
+            with suppress(ValueError):
+                value = parse_whole_number(value)
         # In Django, a full cache evicts 1/CULL_FREQUENCY of its entries, and 0 means all of them.
-        if key == "CULL_FREQUENCY" and value in (0, "0"):
+        if key == "CULL_FREQUENCY" and value == 0:
             return 1
         limit = self._read_number(key, value)
         return _UNLIMITED if limit is None else int(min(limit, _UNLIMITED))
@@ -91,7 +94,7 @@ class CacheSettings:
         """Return a setting as a number, or None for no limit. An invalid one gets its default."""
         is_limit = key in _LIMITS
         hint = separator_hint(value) if is_limit and isinstance(value, str) else ""
-        if not hint:
+        if not (hint and is_ambiguous(str(value))):
             with suppress(TypeError, ValueError, OverflowError):
                 return _parse_number(value, minimum=1 if is_limit else -math.inf)
         expected = "at least 1" if is_limit else "seconds"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from contextlib import suppress
 
 from clusterconsensus.calls import Permission
 from clusterconsensus.cli.parsers.common import (
@@ -14,7 +15,7 @@ from clusterconsensus.cli.parsers.common import (
 from clusterconsensus.command_line import values
 from clusterconsensus.store.config import values as config
 from clusterconsensus.transport.address import parse_address
-from clusterconsensus.util.units import separator_hint
+from clusterconsensus.util.units import parse_whole_number, separator_hint
 
 MAX_DAYS = 36_500
 CA_DAYS = 3650
@@ -156,11 +157,12 @@ def _hosts(text: str) -> list[tuple[str, str]]:
 
 
 def _days(text: str) -> int:
-    digits = text.removesuffix("d").replace("_", "")
-    if not (digits.isascii() and digits.isdecimal() and int(digits) <= MAX_DAYS):
-        hint = separator_hint(text)
-        raise argparse.ArgumentTypeError(f"must be 0 to {MAX_DAYS} days, not {text!r}{hint}")
-    return int(digits)
+    with suppress(ValueError):
+        days = parse_whole_number(text.removesuffix("d"))
+        if 0 <= days <= MAX_DAYS:
+            return days
+    hint = separator_hint(text)
+    raise argparse.ArgumentTypeError(f"must be 0 to {MAX_DAYS} days, not {text!r}{hint}")
 
 
 def _add_issuing(parser: argparse.ArgumentParser, directory: str, days: int) -> None:

@@ -9,8 +9,6 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import msgspec
-
 from clusterconsensus.errors import SettingsError
 from clusterconsensus.settings import Settings
 from clusterconsensus.storage.identity import IDENTITY
@@ -90,9 +88,8 @@ class MemberOptions:
 
     def settings(self) -> Settings:
         """Return the settings that were given as ``NAME=VALUE``, or raise ``SettingsError``."""
-        given = self._given.get("set") or ()
-        # Check each setting alone first, so that an error can name it as the user wrote it.
-        for name, value in given:
+        given = dict(self._given.get("set") or ())
+        for name in given:
             if name not in Settings.__struct_fields__:
                 similar = difflib.get_close_matches(name, Settings.__struct_fields__, n=1)
                 hint = (
@@ -101,10 +98,4 @@ class MemberOptions:
                     else "docs/reference/settings.md lists all settings"
                 )
                 raise SettingsError(f"there is no setting {name!r:.80}; {hint}")
-            try:
-                msgspec.convert({name: value}, Settings, strict=False)
-            except msgspec.ValidationError as error:
-                # Drop the location that msgspec appends.
-                reason = str(error).partition(" - at")[0]
-                raise SettingsError(f"{self._spell('set')} {name}={value}: {reason}") from None
-        return msgspec.convert(dict(given), Settings, strict=False).validate()
+        return Settings(**given).validate()
