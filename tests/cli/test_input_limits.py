@@ -5,6 +5,7 @@ import os
 import sys
 import threading
 import tracemalloc
+from pathlib import Path
 
 import pytest
 
@@ -20,7 +21,7 @@ from clusterconsensus.util import limited_input
 from tests.harness.ports import Ports
 
 MIB = 2**20
-LIMIT = "larger than the limit of 4 MiB"
+LIMIT = "larger than the limit of 64 MiB"
 
 
 def make_huge(path):
@@ -122,10 +123,38 @@ def test_huge_authority_issues_nothing(files, tmp_path, capsys, name):
 
 
 @pytest.mark.parametrize("option", ["certificate", "key", "authority"])
-def test_tls_refuses_a_huge_file_a_device_and_a_pipe(files, huge, pipe, option):
-    for path, text in (huge, LIMIT), ("/dev/zero", "regular file"), (pipe, "regular file"):
+def test_tls_refuses_a_huge_file_a_device_and_an_empty_pipe(files, huge, pipe, option):
+    for path, text in (huge, LIMIT), ("/dev/zero", LIMIT), (pipe, "must repeat its content"):
         with pytest.raises(TransportError, match=f"^{path} cannot be used for TLS: .*{text}"):
             Tls(**files | {option: path}).client_context()
+
+
+@pytest.mark.parametrize("option", ["certificate", "key", "authority"])
+def test_tls_reads_a_pipe_that_a_secret_manager_serves(files, pipe, monkeypatch, option):
+    def serve():
+        while not is_done.is_set():
+            with open(pipe, "wb") as target:
+                target.write(content)
+                os.mkfifo(f"{pipe}.next")  # or a slow reader would get the content twice
+                os.replace(f"{pipe}.next", pipe)
+
+    monkeypatch.setattr(limited_input, "WRITER_SECONDS", 60)
+    content = Path(files[option]).read_bytes()
+    is_done = threading.Event()
+    writer = threading.Thread(target=serve, daemon=True)
+    writer.start()
+    assert Tls(**files | {option: pipe}).pem() == Tls(**files).pem()
+    is_done.set()
+    with open(pipe, "r+b", buffering=0):
+        writer.join()
+
+
+@pytest.mark.slow
+def test_tls_accepts_an_authority_of_several_megabytes(files):
+    expected = Tls(**files).pem()
+    with open(files["authority"], "ab") as file:
+        file.write(b"# a description of the CA\n" * 200_000)
+    assert Tls(**files).pem() == expected
 
 
 def test_file_that_grows_beyond_the_limit_leaves_the_loaded_certificate_in_use(files):
@@ -138,7 +167,7 @@ def test_file_that_grows_beyond_the_limit_leaves_the_loaded_certificate_in_use(f
 def test_huge_story_is_refused(huge, capsys):
     with pytest.raises(SystemExit, match="2"):
         main(["simulate", "--story", huge])
-    assert LIMIT in capsys.readouterr().err
+    assert "larger than the limit of 4 MiB" in capsys.readouterr().err
 
 
 @pytest.fixture

@@ -50,6 +50,7 @@ from clusterconsensus.transport.certificate_files import (
     check_context_class,
     fault_in,
     logger,
+    path_for_openssl,
     periods,
     read_pem,
     renewing_class,
@@ -379,14 +380,17 @@ class Tls:
         certificate, key, authority = self._paths
         read: tuple[tuple[str, str], ...] = ((certificate, CERTIFICATE), (key, KEY))
         try:
-            for path, _ in read:
-                read_pem(path)  # OpenSSL would read a file of any size, and wait for a pipe
-            # The empty password stops OpenSSL from prompting on the terminal.
-            context.load_cert_chain(certificate, key, password="")
+            with (
+                path_for_openssl(certificate, read_pem(certificate)) as certificate_path,
+                path_for_openssl(key, read_pem(key)) as key_path,
+            ):
+                # The empty password stops OpenSSL from prompting on the terminal.
+                context.load_cert_chain(certificate_path, key_path, password="")
             read = ((authority, CERTIFICATE),)
             data = read_pem(authority)
             try:
-                context.load_verify_locations(authority)
+                with path_for_openssl(authority, data) as authority_path:
+                    context.load_verify_locations(authority_path)
             except ssl.SSLError:
                 if not _trust(context, data)[0]:
                     raise
