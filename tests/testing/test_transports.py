@@ -14,6 +14,8 @@ from clusterconsensus.settings import MIB
 from clusterconsensus.testing import TransportSuite, examine
 from clusterconsensus.testing.harness import THREAD
 from clusterconsensus.transport import frames, peer
+from tests.support.patience import PATIENCE
+from tests.sync.helpers import until
 from tests.testing import wrong_transports as wrong
 from tests.testing.helpers import SMALL
 
@@ -114,15 +116,23 @@ def test_suite_detects_transport_that_does_not_reconnect(monkeypatch: pytest.Mon
 
 
 def test_suite_detects_blocked_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    def patience_seconds(_: object) -> float:
+        """Let the watchdog's short period begin only when the transport has blocked."""
+        if threading.current_thread().name == THREAD:
+            return PATIENCE
+        until(lambda: wrong.Blocking.may_go_on._cond._waiters)
+        return 0.01
+
+    monkeypatch.setattr(wrong.Blocking, "may_go_on", threading.Event())
     monkeypatch.setattr(Hasty, "transport", wrong.Blocking)
-    monkeypatch.setattr(Hasty, "patience_seconds", 0.2)
+    monkeypatch.setattr(Hasty, "patience_seconds", property(patience_seconds))
     try:
         said = found(Hasty, "test_sending_never_raises_or_blocks")
     finally:
         wrong.Blocking.may_go_on.set()
         for thread in threading.enumerate():
             if thread.name == THREAD:
-                thread.join(20)
+                thread.join(PATIENCE)
     assert "the event loop is blocked" in said
     assert "self.may_go_on.wait" in said
 

@@ -216,17 +216,22 @@ async def leaving_nothing(name, owners=OWNERS):
     assert not Counter(each for each in map(owner_of, garbage) if each.startswith(owners)), name
 
 
-def shorten_timeouts(patch, ending):
+def set_timeouts(patch, seconds):
+    for module, name in (
+        *((connection, "HEAD_SECONDS"), (etcd_listener, "DETECTION_SECONDS")),
+        *((incoming, "HANDSHAKE_SECONDS"), (unary, "ARRIVAL_SECONDS")),
+    ):
+        patch.setattr(module, name, seconds)
+
+
+def shorten_timeouts(patch, ending, kind):
     if ending.endswith("in the handshake"):
         patch.setattr(listener, "HANDSHAKE_SECONDS", 0.05)
     if "evicted" in ending:
         patch.setattr(listener, "MAX_HANDSHAKES", 1)
         patch.setattr(incoming, "MAX_UNIDENTIFIED", 1)
-    for module, name in (
-        *((connection, "HEAD_SECONDS"), (etcd_listener, "DETECTION_SECONDS")),
-        *((incoming, "HANDSHAKE_SECONDS"), (unary, "ARRIVAL_SECONDS")),
-    ):
-        patch.setattr(module, name, 0.2)
+    if (kind, ending) != ("line", "refused"):  # its upgrade must succeed, however late
+        set_timeouts(patch, 0.2)
 
 
 KINDS = ["tcp", "http", "admin", "etcd json", "etcd grpc", "grpc", "line"]
@@ -252,6 +257,7 @@ def test_closed_connection_is_freed_without_a_collection(
     if is_encrypted and kind != "grpc":  # gRPC's handshake involves no Python object
         endings += [f"{each} in the handshake" for each in ("refused", "reset", "timed out")]
         endings.append("timed out or evicted in the handshake")
+    monkeypatch.setattr(listener, "HANDSHAKE_SECONDS", PATIENCE)
     monkeypatch.setattr(listener, "TICK_SECONDS", 0.02)
     monkeypatch.setattr(connection, "LINGER_SECONDS", 0.02)
 
@@ -260,8 +266,9 @@ def test_closed_connection_is_freed_without_a_collection(
             for ending in endings:
                 arguments = address, context, dialogue_of(kind, store), ending
                 with monkeypatch.context() as patch:
+                    set_timeouts(patch, PATIENCE)
                     if ending.startswith(("timed out", "refused")):
-                        shorten_timeouts(patch, ending)
+                        shorten_timeouts(patch, ending, kind)
                     async with leaving_nothing(ending):
                         await asyncio.gather(
                             *(asyncio.to_thread(visit, *arguments) for _ in range(CLIENTS))

@@ -19,6 +19,7 @@ from clusterconsensus.transport.address import listen, parse_address
 from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http import HttpTransport
+from clusterconsensus.transport.sockets import Acceptor
 from tests.harness.ports import Ports
 from tests.participant.helpers import cluster, run
 
@@ -223,3 +224,21 @@ def test_etcd_port_advertises_the_members_host_for_a_wildcard(host, port, tmp_pa
             assert store.client_addresses == (f"http://127.0.0.1:{port}",)
 
     run(main())
+
+
+@pytest.mark.parametrize(
+    ("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")]
+)
+def test_accepted_connection_of_each_family_has_keepalives(family, host):
+    async def main():
+        accepted = asyncio.Queue()
+        server = socket.create_server((host, 0), family=family)
+        server.setblocking(False)
+        acceptor = Acceptor(server, accepted.put_nowait, accepted.put_nowait, lambda: 1)
+        with socket.create_connection((host, server.getsockname()[1])):
+            connection = await accepted.get()
+        acceptor.close()
+        return connection
+
+    with asyncio.run(main()) as connection:
+        assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
