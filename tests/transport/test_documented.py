@@ -29,7 +29,7 @@ def test_documented_limits_match_constants() -> None:
     expected = {
         "connections": (
             f"{incoming.MAX_CONNECTIONS:,}, per host {incoming.MAX_CONNECTIONS_PER_HOST}",
-            f"`max_connections`, at `Admin` {listener.MAX_CONNECTIONS:,}",
+            f"`max_connections`, at `Admin` at least {listener.MAX_CONNECTIONS:,}",
             "`max_connections`",
         ),
         "connections, as a share of the open file limit": (
