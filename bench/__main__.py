@@ -33,6 +33,7 @@ from bench.engine.growth import run as growth
 from bench.engine.limits import run as limits
 from bench.engine.many import run as many
 from bench.large_state.disk import run as disk_state
+from bench.large_state.disk import waits as disk_waits
 from bench.large_state.expiry import run as expiry
 from bench.large_state.machine import run as large
 from bench.large_state.pauses import run as pauses
@@ -76,6 +77,7 @@ STAGES = (
     "snapshot",
     "pauses",
     "disk",
+    "disk_waits",
 )
 
 
@@ -167,6 +169,8 @@ class Benchmark:
             self._attempt("pauses", self._pauses)
         if "disk" in self._stages:
             self._attempt("disk", self._disk_state)
+        if "disk_waits" in self._stages:
+            self._attempt("disk_waits", self._disk_waits)
 
     def _store(self, path: Path) -> None:
         seconds = 4 * self._plan.turn_seconds
@@ -239,6 +243,10 @@ class Benchmark:
 
     def _disk_state(self) -> None:
         disk_state.measure(self.figures, self._directory / "disk", quick=self._plan.rounds == 1)
+
+    def _disk_waits(self) -> None:
+        path = self._directory / "disk_waits"
+        disk_waits.measure(self.figures, path, quick=self._plan.rounds == 1)
 
     def _with_cluster(self, path: Path, stages: tuple[str, ...]) -> None:
         """Run the selected ones of these stages in order, on one fresh cluster."""

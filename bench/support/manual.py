@@ -18,7 +18,7 @@ from bench.support.report import Report
 
 STAGES = (
     *("store", "remote", "web", "celery", "pysyncobj", "submit", "read", "idle"),
-    *("expiry", "large", "snapshot", "pauses", "disk"),
+    *("expiry", "large", "snapshot", "pauses", "disk", "disk_waits"),
 )
 WEB_ROWS = (
     *("get", "get_local", "increment", "lock", "increment_8"),
@@ -199,6 +199,17 @@ TABLES = (
             "longest block in a snapshot": (
                 "longest block of the event loop during a snapshot, in CPU time"
             ),
+        },
+    ),
+    _grid(
+        "A state on disk of 1 GiB, under steady writes",
+        "disk_waits.{}.{}",
+        {"write": "longest wait for a write", "stop": "longest stop of a member"},
+        {
+            "deploy": "a rolling deploy with an undeclared edit",
+            "kill_master": "a killed master, and its rebuild",
+            "join": "a join",
+            "repair": "a repair",
         },
     ),
     _grid(
