@@ -31,6 +31,9 @@ import sqlite_ledger as example
 
 until = functools.partial(waiting.until, seconds=PATIENCE, pause=0.05, ignoring=(ConsensusError,))
 
+TEA = ["deposit", "ada", 5, "tea"]
+UNIQUE = "CREATE UNIQUE INDEX once ON entries (account, memo)"
+
 
 def at(version=2):
     return Context(sequence=1, index=0, time=5.0, session=1, version=version)
@@ -105,19 +108,89 @@ def test_full_disk_stops_the_member_instead_of_failing_the_change(opened):
             ledger.apply(["deposit", "ada", 1, "x" * 1000], at())
 
 
-def test_full_disk_in_the_checkpoint_of_an_install_stops_the_member(opened):
-    class Full(sqlite3.Connection):
-        def execute(self, statement, *parameters):
-            if "wal_checkpoint" not in statement:
-                return super().execute(statement, *parameters)
-            error = sqlite3.OperationalError("database or disk is full")
-            error.sqlite_errorcode = sqlite3.SQLITE_FULL
-            raise error
-
+def test_full_disk_in_an_install_stops_the_member(opened, monkeypatch):
     ledger = opened()
-    with contextlib.closing(ledger.db), pytest.raises(StateFailedError, match="full"):  # noqa: PT012
-        ledger.db = Full(ledger.path, isolation_level=None)
-        ledger.install(io.BytesIO(b"1\n"))
+    monkeypatch.setitem(example.MIGRATIONS, 2, ["PRAGMA max_page_count = 1"])
+    rows = json.dumps(["accounts", [["x" * 10_000, 1]]])
+    with pytest.raises(StateFailedError, match="full"):
+        ledger.install(io.BytesIO(f"2\n{rows}\n".encode()))
+
+
+def test_install_replaces_a_corrupt_file(opened):
+    ledger = opened()
+    ledger.apply(TEA, at())
+    saved = whole(ledger.snapshot())
+    ledger.close()
+    ledger.path.write_bytes(ledger.path.read_bytes()[:-4096] + bytes(4096))
+    ledger.open(ledger.path.parent)
+    with pytest.raises(sqlite3.DatabaseError, match="malformed"):
+        whole(ledger.state_digest())
+    ledger.install(io.BytesIO(saved))
+    assert whole(ledger.state_digest()) == saved
+
+
+def test_refused_migration_is_skipped_reported_and_corrected_later(opened, monkeypatch, caplog):
+    notes = ["CREATE TABLE notes (id INTEGER PRIMARY KEY)", "INSERT INTO notes VALUES (1)"]
+    monkeypatch.setitem(example.MIGRATIONS, 3, [*notes, UNIQUE])
+    monkeypatch.setitem(example.MIGRATIONS, 4, ["UPDATE entries SET memo = id", *notes, UNIQUE])
+    monkeypatch.setattr(example.Ledger, "__state_version__", 4)
+    ledger, copy = opened(), opened("copy")
+    assert [ledger.apply(TEA, at(version)) for version in (2, 2, 3, 3)] == [5, 10, 15, 20]
+    (message,) = caplog.messages
+    assert "migration 3 failed: UNIQUE constraint" in message
+    copy.install(io.BytesIO(whole(ledger.snapshot())))
+    for each in (ledger, copy):
+        assert each.query(["schema"]) == {"version": 3, "failed": [3]}
+        assert not example.has_migrated(each.db, 3)
+        assert each.apply(TEA, at(4)) == 25
+        with pytest.raises(sqlite3.IntegrityError):
+            each.apply(TEA, at(4))
+    copy.install(io.BytesIO(whole(ledger.snapshot())))
+    assert whole(copy.state_digest()) == whole(ledger.state_digest())
+
+
+@contextlib.contextmanager
+def dumping(ledger):
+    with contextlib.closing(ledger.snapshot()) as chunks:
+        next(chunks)
+        yield
+
+
+def test_changes_during_a_snapshot_are_kept_and_grow_the_log_by_their_pages(opened):
+    ledger = opened()
+    with dumping(ledger):
+        for _ in range(300):
+            ledger.apply(TEA, at())
+        with pytest.raises(example.InsufficientFunds):
+            ledger.apply(["transfer", "ada", "bob", 9000, ""], at())
+        with contextlib.closing(ledger.reader()) as reader:
+            assert example.balance(reader, "ada") == 1500
+        assert Path(f"{ledger.path}-wal").stat().st_size < 30 * 4096
+        ledger.apply(TEA, at())
+    ledger.close()
+    ledger.open(ledger.path.parent)
+    assert len(entries(ledger)) == 301
+
+
+def test_rollback_of_earlier_changes_stops_the_member(opened, monkeypatch):
+    ledger = opened()
+    statement = "INSERT OR ROLLBACK INTO accounts VALUES ('ada', 0)"
+    monkeypatch.setitem(example.CHANGES, "open", lambda db, _: db.execute(statement))
+    with dumping(ledger):
+        ledger.apply(TEA, at())
+        with pytest.raises(StateFailedError, match="undone earlier changes"):
+            ledger.apply(["open"], at())
+
+
+def test_commit_that_fails_in_a_query_stops_the_member_at_the_next_change(tmp_path):
+    ledger = example.Ledger()
+    ledger.open(tmp_path)
+    with dumping(ledger):
+        ledger.apply(TEA, at())
+        ledger.db.set_authorizer(lambda *_: sqlite3.SQLITE_DENY)
+        for use in (ledger.reader, lambda: ledger.apply(TEA, at()), ledger.close):
+            with pytest.raises(StateFailedError):
+                use()
 
 
 def test_slow_queries_are_limited_and_let_changes_continue(opened, monkeypatch):
@@ -232,6 +305,7 @@ def test_first_lines_of_the_example_run(tmp_path):
         options = {"env": hosts.variables, "cwd": tmp_path, "stdout": output}
         with Process(["bash", "-c", script], tmp_path / "log", is_group=True, **options) as shell:
             assert shell.wait(PATIENCE) == 0, shell.logged()
+    assert "is relative" not in read_text(tmp_path / "log")
     printed = list(map(json.loads, read_text(tmp_path / "output").splitlines()))
     assert printed == [300, 180, 180, [["ada", 300], ["bob", 120]]]
 
@@ -271,8 +345,9 @@ def test_every_acknowledged_row_is_in_every_file_once(tmp_path):
 
         command("snapshot", "save", "ledger-data/b", "backup.snap")
         (tmp_path / "ledger-data").rename(tmp_path / "lost")
-        names = ["--cluster", "ledger", "--name", "a", "--address", hosts.addresses["a"]]
-        command("snapshot", "restore", "backup.snap", "ledger-data/a", *names)
+        names = ["--cluster", "ledger", "--name", "a", "--peer-address", hosts.addresses["a"]]
+        advice = command("snapshot", "restore", "backup.snap", "ledger-data/a", *names)
+        assert b"serve" not in advice
         hosts.start("a")
         with hosts.client("a") as client, depositing(client, "restored", acknowledged):
             for name in "bc":

@@ -71,9 +71,10 @@ def _restore(options: argparse.Namespace) -> int:
     warn_if_owners_differ(made.directory)
     if not options.json:
         print(
-            f"Next, start member {member.id} on this directory with the cluster name "
-            f"{made.cluster} (serve --cluster {made.cluster}).\n"
-            "Do not restore on other hosts: start them on empty directories, then 'member add'."
+            f"Next, start the program that wrote the backup on this directory, as member "
+            f"{member.id} of cluster {made.cluster}.\n"
+            "Do not restore on other hosts: start them on empty directories, and let them join "
+            "or use 'member add'."
         )
     return DONE
 
