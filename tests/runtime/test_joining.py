@@ -40,7 +40,7 @@ class Newcomer:
         self.seat: Seat | None = None
         configuration = SimpleNamespace(seat=lambda name: self.seat)
         log = SimpleNamespace(committed_configuration=lambda commit: (1, configuration))
-        local = SimpleNamespace(log=log, commit=1, name=D)
+        local = SimpleNamespace(log=log, commit=1, name=D, has_active_master=lambda: False)
         self.host = FakeHost(member=ME, replica=SimpleNamespace(local=local))
         self.joins = JoinRequests(self.host)
         self.sent = self.host.contacted

@@ -29,6 +29,7 @@ from clusterconsensus.consensus.types import NOWHERE, Configuration, SnapshotId
 from clusterconsensus.errors import (
     DamagedError,
     DiskFullError,
+    ParticipantClosedError,
     SnapshotError,
     StorageError,
     WrongDirectoryError,
@@ -104,9 +105,9 @@ def damaged_path(path: str) -> str:
     return f"{directory}/{name.replace('snapshot-', 'damaged-', 1)}"
 
 
-def checked(files: Files, path: str) -> SnapshotId:
+def checked(files: Files, path: str, did: Callable[[int], None]) -> SnapshotId:
     """Verify a snapshot file, check that it matches its name, and return its id."""
-    found, _, totals = examine(files, path)
+    found, _, totals = examine(files, path, did)
     if totals.entries or snapshot_path("", found.seq) != f"/{path.rpartition('/')[2]}":
         raise DamagedError(
             f"{path}: at offset 0: the content does not match the file name: {found}"
@@ -179,11 +180,19 @@ class SnapshotStore:
         files: The file system.
         directory: The member's data directory. The caller must hold its lock.
         max_snapshot_bytes: The maximum size of a snapshot received from the master.
+        stopping: Once it is set, all work on a whole snapshot ends at its next chunk, with
+            ``ParticipantClosedError``. So do the readers that ``load`` has returned.
     """
 
     def __init__(
-        self, files: Files, directory: str, *, max_snapshot_bytes: int = MAX_SNAPSHOT_BYTES
+        self,
+        files: Files,
+        directory: str,
+        *,
+        max_snapshot_bytes: int = MAX_SNAPSHOT_BYTES,
+        stopping: threading.Event | None = None,
     ) -> None:
+        self.stopping = stopping or threading.Event()
         self._files = files
         self._directory = directory
         self._max_snapshot_bytes = max_snapshot_bytes
@@ -203,6 +212,16 @@ class SnapshotStore:
     def ids(self) -> tuple[SnapshotId, ...]:
         """The ids of the stored snapshots, newest first. All were valid when last read."""
         return self._ids
+
+    def raise_if_stopping(self, _size_bytes: int = 0) -> None:
+        """Raise ``ParticipantClosedError`` if ``stopping`` is set; also a progress callback."""
+        if self.stopping.is_set():
+            raise ParticipantClosedError("the participant was closed while it worked on a snapshot")
+
+    def _until_stopping(self, chunks: Iterable[Data]) -> Iterator[Data]:
+        for chunk in chunks:
+            self.raise_if_stopping()
+            yield chunk
 
     def open(self) -> list[SnapshotId]:
         """Remove temporary files left by a crash, and verify every snapshot.
@@ -229,7 +248,7 @@ class SnapshotStore:
             for name in stored:
                 path = f"{directory}/{name}"
                 try:
-                    found.append(checked(files, path))
+                    found.append(checked(files, path, self.raise_if_stopping))
                 except DamagedError as error:
                     logger.warning("%s; the snapshot is not used", error)
                     self.damaged.append(str(error))
@@ -293,11 +312,9 @@ class SnapshotStore:
         temporary = f"{path}.new"
         pacer = Pacer(pause)
         self._refuse_older(path, head.position.seq)
-        parts = encode(
-            head,
-            given("the sessions", sessions, pacer),
-            state if isinstance(state, Data) else given("the state's snapshot", state, pacer),
-        )
+        if not isinstance(state, Data):
+            state = self._until_stopping(given("the state's snapshot", state, pacer))
+        parts = encode(head, given("the sessions", sessions, pacer), state)
         with self._cleanup_on_error(path, temporary):
             with contextlib.closing(LargeFile(self._files, temporary)) as file:
                 for part in self._leaving_reserve(parts):
@@ -321,6 +338,8 @@ class SnapshotStore:
         Raises:
             SnapshotError, DiskFullError: as for ``write``.
         """
+        if not isinstance(state, Data):
+            state = self._until_stopping(state)
         self._replace(f"{self._directory}/{DIVERGED}", encode(head, sessions, state))
 
     def write_initial(self, state: Iterable[Data]) -> None:
@@ -473,7 +492,7 @@ class SnapshotStore:
                     "received"
                 )
             incoming.sync()
-            found, head, totals = examine(self._files, incoming.path)
+            found, head, totals = examine(self._files, incoming.path, self.raise_if_stopping)
             if found != snapshot or totals.entries:
                 raise SnapshotError(
                     f"{path}: received the wrong content: expected {snapshot}, got {found}"
@@ -526,15 +545,15 @@ class SnapshotStore:
             SnapshotError: the snapshot does not exist.
         """
         with self._existing_path(snapshot) as path:
-            found, _, _ = examine(self._files, path)
+            found, _, _ = examine(self._files, path, self.raise_if_stopping)
             same(path, found, snapshot)
-            return load_file(self._files, path)
+            return load_file(self._files, path, self.raise_if_stopping)
 
     def load_initial(self) -> StateReader:
         """Return a reader of the member's initial state, which is verified first. See ``load``."""
         try:
-            examine(self._files, self.initial_path)
-            return load_file(self._files, self.initial_path)[2]
+            examine(self._files, self.initial_path, self.raise_if_stopping)
+            return load_file(self._files, self.initial_path, self.raise_if_stopping)[2]
         except OSError as error:
             raise SnapshotError(f"{self.initial_path}: cannot be read: {error}") from error
 

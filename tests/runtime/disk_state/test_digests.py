@@ -57,8 +57,9 @@ def test_quick_digest_repairs_a_successor_before_it_leads(tmp_path):
         async with running(tmp_path, "abc", Slow) as members:
             await deploy(members, "b")
             members["b"].state.db.execute("INSERT INTO amounts VALUES (0)")
+            await members["a"].submit(1)  # a round may have digested the previous sequence already
             await members["a"].transfer_master("b")
-            assert await members["b"].read(Ledger.amounts) == [*AMOUNTS, 0]
+            assert await members["b"].read(Ledger.amounts) == [*AMOUNTS, 0, 1]
 
     run(main())
 

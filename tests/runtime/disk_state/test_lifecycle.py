@@ -302,7 +302,9 @@ def test_start_cancelled_in_open_closes_the_state_before_it_unlocks(tmp_path, ca
             await asyncio.wait([start])
             assert start.cancelled()
             assert (state.calls, locks) == (["open", "close"], [True])
-            await rebuilds(members, caplog, UNCLEAN)
+            member = await members.start("a", state=Ledger())
+            assert await member.read(Ledger.amounts) == AMOUNTS
+            assert has_resumed(member)
 
     run(main())
 
@@ -376,7 +378,7 @@ def test_quarantined_member_leaves_no_bookmark(tmp_path):
     run(main())
 
 
-def test_installing_member_closes_after_the_install_and_leaves_no_bookmark(tmp_path):
+def test_installing_member_closes_after_an_aborted_install_and_leaves_no_bookmark(tmp_path):
     async def main():
         async with running(tmp_path, "abc", make_state=Hooked) as members:
             member, gate = members["b"], Gate()
@@ -388,8 +390,10 @@ def test_installing_member_closes_after_the_install_and_leaves_no_bookmark(tmp_p
             driver = driver_of(member)
             driver.replica.local.condition = type(driver.replica.local.condition).INTACT
             driver.stop()  # as in an install that is no repair
+            stop = asyncio.create_task(members.stop("b"))
+            await until(driver.parts.store.stopping.is_set)
             gate.open()
-            await members.stop("b")
+            await stop
             assert member.state.calls[-2:] == ["install", "close"]
             assert not (tmp_path / "b" / "bookmark").exists()
 

@@ -57,10 +57,36 @@ print(program_of(Shop()), fingerprint(Shop()))
 """
 
 
-def identity(source):
+COMPILED = """
+import functools, sqlite3, zlib
+import duckdb, httptools, msgspec
+from clusterconsensus.runtime.versions.replay.fingerprint import fingerprint
+from clusterconsensus.runtime.versions.replay.program import program_of
+
+class Bound(functools.partial):
+    pass
+
+class Links:
+    parse = Bound(httptools.parse_url)
+
+    def apply(self, change, context):
+        return duckdb.connect, httptools.parse_url, sqlite3.connect, zlib.crc32, msgspec.convert
+
+print(program_of(Links()), fingerprint(Links()))
+"""
+
+
+def identity(source, program=PROGRAM):
     environment = os.environ | {"PYTHONPATH": str(source)}
-    command = [sys.executable, "-c", PROGRAM]
+    command = [sys.executable, "-c", program]
     return process_output(command, env=environment, timeout=PATIENCE)
+
+
+@pytest.mark.slow
+def test_processes_agree_on_a_class_that_calls_compiled_functions():
+    first = identity(SOURCE, COMPILED)
+    assert identity(SOURCE, COMPILED) == first
+    assert identity(SOURCE, COMPILED.replace("duckdb.connect", "duckdb.sql")) != first
 
 
 @pytest.mark.search

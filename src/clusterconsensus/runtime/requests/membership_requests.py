@@ -24,6 +24,7 @@ from clusterconsensus.feature_levels import RESET_LEVEL
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.logger import because
 from clusterconsensus.runtime.requests.pending import AwaitedRequest, PendingRequests
+from clusterconsensus.settings import MIB
 
 ACTIONS_THAT_AWAIT_THE_MEMBER = (Action.ADD, Action.ADD_LEARNER, Action.REPLACE, Action.PROMOTE)
 """The actions that require the affected member to be running."""
@@ -232,12 +233,33 @@ class JoinRequests(PendingRequests[JoinRequest]):
         """Why this member has not joined yet; empty if no join is pending."""
         for request in self._waiting.values():
             why = f"it has not joined via {request.address} yet: {self._why_not(request)}"
-            return f"{why}. Check the member at that address"
+            return why if self._progress(request) else f"{why}. Check the member at that address"
         return ""
 
     def _why_not(self, request: JoinRequest) -> str:
         there = Member("", request.address)
-        return self._host.messenger.obstacle(there) or request.last_refusal
+        return (
+            self._progress(request) or self._host.messenger.obstacle(there) or request.last_refusal
+        )
+
+    def _progress(self, request: JoinRequest) -> str:
+        """Describe the data that a master is sending; "" if none is in contact."""
+        local = self._local
+        if not local.has_active_master():
+            return ""
+        receiver = self._host.parts.replica.receiver
+        if receiver.snapshot is not None:
+            return (
+                f"it has received {receiver.received_bytes / MIB:,.1f} of "
+                f"{receiver.snapshot.size_bytes / MIB:,.1f} MiB of the master's snapshot"
+            )
+        if not local.log.last_seq:
+            return "it is waiting for the master to prepare a snapshot"
+        if request.is_confirmed:
+            return (
+                f"it has received the log up to sequence {local.log.last_seq}, and is catching up"
+            )
+        return ""
 
     def _timeout_error(self, request: JoinRequest) -> ConsensusError:
         return MembershipPendingError(

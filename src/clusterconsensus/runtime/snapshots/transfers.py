@@ -143,6 +143,10 @@ class SnapshotTransfers:
         def done(installed: Installed | None, error: Exception | None) -> None:
             self._pending_installs -= 1
             if self._stopped:
+                # If the install has ended despite the stop, a ``DiskState`` can resume from it.
+                if installed is not None and not self._pending_installs:
+                    applier.end_install(installed)
+                    self._snapshotter.on_installed()
                 return
             if error is not None and not isinstance(error, ReplayError):
                 self._host.fail(error)
