@@ -16,6 +16,7 @@ from clusterconsensus.simulation.runner.runner import run_seeds
 from clusterconsensus.simulation.runner.subprocesses import answer
 from clusterconsensus.simulation.runner.worker_pool import MAX_SEED_SECONDS
 from clusterconsensus.store import line
+from clusterconsensus.store.client.line_attempts import Lines
 from clusterconsensus.store.client.line_client import LineClient
 from clusterconsensus.store.member.line_server import LineServer
 from tests.support.patience import PATIENCE
@@ -45,14 +46,14 @@ def test_recipe_makes_progress_on_members_and_clients_under_faults(workload):
 @pytest.mark.slow
 def test_clients_send_changes_on_lines_to_the_master(monkeypatch):
     async def record(self, connection, request, *seconds):
-        is_own = connection.address == self._channel.failover.address
+        is_own = connection.address == self._failover.address
         response = await ask(self, connection, request, *seconds)
-        if isinstance(request, line.Write) and response not in (line.REFUSED, line.UNKNOWN):
+        if isinstance(request, line.Write) and isinstance(response, list):
             routes.add((is_own, connection.is_at_follower))
         return response
 
-    ask, routes = LineClient._ask, set()
-    monkeypatch.setattr(LineClient, "_ask", record)
+    ask, routes = Lines.ask, set()
+    monkeypatch.setattr(Lines, "ask", record)
     for seed in (1, 3):
         options = {"members": 3, "seconds": 2.0, "faults": FAULTS, "workload": "store-counter"}
         assert run(draw(seed, **options)).violation is None
@@ -70,7 +71,7 @@ def test_addition_whose_line_breaks_counts_twice_only_if_it_is_sent_as_new(monke
 
     monkeypatch.setattr(LineServer, "_on_outcome", lambda self, *_: self._transport.abort())
     assert find_violation() is None
-    monkeypatch.setattr(LineClient, "_repeat", send_as_new)
+    monkeypatch.setattr(LineClient, "_finish_write", send_as_new)
     assert "T3" in str(find_violation())
 
 

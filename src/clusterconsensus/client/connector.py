@@ -84,5 +84,5 @@ class NetworkConnector(Connector, Protocol):
             ConnectError: the name has no known address.
         """
 
-    def drop_idle(self, address: str) -> None:
-        """Close the idle connections to an address, which may lead elsewhere next time."""
+    def drop_idle(self, address: str, keep: int = 0) -> None:
+        """Close the idle connections to an address, except the ``keep`` most recently used."""

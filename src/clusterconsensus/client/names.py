@@ -16,18 +16,21 @@ import ipaddress
 import math
 import socket
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import zip_longest
 
 from clusterconsensus.client.connector import ConnectError, Connector, NetworkConnector
 from clusterconsensus.errors import TransportError
 from clusterconsensus.transport.address import format_address, parse_address
 from clusterconsensus.transport.resolver import REFRESH_SECONDS, Addresses, SocketAddress
+from clusterconsensus.util.clock import duration_clock
 
 RETRY_SECONDS = 0.5
 """The shortest interval between the lookups that failures cause."""
 MAX_AGE_SECONDS = 30.0
-"""After this long, a call has the replaced names looked up again, without waiting for that."""
+"""After this long, a call has the names looked up again, without waiting for that."""
+BRIEF_WAIT_SECONDS = 0.05
+"""How long a call that leaves a member waits for the lookups in flight."""
 
 _OR = " or "
 
@@ -123,9 +126,14 @@ class Names:
         """The latest lookup of each name."""
         self._retry_at = -math.inf
         """From when a failure may cause another lookup."""
-        self.lookup_due_at = -math.inf if self._names else math.inf
-        """When a call must next await ``prepare``: at once for the first, and never without
-        names."""
+        self._due_at = -math.inf
+        """When the names must be looked up again."""
+        self._clock: Callable[[], float] | None = None
+        """A clock that any thread may read; None until the first lookup has been awaited."""
+
+    def is_lookup_due(self) -> bool:
+        """Return whether a call must await ``prepare``. Any thread may call this."""
+        return bool(self._names) and (self._clock is None or self._clock() >= self._due_at)
 
     async def prepare(self, deadline: float) -> None:
         """Start the DNS lookups that are due before a call.
@@ -133,27 +141,27 @@ class Names:
         Only the client's first calls wait for the result. Later ones use the known addresses while
         those are refreshed in the background.
         """
-        clock = asyncio.get_running_loop().time
-        if self.lookup_due_at == -math.inf:  # no lookup was awaited yet
-            self._start(self._names)
+        self._start()
+        if self._clock is None:
             # A slow lookup must not keep a call from the other listed addresses.
             max_wait_seconds = math.inf if len(self._addresses) == 1 else REFRESH_SECONDS
             await self._wait(deadline, max_wait_seconds)
-        else:
-            # A name with several hosts was replaced in the list by their IP addresses, which can go
-            # stale. A name that is still in the list is resolved whenever it is dialed.
-            self._start(name for name in self._names if name not in self._addresses)
-        self.lookup_due_at = clock() + MAX_AGE_SECONDS
+            self._clock = duration_clock(asyncio.get_running_loop())
+        self._due_at = self._clock() + MAX_AGE_SECONDS
 
     def on_failure(self) -> None:
         """Look up the names in the background, because a member may have been replaced."""
         if self._names and (now := asyncio.get_running_loop().time()) >= self._retry_at:
             self._retry_at = now + RETRY_SECONDS
-            self._start(self._names)
+            self._start()
+
+    async def wait_briefly(self, deadline: float) -> None:
+        """Let the lookups in flight end, so that the next attempt goes to a current address."""
+        await self._wait(deadline, BRIEF_WAIT_SECONDS)
 
     async def refresh(self, deadline: float) -> None:
         """Look up the names, and wait briefly for the result."""
-        self._start(self._names)
+        self._start()
         await self._wait(deadline, 2 * REFRESH_SECONDS)
 
     async def aclose(self) -> None:
@@ -162,8 +170,8 @@ class Names:
         if running := [each for each in self._lookups.values() if each.cancel()]:
             await asyncio.wait(running)
 
-    def _start(self, names: Iterable[str]) -> None:
-        for name in names:
+    def _start(self) -> None:
+        for name in self._names:
             if name not in self._lookups or self._lookups[name].done():
                 lookup = asyncio.create_task(self._look_up(name), name=f"lookup of {name}")
                 self._lookups[name] = lookup

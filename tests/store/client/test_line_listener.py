@@ -13,7 +13,7 @@ from clusterconsensus.admin import Admin
 from clusterconsensus.calls import Permission
 from clusterconsensus.store import line
 from clusterconsensus.store.client import line_dialer
-from clusterconsensus.store.client.line_client import results_in
+from clusterconsensus.store.client.line_attempts import results_in
 from clusterconsensus.store.member import line_server
 from clusterconsensus.store.member.line_server import LineServer
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES

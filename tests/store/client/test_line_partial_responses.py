@@ -1,4 +1,4 @@
-"""A request on a line waits longer while its response keeps arriving."""
+"""A request on a line that outlasts its wait reports each part of its response."""
 
 import asyncio
 import socket
@@ -7,42 +7,48 @@ from unittest.mock import Mock
 import pytest
 
 from clusterconsensus.store import line
-from clusterconsensus.store.client import line_connections
 from clusterconsensus.store.client.line_connections import LoopConnection, ThreadConnection
 from clusterconsensus.store.model.operations import Range
 from tests.store.client.rig import simulate
+from tests.store.virtual import started
 
 READ = line.Read("id", 1, [Range(b"key")], False)
 
 
-@pytest.mark.parametrize(("parts", "seconds"), [(4, 2.5), (12, 5)], ids=["stalls", "too slow"])
-def test_parts_of_a_response_renew_the_wait_up_to_a_limit(parts, seconds):
+def test_parts_of_a_response_are_progress_only_for_its_own_request():
     async def main(rig):
         connection = LoopConnection("a")
         connection.connection_made(Mock(is_closing=bool, get_write_buffer_size=int))
-        for index, byte in enumerate(line.frame(1, READ)[:parts]):
-            loop = asyncio.get_running_loop()
-            loop.call_later(index / 2, connection.data_received, bytes([byte]))
-        assert await connection.ask(READ, 1, 5) == line.UNKNOWN
-        assert connection.waited_seconds == pytest.approx(seconds, abs=0.01)
+        requests = [await connection.ask(READ, 1) for _ in range(2)]
+        reports = [Mock(), Mock()]
+        waits = [await started(requests[n].response(reports[n])) for n in range(2)]
+        frame = line.frame(2 | line.FROM_FOLLOWER, READ)
+        connection.data_received(frame[:-1])
+        assert [each.is_arriving() for each in requests] == [False, True]
+        assert [each.call_count for each in reports] == [0, 1]
+        connection.data_received(frame[-1:])
+        connection.connection_lost(None)
+        assert await asyncio.gather(*waits) == [line.UNKNOWN, line.encode(READ)]
 
     simulate(main)
 
 
-@pytest.mark.parametrize("max_seconds", [5, 1000])
-def test_parts_of_a_response_renew_the_wait_of_a_thread(max_seconds, monkeypatch):
-    def poll(milliseconds):
-        """Deliver one byte every half second."""
-        nonlocal now
-        now += min(0.5, milliseconds / 1000)
-        return milliseconds >= 500 and member.send(bytes([unsent.pop(0)]))
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_event_loop_reads_the_rest_of_a_threads_response(is_complete):
+    async def main():
+        connection = ThreadConnection("a", own)
+        member.send(frame[:-2])
+        request = await connection.ask(READ, 0)
+        assert request.is_arriving()
+        member.send(frame[-2:-1])
+        on_progress = (lambda: member.send(frame[-1:])) if is_complete else member.close
+        response = await request.response(on_progress)
+        request.close()
+        assert response == (line.encode(READ) if is_complete else line.UNKNOWN)
+        assert connection.is_usable() == is_complete
 
-    now, unsent = 0.0, bytearray(line.frame(0, READ))
-    monkeypatch.setattr(line_connections, "time", Mock(monotonic=lambda: now))
+    frame = line.frame(0, READ)
     own, member = socket.socketpair()
     with own, member:
-        connection = ThreadConnection("a", own)
-        connection._readable = Mock(poll=poll)
-        response = asyncio.run(connection.ask(READ, 1, max_seconds))
-    assert response == (line.UNKNOWN if max_seconds == 5 else line.encode(READ))
-    assert now == min(max_seconds, len(line.frame(0, READ)) / 2)
+        own.setblocking(False)
+        asyncio.run(main())

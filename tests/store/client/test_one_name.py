@@ -218,7 +218,9 @@ def test_client_stays_with_its_member_if_the_records_rotate_or_the_lookup_fails(
     run(main())
 
 
-def test_concurrent_calls_share_one_lookup(tmp_path, dns):
+def test_concurrent_calls_share_one_lookup(tmp_path, dns, monkeypatch):
+    monkeypatch.setattr(http, "RECHECK_SECONDS", PATIENCE)
+
     async def main():
         async with member(tmp_path) as (_, address), Front(address) as other:
             async with StoreClient(dns(address, other.address), timeout=PATIENCE) as client:
@@ -277,3 +279,26 @@ def test_blocking_client_writes_beside_a_frozen_member(tmp_path, dns):
         finally:
             served.processes["a"].send_signal(signal.SIGCONT)
         assert store.counter("n").value() == 4
+
+
+def test_client_needs_no_timeout_to_leave_addresses_that_its_name_has_lost(
+    tmp_path, dns, delays, monkeypatch
+):
+    never = 100 * PATIENCE
+    monkeypatch.setattr(dialing, "CONNECT_SECONDS", never)
+    monkeypatch.setattr(failover, "MIN_ELECTION_SECONDS", never)
+    monkeypatch.setattr(http, "IDLE_SECONDS", 0)
+
+    async def main():
+        async with (
+            member(tmp_path) as (_, address),
+            Front(address) as first,
+            Front(address) as second,
+            StoreClient(dns(first.address, second.address), timeout=never) as client,
+        ):
+            await client.put("k", "v")
+            delays.update({first.address: never, second.address: never})
+            dns(address)
+            assert await asyncio.wait_for(client.get("k"), PATIENCE) == b"v"
+
+    run(main())

@@ -194,7 +194,7 @@ def test_response_on_a_line_after_its_timeout_is_ignored():
             Mock(write=sent.append, is_closing=bool, get_write_buffer_size=int)
         )
         late, timely = (line.Read("id", 1, [Range(key)], False) for key in (b"late", b"timely"))
-        assert await connection.ask(late, 1) == line.UNKNOWN
+        (await connection.ask(late, 1)).close()
         asking = await started(connection.ask(timely, 1))
         connection.data_received(b"".join(sent))  # an echo has the ids of the requests
         assert b"timely" in await asking
@@ -206,7 +206,7 @@ def test_write_on_a_line_has_an_unknown_outcome_if_its_client_closes_meanwhile(m
     closed = AsyncMock(side_effect=ParticipantClosedError("the store is closed"))
     monkeypatch.setattr(line_client, "enter_loop", closed)
     with pytest.raises(OutcomeUnknownError, match="closed during the call"):
-        asyncio.run(line_client.LineClient._repeat(Mock(), Mock(), Mock(), 0))
+        asyncio.run(line_client.LineClient._finish_write(Mock(), Mock(), Mock(), Mock(), 0))
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")

@@ -44,7 +44,7 @@ def wait_for_line():
     failover = store._async._channel.failover
     sent, send = ["none yet"], failover.http.send
     failover.http.send = lambda *arguments: sent.append(arguments) or send(*arguments)
-    while sent:
+    while sent or store._async._lanes[0].expires_at < 0:
         sent.clear()
         store.get("unused")  # first, as in ``lines.wait_for_line``
         store.delete("unused")

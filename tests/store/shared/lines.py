@@ -7,6 +7,7 @@ import socket
 import sys
 from pathlib import Path
 
+from clusterconsensus.client import failover
 from clusterconsensus.client.http_sender import HttpSender
 from clusterconsensus.store import line
 from clusterconsensus.transport import paths
@@ -27,6 +28,10 @@ def record_http(monkeypatch):
         sent.append(endpoint)
         return send(self, address, endpoint, *rest)
 
+    # On a busy machine too, only a failure of a line must lead to HTTP.
+    monkeypatch.setattr(failover, "HEAD_START_SECONDS", 2.0)
+    monkeypatch.setattr(failover, "HEAD_START_SHARE", 0.1)
+    monkeypatch.setattr(failover, "MAX_HEAD_START_SECONDS", PATIENCE)
     monkeypatch.setattr(HttpSender, "send", recording)
     return sent
 
@@ -35,12 +40,14 @@ def wait_for_line(store, http):
     """Wait until a blocking store's changes and reads need no HTTP."""
 
     def is_direct():
+        lane = store._async._lanes[0]
+        has_session = lane.expires_at > 0  # it is opened in the background
         http.clear()
         # The read comes first, because it shows that the thread has its own line. Until then, a
         # change may use the event loop's line, which leaves the thread's session unopened.
         store.get("unused")
         store.delete("unused")
-        return not http
+        return not http and has_session
 
     until(is_direct)
 

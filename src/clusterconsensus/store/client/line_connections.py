@@ -1,7 +1,7 @@
 """A client's ends of a line: one kind for its event loop, and one for a calling thread.
 
 ``ask`` returns a response, and reports no errors: a request that was not sent counts as refused,
-and one without a response as unknown.
+and one whose connection broke as unknown. A request that outlasts its wait stays open.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import socket
 import ssl
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Self, cast
 
@@ -33,6 +34,22 @@ _BROKEN = (
 """The errors of a connection whose member has gone, is unreachable, or does not read."""
 
 
+class OpenRequest(ABC):
+    """A request that has outlasted its wait. Its owner must close it, in the event loop."""
+
+    @abstractmethod
+    def is_arriving(self) -> bool:
+        """Return whether a part of the response has arrived."""
+
+    @abstractmethod
+    async def response(self, on_progress: Callable[[], None]) -> bytes:
+        """Wait for the response, and report each part of it."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Stop waiting for the response."""
+
+
 class LineConnection(ABC):
     """One connection to a member."""
 
@@ -44,6 +61,8 @@ class LineConnection(ABC):
         """How long the ``ask`` that has just returned took."""
         self.is_at_follower = False
         """Whether the latest ``ask`` sent a change to a member that is not the master."""
+        self.is_overdue = False
+        """Whether no data has arrived since a wait for a response ended, so TCP may be broken."""
         self._cipher = cipher
         self._idle_seconds = math.inf if self.is_local else IDLE_SECONDS
         """How long the connection stays usable without a response."""
@@ -58,15 +77,12 @@ class LineConnection(ABC):
         """Return whether it is open, and has responded recently."""
 
     @abstractmethod
-    async def ask(self, request: line.Request, seconds: float, max_seconds: float = 0.0) -> bytes:
-        """Send a request, and wait ``seconds`` for its response.
-
-        Each part of an incomplete response renews the wait, up to ``max_seconds`` in total.
-        """
+    async def ask(self, request: line.Request, seconds: float) -> bytes | OpenRequest:
+        """Send a request, and wait ``seconds`` for its response."""
 
     @abstractmethod
     def retire(self) -> None:
-        """Close once no request is in flight."""
+        """End the waits for events, and close once no other request is in flight."""
 
     @abstractmethod
     def abort(self) -> None:
@@ -84,8 +100,12 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         self._received_at = self._loop.time()
         """When data last arrived."""
         self._buffer = bytearray()
-        self._waiting: dict[int, asyncio.Future[tuple[bool, bytes]]] = {}
+        self._waiting: dict[int, asyncio.Future[tuple[bool, bytes | OpenRequest]]] = {}
         """By request id, the future of the response: whether a follower sent it, and its body."""
+        self._late: dict[int, _LoopRequest] = {}
+        """By id, the requests that have outlasted their wait."""
+        self._wait_ids: list[int] = []
+        """The requests that wait for events, so that their silence is normal."""
         self._last_id = 0
         self._is_retired = False
         """Whether the connection closes once no request is in flight."""
@@ -101,18 +121,16 @@ class LoopConnection(LineConnection, asyncio.Protocol):
 
     def retire(self) -> None:
         self._is_retired = True
-        if not self._waiting:
+        while self._wait_ids:
+            self._on_response(self._wait_ids.pop(), line.REFUSED)
+        if not (self._waiting or self._late):
             self._transport.abort()
 
     def abort(self) -> None:
         self._transport.abort()
 
-    async def ask(self, request: line.Request, seconds: float, max_seconds: float = 0.0) -> bytes:
-        """Send a request, and wait for its response.
-
-        Returns ``REFUSED`` if the request was not sent, and ``UNKNOWN`` if it got no response
-        within ``seconds``. A response that arrives in parts may take up to ``max_seconds``.
-        """
+    async def ask(self, request: line.Request, seconds: float) -> bytes | OpenRequest:
+        """Send a request, and wait ``seconds`` for its response."""
         id = self._last_id + 1
         self._last_id = id
         transport = self._transport
@@ -128,12 +146,11 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         except ssl.SSLError:
             transport.abort()
             return line.REFUSED
-        response: asyncio.Future[tuple[bool, bytes]] = self._loop.create_future()
+        response: asyncio.Future[tuple[bool, bytes | OpenRequest]] = self._loop.create_future()
         self._waiting[id] = response
-        # The timeout gets the time of the latest data, to see whether any has arrived since.
-        timer = self._loop.call_later(
-            seconds, self._on_timeout, id, self._received_at, seconds, began + max_seconds
-        )
+        if isinstance(request, line.Wait):
+            self._wait_ids.append(id)
+        timer = self._loop.call_later(seconds, self._on_timeout, id)
         try:
             # A member that leaves this much unread is frozen. Aborting ends the wait below.
             if transport.get_write_buffer_size() > line.MAX_RESPONSE_BYTES:
@@ -141,42 +158,50 @@ class LoopConnection(LineConnection, asyncio.Protocol):
             self.is_at_follower, body = await response
             self.waited_seconds = self._loop.time() - began
             return body
+        except asyncio.CancelledError:
+            self._late.pop(id, None)
+            if id in self._waiting and id not in self._wait_ids:
+                self.is_overdue = not self.is_local
+            raise
         finally:
             timer.cancel()
             self._waiting.pop(id, None)
+            if id in self._wait_ids:
+                self._wait_ids.remove(id)
             if self._is_retired:
                 self.retire()  # closes the connection if this was its last request
 
-    def _on_timeout(self, id: int, received_at: float, seconds: float, deadline: float) -> None:
-        """End a timed-out request with an unknown outcome, unless a response is still arriving.
+    def _on_timeout(self, id: int) -> None:
+        response = self._waiting.get(id)
+        if response is not None and not response.done():
+            self.is_overdue = not self.is_local
+            self._late[id] = _LoopRequest(self, id)
+            response.set_result((False, self._late[id]))
 
-        ``received_at`` is the value that ``self._received_at``, the time of the latest data, had
-        when the timer started. While a response arrives in parts, the wait is extended to
-        ``seconds`` after the latest part, but not beyond ``deadline``.
-        """
-        if id not in self._waiting:  # the request has ended, which cancels only its first timer
-            return
-        renewed_until = min(self._received_at + seconds, deadline)
-        if received_at == self._received_at:
-            # Nothing at all has arrived. TCP can break without notice, so send no more requests.
-            self._is_retired = True
-        elif self._buffer and renewed_until > self._loop.time():
-            self._loop.call_at(
-                renewed_until, self._on_timeout, id, self._received_at, seconds, deadline
-            )
-            return
-        self._on_response(id, line.UNKNOWN)
+    def forget(self, id: int) -> None:
+        """Stop waiting for the response to an open request."""
+        self._late.pop(id, None)
+        if self._is_retired:
+            self.retire()
+
+    def arriving_id(self) -> int:
+        """Return the id of the request whose response has partly arrived; 0 if there is none."""
+        if len(self._buffer) < line.HEAD.size:
+            return 0
+        _, id = line.HEAD.unpack_from(self._buffer)
+        return int(id & ~line.FROM_FOLLOWER)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        for id in tuple(self._waiting):
+        for id in (*self._waiting, *self._late):
             self._on_response(id, line.UNKNOWN)
 
     def data_received(self, data: bytes) -> None:
         """Pass each complete frame to its request. Close on corrupt data or at the end of TLS."""
         self._received_at = self._loop.time()
+        self.is_overdue = False
         cipher = self._cipher
         try:
             self._buffer += cipher.decrypt(data) if cipher else data
@@ -185,6 +210,8 @@ class LoopConnection(LineConnection, asyncio.Protocol):
             frames = None  # as for a corrupt frame
         for id, body in frames or ():
             self._on_response(id, body)
+        if self._late and (arriving := self._late.get(self.arriving_id())):
+            arriving.on_progress()
         if frames is None or (cipher and cipher.has_ended):
             self._transport.abort()
 
@@ -192,6 +219,26 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         response = self._waiting.pop(id & ~line.FROM_FOLLOWER, None)
         if response is not None and not response.done():
             response.set_result((id >= line.FROM_FOLLOWER, body))
+        elif (late := self._late.get(id & ~line.FROM_FOLLOWER)) and not late.body.done():
+            late.body.set_result(body)
+
+
+class _LoopRequest(OpenRequest):
+    def __init__(self, connection: LoopConnection, id: int) -> None:
+        self.body: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self.on_progress: Callable[[], None] = lambda: None
+        self._connection = connection
+        self._id = id
+
+    def is_arriving(self) -> bool:
+        return self._connection.arriving_id() == self._id
+
+    async def response(self, on_progress: Callable[[], None]) -> bytes:
+        self.on_progress = on_progress
+        return await self.body
+
+    def close(self) -> None:
+        self._connection.forget(self._id)
 
 
 class ThreadConnection(LineConnection):
@@ -231,13 +278,8 @@ class ThreadConnection(LineConnection):
             with suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)  # wakes the thread that waits for a response
 
-    async def ask(self, request: line.Request, seconds: float, max_seconds: float = 0.0) -> bytes:
-        """Send a request, and block until its response arrives.
-
-        Returns ``REFUSED`` if the request was not sent in full, and ``UNKNOWN`` if it got no
-        response within ``seconds``. The connection is then not used again. A response that arrives
-        in parts may take up to ``max_seconds``.
-        """
+    async def ask(self, request: line.Request, seconds: float) -> bytes | OpenRequest:
+        """Send a request, and block for up to ``seconds`` until its response arrives."""
         sock = self._socket
         cipher = self._cipher
         began = time.monotonic()
@@ -261,21 +303,12 @@ class ThreadConnection(LineConnection):
             if sent == len(data):  # otherwise the member ignores the incomplete frame
                 failure = line.UNKNOWN
                 while self._readable.poll(1000 * max(0.0, deadline - time.monotonic())):
-                    chunk = sock.recv(CHUNK_BYTES)
-                    buffer += cipher.decrypt(chunk) if cipher else chunk
-                    frames = line.take_frames(buffer, line.MAX_RESPONSE_BYTES)
-                    if frames:
+                    if (body := self.receive(buffer, sock.recv(CHUNK_BYTES), began)) is not None:
                         self.waited_seconds = time.monotonic() - began
-                        frame_id, body = frames[0]  # a follower sets the id's highest bit
-                        self.is_at_follower = frame_id >= line.FROM_FOLLOWER
-                        if not (cipher and cipher.has_ended):
-                            self._usable_until = began + self._idle_seconds
                         return body
-                    # The data is corrupt, or the member has closed the connection.
-                    if frames is None or not chunk or (cipher and cipher.has_ended):
-                        break
-                    # A part of the response has arrived, which renews the wait.
-                    deadline = max(deadline, min(time.monotonic() + seconds, began + max_seconds))
+                self.waited_seconds = time.monotonic() - began
+                self.is_overdue = not (self.is_local or buffer)
+                return _ThreadRequest(self, sock, buffer)
         except OSError as error:
             # A deeper traceback shows that Python code has raised the error, not the socket itself.
             # An error of TLS, or a network error from a wrapper of the socket, ends the request as
@@ -288,6 +321,56 @@ class ThreadConnection(LineConnection):
         self._socket = None
         self.waited_seconds = time.monotonic() - began
         return failure
+
+    def receive(self, buffer: bytearray, chunk: bytes, active_at: float) -> bytes | None:
+        """Add a chunk to a response, and return the response once it is complete or lost.
+
+        The connection then counts as idle since ``active_at``. Raises ``ssl.SSLError``.
+        """
+        cipher = self._cipher
+        self.is_overdue = False
+        buffer += cipher.decrypt(chunk) if cipher else chunk
+        has_ended = not chunk or (cipher and cipher.has_ended)
+        frames = line.take_frames(buffer, line.MAX_RESPONSE_BYTES)
+        if frames:
+            frame_id, body = frames[0]
+            self.is_at_follower = frame_id >= line.FROM_FOLLOWER
+            if not has_ended:
+                self._usable_until = active_at + self._idle_seconds
+            return body
+        if frames is None or has_ended:
+            self._socket = None
+            return line.UNKNOWN
+        return None
+
+
+class _ThreadRequest(OpenRequest):
+    """A thread's request, for which the event loop now reads the thread's socket."""
+
+    def __init__(
+        self, connection: ThreadConnection, sock: socket.socket, buffer: bytearray
+    ) -> None:
+        self._connection = connection
+        self._socket = sock
+        self._buffer = buffer
+
+    def is_arriving(self) -> bool:
+        return bool(self._buffer)
+
+    async def response(self, on_progress: Callable[[], None]) -> bytes:
+        loop = asyncio.get_running_loop()
+        with suppress(OSError):
+            while True:
+                chunk = await loop.sock_recv(self._socket, CHUNK_BYTES)
+                body = self._connection.receive(self._buffer, chunk, time.monotonic())
+                if body is not None:
+                    return body
+                on_progress()
+        return line.UNKNOWN
+
+    def close(self) -> None:
+        if not self._connection.is_usable():
+            self._connection.abort()
 
 
 def _becomes_writable(sock: socket.socket, deadline: float) -> bool:

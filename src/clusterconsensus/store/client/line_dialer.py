@@ -31,13 +31,14 @@ RECONNECT_SECONDS = 1.0
 NO_LINE_SECONDS = 60.0
 """The pause after a server has declined, unless it asks for a longer one. The pause after failures
 doubles up to it."""
+SPARE_CONNECTIONS = 2
+"""The idle HTTP connections that a client keeps when a new line takes over their requests."""
 
 
 class Dialer:
     """Opens the lines of one client in one process."""
 
     def __init__(self, failover: Failover, now: Callable[[], float]) -> None:
-        """Prepare to open *lines*: connections to members on which requests bypass HTTP."""
         self.loop: asyncio.AbstractEventLoop | None = None
         """The client's event loop, to which other threads hand the work of connecting."""
         self.is_closed = False
@@ -91,7 +92,7 @@ class Dialer:
             task.add_done_callback(lambda _: self._tasks.pop(owner))
 
     async def open(self, address: str) -> Upgraded | None:
-        """Open a line, a connection that bypasses HTTP; return None if that is impossible now.
+        """Open a line; return None if that is impossible now.
 
         After a failure, the address is not tried again for a while.
         """
@@ -106,6 +107,10 @@ class Dialer:
             return None
         self._pauses.pop(address, None)
         return upgraded
+
+    def close_spare_connections(self) -> None:
+        """Close the HTTP connections that concurrent calls have opened for lack of a line."""
+        self._failover.drop_idle(self._failover.address, keep=SPARE_CONNECTIONS)
 
     def _pause(self, address: str, error: ConnectError) -> None:
         """Stop connecting to an address for a while, because an attempt has failed."""
@@ -143,15 +148,13 @@ class Slot(Generic[ConnectionT]):
         self._dialer = dialer
         self._connection_type = kind
         self._connection: ConnectionT | None = None
-        self._next_connect_at = -math.inf
-        """From when another connection may be opened."""
 
     def connection_to(self, address: str) -> ConnectionT | None:
         """Return a usable connection. If there is none, open one for later requests."""
         connection = self._connection
         if connection is not None and connection.address == address and connection.is_usable():
-            return connection
-        if self._dialer.note_miss(address) and self._dialer.now() >= self._next_connect_at:
+            return None if connection.is_overdue else connection
+        if self._dialer.note_miss(address):
             self._dialer.spawn(self, partial(self._connect, address, connection))
         return None
 
@@ -164,15 +167,23 @@ class Slot(Generic[ConnectionT]):
             return
         if (upgraded := await self._dialer.open(address)) is None:
             return
-        # Even if this connection ends at once, the slot must not open the next before this time.
-        self._next_connect_at = self._dialer.now() + RECONNECT_SECONDS
         try:
             self._connection = await self._connection_type.adopt(address, upgraded)
         except OSError:
             upgraded.close()
-            return
         if previous is not None:
             previous.retire()  # it closes once its requests have ended
+        # While this task runs, the slot opens no other connection, even if this one ends at once.
+        del previous, upgraded  # a thread's socket closes with its last reference
+        await asyncio.sleep(RECONNECT_SECONDS)
+        self._dialer.close_spare_connections()
+
+    def retire(self, address: str) -> None:
+        """Stop using the connection, if it leads to an address."""
+        connection = self._connection
+        if connection is not None and connection.address == address:
+            self._connection = None
+            connection.retire()
 
     def close(self) -> None:
         """Close the connection. The dialer must have been closed."""

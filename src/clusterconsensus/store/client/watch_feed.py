@@ -246,7 +246,7 @@ class WatchFeed:
                 return
             if response.status != HTTPStatus.BAD_REQUEST:
                 failover.http.check(address, WATCH_ENDPOINT, response, chunk)
-                failover.response_seconds = clock() - began
+                failover.note_response(WATCH_ENDPOINT, clock() - began)
                 await _race(
                     self._receive(response, chunk), self._send_updates(address, stream_name)
                 )

@@ -1,0 +1,225 @@
+"""Makes a call's early attempt on a line. ``client.failover`` decides how long the caller waits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from clusterconsensus.calls import outcomes
+from clusterconsensus.client.attempts import NoResultError
+from clusterconsensus.client.failover import HEAD_START_SECONDS, Failover
+from clusterconsensus.store import line, wire
+from clusterconsensus.store.client.line_connections import LineConnection, OpenRequest
+from clusterconsensus.store.client.line_dialer import ConnectionT, Dialer, Slot
+from clusterconsensus.store.client.master_search import MasterSearch
+from clusterconsensus.store.client.requests import DecodedAnswer
+from clusterconsensus.store.model.errors import refusal
+from clusterconsensus.store.model.operations import RangeResult, Result
+
+ResultT = TypeVar("ResultT")
+
+PROBE_SECONDS = 0.1
+"""A wait that has lasted this long checks that its line still works."""
+
+_decode_result = msgspec.msgpack.Decoder(Result).decode
+_decode_ranges = msgspec.msgpack.Decoder(list[RangeResult]).decode
+_decode_events = msgspec.msgpack.Decoder(wire.Events).decode
+
+
+class Lines(Generic[ConnectionT]):
+    """The connections to the client's current member, and to the master if that is another."""
+
+    def __init__(
+        self, failover: Failover, dialer: Dialer, search: MasterSearch, kind: type[ConnectionT]
+    ) -> None:
+        self.own = Slot(dialer, kind)
+        self._master = Slot(dialer, kind)
+        self._failover = failover
+        self._dialer = dialer
+        self._search = search
+        self._late: dict[OpenRequest, LineConnection] = {}
+        """The requests that the event loop waits for. Their connections may have left the slots."""
+        failover.add_silence_listener(self._on_silence)
+
+    def _on_silence(self, address: str) -> None:
+        self.own.retire(address)
+        self._master.retire(address)
+        self._search.forget(address)
+
+    def close(self) -> None:
+        """Close the connections, and end their requests. The dialer must have been closed."""
+        self.own.close()
+        self._master.close()
+        for connection in self._late.values():
+            connection.abort()
+
+    def towards_master(self) -> ConnectionT | None:
+        """Return the open connection that takes a change to the master most directly, or None.
+
+        That is the one to the master if its address is known, and otherwise the one to the client's
+        current member, which relays the change.
+        """
+        failover = self._failover
+        master_address = self._search.address
+        own_address = failover.address
+        if master_address and master_address != own_address:
+            # The master's address is out of date if it has left the list, or gives no line.
+            if master_address not in failover.addresses or self._dialer.is_paused(master_address):
+                self._search.forget(master_address)
+            elif connection := self._master.connection_to(master_address):
+                return connection
+        return self.own.connection_to(own_address)
+
+    async def ask(
+        self, connection: LineConnection, request: line.Write | line.Read, head_start: float
+    ) -> list[Any] | LineAttempt:
+        """Return a request's results if they arrive within the head start, or else its attempt."""
+        failover = self._failover
+        restores_before = failover.cluster.restores_followed
+        try:
+            response = await connection.ask(request, head_start)
+        except asyncio.CancelledError:
+            self._distrust_pool(connection)
+            raise
+        if connection.is_at_follower and len(failover.addresses) > 1:
+            self._search.on_relayed(connection.address)
+        if isinstance(response, bytes) and (results := _results_of(request, response)) is not None:
+            endpoint = "read" if type(request) is line.Read else "submit"
+            failover.note_response(endpoint, connection.waited_seconds)
+            return results
+        return LineAttempt(self, connection, request, response, restores_before)
+
+    def _distrust_pool(self, connection: LineConnection) -> None:
+        """Make HTTP use a new connection to the address of a line that may be silently broken."""
+        if connection.is_overdue:
+            self._failover.drop_idle(connection.address)
+
+    async def await_late(
+        self, connection: LineConnection, request: OpenRequest, on_progress: Callable[[], None]
+    ) -> bytes:
+        """Return the response to a request that has outlasted its head start."""
+        if self._dialer.is_closed:
+            return line.UNKNOWN
+        self._distrust_pool(connection)
+        self._late[request] = connection
+        try:
+            return await request.response(on_progress)
+        except asyncio.CancelledError:
+            self._search.forget(connection.address)  # it is not the fastest way to the master
+            raise
+        finally:
+            del self._late[request]
+
+    def end_late(self, connection: LineConnection, request: OpenRequest) -> None:
+        """Stop waiting for a response, and report the address if its line is still silent."""
+        request.close()
+        if connection.is_overdue:
+            self._failover.note_silence(connection.address)
+
+    async def next_events(self, request: line.Wait, seconds: float) -> wire.Events | None:
+        """Return the response to a wait, or None if no line returns events in time."""
+        if (connection := self.towards_master()) is None:
+            return None
+        probe = partial(self._dialer.spawn, connection, partial(self._probe, connection))
+        loop = asyncio.get_running_loop()
+        timer = None if connection.is_local else loop.call_later(PROBE_SECONDS, probe)
+        try:
+            response = await connection.ask(request, seconds)
+        finally:
+            if timer is not None:
+                timer.cancel()
+        if isinstance(response, bytes):
+            return _try_decode(response, _decode_events)
+        self.end_late(connection, response)
+        return None
+
+    async def _probe(self, connection: LineConnection) -> None:
+        """Tell a silent line from a lack of events, by a read that the member serves at once."""
+        seconds = HEAD_START_SECONDS + 2 * self._failover.response_seconds
+        read = line.Read(self._failover.cluster.id, line.MAX_SECONDS, ranges=[], is_local=True)
+        if isinstance(response := await connection.ask(read, seconds), OpenRequest):
+            self.end_late(connection, response)
+
+
+class LineAttempt:
+    """An ``EarlyAttempt`` on a line: one that has failed, or is still open."""
+
+    def __init__(
+        self,
+        lines: Lines[Any],
+        connection: LineConnection,
+        request: line.Write | line.Read,
+        response: bytes | OpenRequest,
+        restores_before: int,
+    ) -> None:
+        self.address = connection.address
+        self.waited_seconds = connection.waited_seconds
+        self.restores_before = restores_before
+        self.response = response
+        self._lines = lines
+        self._connection = connection
+        self._request = request
+
+    def is_arriving(self) -> bool:
+        return isinstance(self.response, OpenRequest) and self.response.is_arriving()
+
+    async def finish(self, on_progress: Callable[[], None]) -> DecodedAnswer:
+        response = self.response
+        if isinstance(response, OpenRequest):
+            response = await self._lines.await_late(self._connection, response, on_progress)
+        if (results := _results_of(self._request, response)) is None:
+            raise NoResultError(may_have_executed=response not in (line.REFUSED, line.NO_SESSION))
+        return answer_with(results)
+
+    def close(self) -> None:
+        if isinstance(self.response, OpenRequest):
+            self._lines.end_late(self._connection, self.response)
+            self.response = line.UNKNOWN
+
+
+def answer_with(results: list[Any]) -> DecodedAnswer:
+    """Return results that have arrived on a line as an ``Answer``."""
+    return DecodedAnswer(b"", is_frames=False, is_legacy=False, results=results)
+
+
+def _results_of(request: line.Write | line.Read, response: bytes) -> list[Any] | None:
+    if isinstance(request, line.Read):
+        return _try_decode(response, _decode_ranges)
+    return results_in(response, len(request.changes))
+
+
+def _try_decode(response: bytes, decode: Callable[[bytes], ResultT]) -> ResultT | None:
+    """Decode a response; return None if it reports a failure or is corrupt."""
+    try:
+        return decode(response)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+
+
+def results_in(response: bytes, count: int) -> list[Result | Exception] | None:
+    """Decode a line's response to ``count`` changes into the result or the error of each.
+
+    Returns None if the response is a failure code or corrupt, so that the outcomes are unknown.
+    """
+    parts = _try_decode(response, outcomes.parts_of)
+    if parts is None or len(parts) != count:
+        return None
+    results: list[Result | Exception] = []
+    result: Result | Exception | None
+    for part in parts:
+        if part[:1] == outcomes.FAILURE:
+            error = _try_decode(part, outcomes.error_of)
+            # ``refusal`` turns the encoded error back into the store's own class.
+            result = None if error is None else refusal(error)
+        else:
+            # The first byte marks a success. Catch only decoding errors in the rest: this may run
+            # in the user's main thread, where a signal handler's exception must reach the user.
+            result = _try_decode(part[1:], _decode_result)
+        if result is None:  # this part is corrupt
+            return None
+        results.append(result)
+    return results

@@ -1,0 +1,277 @@
+"""A call that would succeed over HTTP alone succeeds with lines, and is not noticeably later.
+
+The oracle is the same client with lines declined. Tasks run on virtual time. Threads block on real
+sockets, so ``test_line_threads`` has their rows.
+"""
+
+import asyncio
+import math
+import socket
+from collections import defaultdict
+from itertools import product
+
+import pytest
+
+from clusterconsensus import ConsensusError
+from clusterconsensus.client import names
+from clusterconsensus.client.connector import ConnectError
+from clusterconsensus.client.upgrade import NoUpgradeError
+from clusterconsensus.store.model.operations import Range
+from tests.store.client.line_rig import LineRigClient, LineWires
+from tests.store.client.rig import simulate
+
+
+class Host:
+    """The path to a member. Connections of an earlier generation are silent."""
+
+    def __init__(self, member):
+        self.member = member
+        self.generation = 0
+        self.is_frozen = False
+        self.is_down = False
+        self.lines = []
+
+    def is_silent(self, generation):
+        return self.is_frozen or generation != self.generation
+
+
+class Network(LineWires):
+    """Adds a DNS name, and a pool with the rules of ``client.http``."""
+
+    def __init__(self, client):
+        super().__init__(client)
+        self.idle = defaultdict(list)
+
+    def has_name(self, address):
+        return True
+
+    async def look_up(self, address):
+        return tuple((socket.AF_INET, (ip, 1)) for ip in self.client.records)
+
+    def drop_idle(self, address, keep=0):
+        del self.idle[address][keep:]
+
+    def connect(self, address):
+        _, found = names.split_resolved(address)
+        host = self.client.hosts[found[0][1][0] if found else self.client.records[0]]
+        return host, host.generation
+
+    async def request(self, address, *request):
+        idle = self.idle[address]
+        host, generation = idle.pop() if idle else self.connect(address)
+        if host.is_down:
+            raise ConnectError("refused")
+        exchange = await super().request(host.member, *request)
+        exchange.fault = "silent" if host.is_silent(generation) else None
+        close = exchange.close
+
+        def release():
+            close()
+            if exchange.fault:
+                idle.clear()
+            else:
+                idle.append((host, generation))
+
+        exchange.close = release
+        return exchange
+
+    async def upgrade(self, address, *request):
+        host, generation = self.connect(address)
+        if not self.client.has_lines:
+            raise NoUpgradeError("declined")
+        if host.is_down or host.is_frozen:
+            raise ConnectError("unreachable")
+        upgraded = await super().upgrade(host.member, *request)
+        write = upgraded.end.on_write
+        upgraded.end.on_write = lambda data: None if host.is_silent(generation) else write(data)
+        host.lines.append(upgraded.end)
+        return upgraded
+
+
+class NetworkClient(LineRigClient):
+    def __init__(self, rig, members, has_lines):
+        self.has_lines = has_lines
+        self.hosts = {}
+        self.point_at(members)
+        super().__init__(rig, ["store.test:1"])
+
+    def _make_connector(self, addresses, cluster, tls):
+        return Network(self)
+
+    def point_at(self, members):
+        """Give the name a new address for each member."""
+        hosts = {f"10.0.0.{n}": Host(each) for n, each in enumerate(members, len(self.hosts))}
+        self.hosts |= hosts
+        self.records = list(hosts)
+
+    async def open_lines(self):
+        for _ in range(9):
+            await self.delete("unused")
+            await self.get("unused")
+        self.sent.clear()
+        await self.delete("unused")
+        await self.get("unused")
+        assert bool(self.sent) != self.has_lines
+
+    def inject(self, fault, timeout):
+        hosts = list(self.hosts.values())
+        target = hosts[-1 if fault.endswith("master") else 0]
+        match fault.removesuffix(" master"):
+            case "silent":
+                for each in hosts:
+                    each.generation += 1
+            case "slow":
+                self.line_delay = 0.92 * timeout
+                self.delay = lambda exchange: self.line_delay
+            case "refused":
+                target.is_down = True
+                for each in target.lines:
+                    each.peer.abort()
+            case "frozen":
+                target.is_frozen = True
+            case "moved":
+                for each in hosts:
+                    each.is_frozen = True
+                self.point_at([each.member for each in hosts])
+
+
+async def members_of(rig, count):
+    """Start a cluster, and return its members with the master last."""
+    await rig.cluster("abc"[:count])
+    return sorted(rig.stores, key=(await rig.master()).__eq__)
+
+
+async def durations(rig, members, fault, row, has_lines):
+    """Return the seconds of two successive rounds of calls after a fault; infinity for failure."""
+    timeout, kind, tasks = row
+
+    async def call():
+        began = rig.world.now
+        try:
+            await (counter.add if kind == "write" else counter.value)(timeout=timeout)
+        except ConsensusError:
+            return math.inf
+        return rig.world.now - began
+
+    async with NetworkClient(rig, members, has_lines) as client:
+        counter = client.counter(name := f"{row} {has_lines}")
+        await client.open_lines()
+        client.inject(fault, timeout)
+        found = [max(await asyncio.gather(*(call() for _ in range(tasks)))) for _ in range(2)]
+    if kind == "write" and math.inf not in found:
+        assert await rig.stores["a"].counter(name).value() == 2 * tasks
+    return found
+
+
+def check(fault, addresses, rows):
+    async def compare(rig, members, row):
+        expected, found = await asyncio.gather(
+            *(durations(rig, members, fault, row, has_lines) for has_lines in (False, True))
+        )
+        jitter = 0.06
+        assert found[0] <= expected[0] + min(0.25, row[0] / 20) + jitter, (row, found, expected)
+        assert found[1] <= expected[1] + jitter, (row, found, expected)
+        return min(expected) < math.inf
+
+    async def main(rig):
+        members = await members_of(rig, addresses)
+        assert all(await asyncio.gather(*(compare(rig, members, row) for row in rows)))
+
+    simulate(main)
+
+
+FAULTS = ["silent", "slow", "moved"]
+MEMBER_FAULTS = ["refused", "frozen", "refused master", "frozen master"]
+"""With only one address, no call survives these."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "addresses"), [*product(FAULTS, [1, 3]), *product(MEMBER_FAULTS, [3])]
+)
+def test_call_with_lines_is_as_reliable_and_about_as_early_as_without(fault, addresses):
+    check(fault, addresses, product([0.5, 3.5, 10], ["read", "write"], [1, 3]))
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_lone_write_with_lines_is_as_reliable_as_without(fault):
+    check(fault, 1, [(3.5, "write", 1)])
+
+
+def with_lines(test):
+    async def main(rig):
+        async with NetworkClient(rig, await members_of(rig, 1), has_lines=True) as client:
+            await client.open_lines()
+            await test(client, rig.stores["a"])
+
+    simulate(main)
+
+
+def test_call_after_a_cancelled_one_avoids_the_silent_connections():
+    async def test(client, store):
+        client.inject("silent", None)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(client.get("k"), 0.1)
+        assert await asyncio.wait_for(client.get("k"), 0.1) is None
+
+    with_lines(test)
+
+
+def test_silence_over_http_ends_the_use_of_the_lines():
+    async def test(client, store):
+        client.inject("silent", None)
+        await client.range("k")
+        assert await asyncio.wait_for(client.get("k"), 0.1) is None
+
+    with_lines(test)
+
+
+@pytest.mark.parametrize("is_silent", [True, False])
+def test_wait_leaves_its_line_early_only_if_that_is_silent(is_silent):
+    async def test(client, store):
+        keys = Range(b"k", revision=await store.put("other", ""))
+        if is_silent:
+            client.inject("silent", None)
+        waiting = asyncio.ensure_future(client.internals.next_events(keys))
+        await asyncio.sleep(0.4)
+        assert waiting.done() == is_silent
+        await store.put("k", "v")
+        assert (await waiting is None) == is_silent
+
+    with_lines(test)
+
+
+def test_steadily_slow_writes_between_fast_reads_are_sent_once():
+    async def test(client, store):
+        client.delay = lambda exchange: client.line_delay
+        client.upgrades.clear()
+        for delay in (0.3, 0.001) * 4:
+            client.line_delay = delay
+            await (client.delete if delay == 0.3 else client.get)("k")
+        assert (client.sent, client.upgrades) == ({"submit": 1}, [])  # only beside the first
+
+    with_lines(test)
+
+
+@pytest.mark.slow
+def test_batch_after_a_minute_of_lone_writes_need_not_open_a_session():
+    async def test(client, store):
+        client._channel.failover.names.is_lookup_due = bool  # a lookup causes a batch too
+        for _ in range(7):
+            await asyncio.sleep(10)
+            await client.delete("k")
+        await asyncio.gather(client.delete("k"), client.delete("k"))
+        assert not client.sent
+
+    with_lines(test)
+
+
+def test_client_that_uses_only_lines_resolves_a_name_with_one_address_again(monkeypatch):
+    async def test(client, store):
+        client.point_at("aaa")
+        await asyncio.sleep(2)
+        await client.get("k")
+        assert len(client._channel.failover.addresses) == 3
+
+    monkeypatch.setattr(names, "MAX_AGE_SECONDS", 2)
+    with_lines(test)
