@@ -1,4 +1,4 @@
-"""A program for the source of 0.11.0, which prepares directories or runs one member of a shop.
+"""A program for the source of a release, which prepares directories or runs a shop's member.
 
 ``prepare FILE`` saves a simulated disk and the shown values for each edit. ``serve`` evaluates the
 expressions on its input, with any release.
@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 from clusterconsensus import Participant, Settings, sync
+from tests.machine.edits import editions
 from tests.machine.shops import Shops, leaves, order, record, shop
 
 CURRENCY = "<pass¦currency: str = 'EUR'¦currency: str = 'USD'¦currency: str = 'GBP'>"
@@ -71,12 +72,13 @@ def prepare(path):
     Path(path).write_bytes(pickle.dumps(disks))
 
 
-def serve(name, directory, members, number):
+def serve(name, directory, members, number, edit=""):
+    kind = editions(edit)[int(number) - 1] if edit else shop(ORDER, int(number))
     member = sync.Participant(
         cluster="shop",
         member=name,
         members=json.loads(members),
-        state=shop(ORDER, int(number))(),
+        state=kind(),
         directory=directory,
         settings=Settings(snapshot_replay_seconds=600, heartbeat_seconds=0.05),
     )

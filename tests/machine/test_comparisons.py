@@ -52,6 +52,8 @@ async def notes(cluster):
 @pytest.mark.parametrize("version", [FIRST, DECLARED[2]])
 def test_restarts_elections_and_transfers_digest_no_large_state(monkeypatch, digests, version):
     treat_as_large(monkeypatch, 20)
+    if version is not FIRST:  # a transfer to other code would wait for briefer digests
+        monkeypatch.setattr(digester.Digester, "expected_seconds", 1.1)
 
     async def scenario(cluster):
         await settle(cluster)
@@ -306,9 +308,10 @@ def test_copy_that_a_changed_program_has_replayed_is_not_certain():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("version", "names"), [(REWRITING, "abc"), (HIDDEN, "abc"), (REWRITING, "abcde")]
+    ("version", "names", "seed"),
+    [(REWRITING, "abc", 1), (REWRITING, "abcde", 1), *((HIDDEN, "abc", n) for n in (1, 2, 3))],
 )
-def test_copies_recomputed_after_a_full_restart_do_not_outvote_the_right_one(version, names):
+def test_copies_recomputed_after_a_full_restart_do_not_outvote_the_right_one(version, names, seed):
     async def scenario(cluster):
         await cluster.deploy("a", version)
         await settle(cluster)
@@ -324,4 +327,4 @@ def test_copies_recomputed_after_a_full_restart_do_not_outvote_the_right_one(ver
         await asyncio.sleep(10)
         assert await turnovers(cluster) == {-4}
 
-    Deployment(1, names).run(scenario)
+    Deployment(seed, names).run(scenario)
