@@ -1,0 +1,286 @@
+"""The program that replays the calls with one version of the application.
+
+It uses a member's applier, and serves requests before each call, even within an atomic batch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from importlib import import_module
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.calls import outcomes
+from clusterconsensus.cli.replay import messages
+from clusterconsensus.cli.replay.source import INITIAL_SUFFIX
+from clusterconsensus.cli.replay.values import describe, shown
+from clusterconsensus.codec import result_encoder
+from clusterconsensus.errors import Refusal, ReplayError, StateFailedError
+from clusterconsensus.machine.base import Machine, check_machine, methods_of
+from clusterconsensus.machine.digests.digest import digest_steps
+from clusterconsensus.machine.methods.guard import Guard, is_call
+from clusterconsensus.machine.methods.method import QUERY_MARK
+from clusterconsensus.runtime.applier import Applier, NullListener
+from clusterconsensus.simulation.state_checks.loading import LoadError, load_state
+from clusterconsensus.state import Codec, Context, DiskState, State
+from clusterconsensus.storage.files import RealFiles
+from clusterconsensus.storage.offline import file_history
+from clusterconsensus.storage.snapshot_format import load_file
+from clusterconsensus.util.checksum import crc32
+from clusterconsensus.util.printable import printable
+
+_decode_request = msgspec.msgpack.Decoder(messages.Request).decode
+
+
+class Replayer:
+    """A state, and its progress through the logged calls."""
+
+    def __init__(
+        self, connection: Connection, load: messages.Load, state: State, codec: Codec
+    ) -> None:
+        self._connection = connection
+        self._load = load
+        self._state = state
+        self._codec = codec
+        self._encode_result = result_encoder(codec)
+        self._applier = Applier(state, codec, NullListener(), time.monotonic, math.inf)
+        self._applier.guarded_apply = self._apply_when_requested
+        self._guard: Guard | None = None
+        self.methods: list[str] = []
+        if isinstance(state, Machine) and type(state).apply is Machine.apply:
+            check_machine(state)
+            self._guard = Guard(state, is_client=lambda _: True)
+            self.methods = [
+                name
+                for name in methods_of(type(state))
+                if not hasattr(getattr(state, name), QUERY_MARK)
+            ]
+        self._requested_count = 0
+        self._calls: list[messages.Call] = []
+        """The applied calls that have not been reported yet."""
+        self._fatal: messages.Call | None = None
+        self._last_calls: dict[str, tuple[int, bytes, Context, bytes]] = {}
+        """By method: the sequence, the encoded change, the context and the logged signatures."""
+
+    def run(self) -> None:
+        """Replay the calls and serve requests, until the command ends this process."""
+        try:
+            self._replay()
+        except Exception as error:
+            self._fatal = self._fatal or _fatal_call(self._applier.applied + 1, "", error)
+        while True:
+            self._serve_until_advance()
+
+    def _replay(self) -> None:
+        files = RealFiles()
+        applier = self._applier
+        path = self._load.source_path
+        history = file_history(files, path)[0]
+        if history.snapshot_path:
+            head, sessions, content = load_file(files, path)
+            applier.begin_install()
+            installed = applier.install(
+                head.position.seq,
+                head.checksum,
+                head.time,
+                sessions,
+                content,
+                level=head.level,
+                tokens=head.tokens,
+                version=head.version,
+            )
+            applier.end_install(installed)
+        elif os.path.exists(path + INITIAL_SUFFIX):
+            applier.replace_state(load_file(files, path + INITIAL_SUFFIX)[2], "the initial state")
+        entries = history.entries()
+        applier.run(lambda _: next(entries), history.last.seq)
+
+    def _apply_when_requested(self, change: Any, context: Context) -> None:
+        """Apply a call for the applier, which needs no result."""
+        if len(self._calls) == self._requested_count:
+            self._serve_until_advance()
+        seq = self._applier.applied + 1
+        signatures = self._applier.signatures
+        if self._load.uses_newest_version:
+            context = self._with_newest_version(context)
+        with contextlib.suppress(Exception):  # a custom codec may not encode what it has decoded
+            encoded = self._codec.encode_change(change)  # now, because the call may modify it
+            self._last_calls[self._method_of(change)] = seq, encoded, context, signatures
+        self._apply(seq, change, context, signatures)
+
+    def _with_newest_version(self, context: Context) -> Context:
+        return msgspec.structs.replace(context, version=self._applier.versions[-1])
+
+    def _method_of(self, change: Any) -> str:
+        return change[0] if self._guard is not None and is_call(change) else ""
+
+    def _apply(self, seq: int, change: Any, context: Context, signatures: bytes) -> None:
+        """Apply a call and record its outcome. Raise ``ReplayError`` if a member would stop."""
+        method = self._method_of(change)
+        text = _call_text(*change) if method else shown(change)
+        exception = ""
+        is_refusal = False
+        try:
+            if self._guard is None:
+                result = self._state.apply(change, context)
+            else:
+                result = self._guard.apply(change, context, signatures, verify=True)
+            encoded = outcomes.RESULT + self._encode_result(result)
+            outcome = f"returns {shown(result)}"
+        except (ReplayError, StateFailedError, MemoryError) as error:
+            self._fatal = _fatal_call(seq, text, error)
+            raise ReplayError(str(error)) from error
+        except Exception as error:
+            exception = type(error).__name__
+            is_refusal = isinstance(error, Refusal)
+            encoded = outcomes.comparable(outcomes.failure(error))
+            outcome = f"raises {_error_text(error)}"
+        self._calls.append(
+            messages.Call(
+                seq, method, text, context.version, outcome, exception, crc32(encoded), is_refusal
+            )
+        )
+
+    def _serve_until_advance(self) -> None:
+        """Report the applied calls, and serve requests until one asks for further calls."""
+        try:
+            response: object = self._take_calls()
+            while True:
+                self._connection.send_bytes(msgspec.msgpack.encode(response))
+                match _decode_request(self._connection.recv_bytes()):
+                    case messages.Advance(count):
+                        self._requested_count = count
+                        return
+                    case messages.Repeat():
+                        response = self._repeat()
+                    case messages.Save(path):
+                        response = self._save(path)
+                    case messages.Install(path):
+                        response = self._install(path)
+                    case messages.Digest():
+                        response = self._digests()
+                    case messages.Describe(attribute):
+                        response = describe(getattr(self._state, attribute))
+        except Exception as error:  # the applier would take it for the result of a call
+            sys.exit(f"failed to read the state: {_error_text(error)}")
+
+    def _take_calls(self) -> messages.Applied:
+        applied = messages.Applied(self._calls, self._fatal)
+        self._calls = []
+        return applied
+
+    def _repeat(self) -> messages.Applied:
+        with contextlib.suppress(ReplayError):
+            for seq, encoded, context, signatures in self._last_calls.values():
+                change = self._codec.decode_change(encoded)
+                newest = self._with_newest_version(context)
+                self._applier.isolated(self._apply, seq, change, newest, signatures)
+        return self._take_calls()
+
+    def _save(self, path: str) -> str:
+        try:
+            with open(path, "wb") as file:
+                file.writelines(_chunks(self._state.snapshot()))
+        except Exception as error:
+            return _error_text(error)
+        return ""
+
+    def _install(self, path: str) -> str:
+        try:
+            with open(path, "rb") as file:
+                self._applier.replace_state(file, "the previous code's latest state")
+        except (ReplayError, StateFailedError) as error:
+            return _error_text(error)
+        return ""
+
+    def _digests(self) -> dict[str, int]:
+        state = self._state
+        if isinstance(state, Machine) and self._applier.is_encoded_in_steps:
+            steps = digest_steps(state)
+            try:
+                while True:
+                    next(steps)
+            except StopIteration as finished:
+                return dict(finished.value)
+        method = getattr(state, "state_digest", None)
+        checksum = 0
+        for chunk in _chunks((method or state.snapshot)()):
+            checksum = crc32(chunk, checksum)
+        return {messages.STATE_DIGEST if method else messages.SNAPSHOT: checksum}
+
+
+def _chunks(content: bytes | Iterable[bytes]) -> Iterable[bytes]:
+    return [content] if isinstance(content, bytes) else content
+
+
+def _call_text(method: str, arguments: list[object], named: dict[str, object]) -> str:
+    texts = [*map(shown, arguments), *(f"{name}={shown(each)}" for name, each in named.items())]
+    return printable(f"{method}({', '.join(texts)})")
+
+
+def _error_text(error: Exception) -> str:
+    return printable(f"{type(error).__name__}: {outcomes.detail_of(error)}")
+
+
+def _fatal_call(seq: int, text: str, error: Exception) -> messages.Call:
+    outcome = f"stops with {_error_text(error)}"
+    return messages.Call(seq, method="", text=text, version=0, outcome=outcome)
+
+
+def _module_file(code: messages.Code) -> str:
+    """Return the state's file, which must not be that of an installed release."""
+    module = code.state.partition(":")[0]
+    file = os.path.abspath(import_module(module).__file__ or "")
+    expected = Path(code.directory, *module.split("."))
+    is_expected = Path(file).parent in (expected, expected.parent)
+    if code.directory and not is_expected:
+        raise LoadError(
+            f"{module} was imported from {file}, not from {code.directory}: --{code.label} must "
+            f"be the directory that contains {module.partition('.')[0]}"
+        )
+    return file
+
+
+@contextlib.contextmanager
+def _opened(state: State, directory: str) -> Iterator[None]:
+    if not isinstance(state, DiskState):
+        yield
+        return
+    state.open(Path(directory))
+    with contextlib.closing(state):
+        yield
+
+
+def main(connection: Connection) -> None:
+    """Import the application, describe its state, and replay."""
+    load = msgspec.msgpack.decode(connection.recv_bytes(), type=messages.Load)
+    with contextlib.ExitStack() as stack:
+        try:
+            os.chdir(load.code.directory or ".")
+            sys.path.insert(0, os.getcwd())
+            found = load_state(load.code.state)
+            file = _module_file(load.code)
+            assert found.example is not None
+            stack.enter_context(_opened(found.example, load.scratch_directory))
+            replayer = Replayer(connection, load, found.example, found.codec)
+        except Exception as error:
+            text = printable(error) if isinstance(error, LoadError) else _error_text(error)
+            connection.send_bytes(msgspec.msgpack.encode(messages.Loaded(error=text)))
+            return
+        loaded = messages.Loaded("", printable(file), found.version, replayer.methods)
+        connection.send_bytes(msgspec.msgpack.encode(loaded))
+        replayer.run()
+
+
+if __name__ == "__main__":
+    with Connection(int(sys.argv.pop())) as parent:
+        os.set_inheritable(parent.fileno(), False)
+        main(parent)

@@ -1,0 +1,85 @@
+"""The values of a ``Machine`` in a form that a process without its classes can compare."""
+
+from __future__ import annotations
+
+import reprlib
+from collections.abc import Set
+from typing import Any
+
+import msgspec
+
+from clusterconsensus.machine.digests.columns import field_sources
+from clusterconsensus.machine.digests.digest import is_scalar
+from clusterconsensus.machine.digests.encoding import encode_scalar, record_layout
+from clusterconsensus.util.checksum import crc32
+from clusterconsensus.util.printable import printable
+
+MAX_DEPTH = 50
+MAX_CHARACTERS = 200
+MISSING = "missing"
+
+_short = reprlib.Repr()
+_short.maxstring = MAX_CHARACTERS
+_short.maxother = MAX_CHARACTERS
+_short.maxdict = 20
+_short.maxlist = 20
+_short.maxlevel = 3
+
+
+class Value(msgspec.Struct, frozen=True, array_like=True):
+    """A scalar, a container or a record."""
+
+    text: str
+    checksum: int
+    """Of a scalar's value, or of a container's kind."""
+    parts: dict[str, Value] = {}
+    """By their step in a path, such as ``.fee`` or ``[3]``."""
+
+
+def shown(value: object) -> str:
+    """Return a short and printable ``repr``."""
+    try:
+        return printable(_short.repr(value), MAX_CHARACTERS)
+    except ValueError:  # an integer with too many digits
+        return f"a large {type(value).__name__}"
+
+
+def describe(value: Any, depth: int = 0) -> Value:
+    """Describe a value and its parts, down to ``MAX_DEPTH``."""
+    kind: Any = type(value)
+    if is_scalar(kind):
+        return Value(shown(value), crc32(encode_scalar(value)))
+    if record_layout(kind) is not None:
+        shape = "record"
+        parts = {f".{each.name}": getattr(value, each.name, None) for each in field_sources(kind)}
+    elif isinstance(value, dict):
+        shape = "dict"
+        parts = {f"[{key!r}]": item for key, item in value.items()}
+    elif isinstance(value, Set):
+        shape = "set"
+        parts = {f"{{{item!r}}}": item for item in value}
+    else:
+        shape = kind.__name__
+        parts = {f"[{index}]": item for index, item in enumerate(value)}
+    described = {
+        step: describe(part, depth + 1) for step, part in parts.items() if depth < MAX_DEPTH
+    }
+    return Value(f"{kind.__name__}(...)", crc32(shape.encode()), described)
+
+
+def first_difference(path: str, one: Value, other: Value) -> tuple[str, str, str] | None:
+    """Return the path of the first part that differs, and its text on each side.
+
+    A field that only one side's record has is no difference.
+    """
+    if one.checksum != other.checksum:
+        return path, one.text, other.text
+    for step in one.parts | other.parts:
+        left = one.parts.get(step)
+        right = other.parts.get(step)
+        if left is not None and right is not None:
+            if found := first_difference(path + step, left, right):
+                return found
+        elif not step.startswith("."):
+            return path + step, left.text if left else MISSING, right.text if right else MISSING
+    return None

@@ -1,0 +1,381 @@
+"""``replay`` compares two versions of an application on the calls that a real member has logged."""
+
+import contextlib
+import json
+import re
+import runpy
+import sys
+import tempfile
+import threading
+from pathlib import Path
+
+import pytest
+
+from clusterconsensus import Settings
+from clusterconsensus.cli import progress
+from clusterconsensus.cli.main import main
+from clusterconsensus.cli.replay import comparison
+from clusterconsensus.cli.replay.values import describe, first_difference
+from clusterconsensus.sync import Participant
+
+SHOP = """
+import logging, os
+from dataclasses import dataclass
+from clusterconsensus import Machine, Refusal, query
+import pricing
+
+def note(text, pod=%(pod)s):
+    print(pod, text)
+
+%(record)s
+    fee: int = 0
+    postage: int = 0
+    currency: str = %(currency)s
+    %(field)s
+
+def new_order():
+    return Order(fee=5)
+
+class Shop(Machine, version=%(version)s):
+    orders: dict[str, Order] = {}
+
+    def load(self, count: int) -> None:
+        self.orders = {f"old{n}": Order(fee=5, currency="EUR") for n in range(count)}
+
+    def place(self, key: str) -> None:
+        %(place)s
+
+    def _on_web(self, key):
+        self.orders[key] = Order(fee=5)
+
+    def %(ship)s(self, key: str) -> Order | None:
+        self.orders[key].postage = %(postage)s
+        return %(shipped)s
+
+    def sweep(self) -> None:
+        self.orders["old3"].postage = %(swept)s
+
+    def cancel(self, key: str) -> None:
+        del self.orders[key]
+
+    @query
+    def count(self) -> int:
+        return len(self.orders)
+"""
+PUT = "self.orders[key] = "
+EURO = "Order(fee=5, currency='EUR')"
+BASE = {
+    "pod": "''", "record": "@dataclass\nclass Order:", "currency": "'EUR'", "field": "",
+    "version": "«1|2»", "postage": 3, "swept": 3, "helper": 5, "place": PUT + EURO,
+    "ship": "ship", "shipped": None,
+}  # fmt: skip
+MODEL = {"record": "import pydantic\nclass Order(pydantic.BaseModel):"}
+FEE = {"place": PUT + "Order(fee=«5|6»)"}
+USD = {"place": PUT + "Order(fee=5)", "currency": "«'EUR'|'USD'»"}
+GIFT = {"field": "«|gift: bool = False»"}
+NEW = "self.context.version >= 2"
+OTHER_FEE = ["place('web1')", "orders['web1'].fee", "5", "6"]
+OTHER_CURRENCY = ["place('web1')", "orders['web1'].currency", "'EUR'", "'USD'"]
+CARELESS = {
+    "constant": (FEE, OTHER_FEE),
+    "no-version": (FEE | {"version": 1}, OTHER_FEE),
+    "default": (USD, OTHER_CURRENCY),
+    "default+field": (USD | GIFT, OTHER_CURRENCY),
+    "getattr": (USD | {"place": "getattr(self, '_on_' + key[:3])(key)"}, OTHER_CURRENCY),
+    "helper": ({"place": PUT + "Order(fee=pricing.fee())", "helper": "«5|6»"}, OTHER_FEE),
+    "in-place": ({"postage": "«3|4»"}, ["ship('old1')", "orders['old1'].postage", "3", "4"]),
+    "sweep": ({"swept": "«3|4»"}, ["sweep()", "orders['old3'].postage", "3", "4"]),
+    "pydantic": (MODEL | USD | GIFT, OTHER_CURRENCY),
+    "result": (
+        {"shipped": "«None|{}[1]»"},
+        ["ship('old1')", "the result", "returns None", "raises KeyError: 1"],
+    ),
+}
+CORRECT = {
+    "branch": USD | {"place": PUT + f"«Order(fee=5)|Order(fee=6) if {NEW} else {EURO}»"},
+    "branch-helper": USD | {"place": PUT + f"new_order()«| if {NEW} else {EURO}»"},
+    "add-field": GIFT,
+    "refactor": {"place": PUT + "«Order(fee=5)|new_order()»", "version": 1},
+    "log-line": {"place": "«|note(key); »" + PUT + EURO, "version": 1},
+    "pod-name": {"place": "note(key); " + PUT + EURO, "version": 1, "pod": "os.getpid()"},
+    "pydantic": MODEL | GIFT | {"shipped": "self.orders[key]"},
+}
+CALLS = [
+    ["load", [5], {}],
+    ["place", ["web1"], {}],
+    ["ship", ["old1"], {}],
+    ["ship", ["unknown"], {}],
+    ["sweep", [], {}],
+    ["place", ["web2"], {}],
+]
+TOTAL = """
+class Shop:
+    total = 0
+    def apply(self, change, context):
+        self.total += %s
+    def snapshot(self):
+        return b"%s%%d" %% self.total
+    def install(self, snapshot):
+        self.total = int(snapshot.read())
+"""
+LEDGER = (Path(__file__).parents[2] / "examples/sqlite_ledger.py").read_text() + "\nShop = Ledger\n"
+
+
+class Project:
+    """Two versions of an application, and the directory of a member that runs the first."""
+
+    def __init__(self, path, capsys, monkeypatch):
+        self.path = path
+        self.data = path / "data"
+        self.capsys = capsys
+        self.monkeypatch = monkeypatch
+        for name in ("previous", "current", "scratch"):
+            (path / name).mkdir()
+        monkeypatch.chdir(path / "current")
+        monkeypatch.setattr(tempfile, "tempdir", str(path / "scratch"))
+
+    def write(self, text, module="shop"):
+        """Write both versions of a module, in which an edit is «previous|current»."""
+        for side, group in (("previous", r"\1"), ("current", r"\2")):
+            (self.path / side / f"{module}.py").write_text(re.sub(r"«(.*?)\|(.*?)»", group, text))
+
+    def edit(self, parts):
+        self.write(SHOP % (BASE | parts))
+        self.write(f"def fee(): return {(BASE | parts)['helper']}", "pricing")
+
+    @contextlib.contextmanager
+    def member(self, **settings):
+        with self.monkeypatch.context() as patch:
+            patch.syspath_prepend(self.path / "previous")
+            state = runpy.run_path(self.path / "previous/shop.py", run_name="shop")["Shop"]()
+            sys.modules.pop("pricing", None)
+        with Participant(
+            cluster="shop",
+            member="a",
+            members={"a": "127.0.0.1:0"},
+            state=state,
+            directory=self.data,
+            settings=Settings(**settings),
+        ) as member:
+            yield member
+
+    def log(self, calls=CALLS):
+        with self.member() as member:
+            member.submit_all(calls)
+
+    def run(self, *options, source=None):
+        self.capsys.readouterr()
+        common = ["--state", "shop:Shop", "--previous", "../previous"]
+        status = main(["replay", str(source or self.data), *common, *options])
+        assert not list((self.path / "scratch").iterdir())
+        return status, *self.capsys.readouterr()
+
+    def report(self, expected_status, *options, **source):
+        status, output, errors = self.run("--json", *options, **source)
+        assert status == expected_status, output + errors
+        return json.loads(output)
+
+    def difference(self, **source):
+        return list(self.report(1, **source)["difference"].values())[1:]
+
+
+@pytest.fixture
+def project(tmp_path, capsys, monkeypatch):
+    return Project(tmp_path, capsys, monkeypatch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CARELESS)
+def test_careless_edit_is_named_by_call_and_value(project, name):
+    parts, expected = CARELESS[name]
+    project.edit(parts)
+    project.log()
+    assert project.difference() == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CORRECT)
+def test_correct_edit_passes(project, name):
+    project.edit(CORRECT[name])
+    project.log()
+    report = project.report(0)
+    assert (report["calls"], report["unexercised"]) == (6, ["cancel"])
+    assert report["new_version"] == (None if "version" in CORRECT[name] else 2)
+
+
+def test_value_that_a_later_call_deletes_is_found_and_no_file_changes(project, monkeypatch):
+    def files():
+        return {each: each.read_bytes() for each in project.path.rglob("*") if each.is_file()}
+
+    monkeypatch.setattr(progress, "LINE_SECONDS", 0)
+    project.edit(FEE)
+    project.log([["place", ["\x1b"], {}], ["cancel", ["\x1b"], {}]])
+    before = files()
+    status, output, errors = project.run()
+    assert status == 1
+    assert r"DIFFERENT: orders['\x1b'].fee, after place('\x1b')" in output
+    assert "comparing: 1 of 2 calls" in errors
+    assert files() == before
+
+
+@pytest.mark.slow
+def test_first_call_is_found_if_states_are_too_slow_to_compare_after_each(project, monkeypatch):
+    monkeypatch.setattr(comparison, "DIGEST_SECONDS", 1e-9)
+    monkeypatch.setattr(comparison, "MAX_CALLS", 7)
+    project.edit(FEE | {"shipped": "«None|1 / 0»"})
+    project.log([CALLS[0]] * 103 + CALLS + [CALLS[0]] * 211)
+    report = project.report(1)
+    assert report["calls"] == 105
+    assert report["difference"]["path"] == "orders['web1'].fee"
+    assert report["comparisons"] < 20
+
+
+@pytest.mark.slow
+def test_calls_that_newly_raise_are_listed(project):
+    project.edit({"place": f"«|assert not {NEW}, 'closed'; »" + PUT + EURO})
+    project.log(CALLS * 11)
+    status, output, _ = project.run()
+    assert status == 5
+    assert "place('web2') raises AssertionError: closed" in output
+    assert "and 2 more" in output
+
+
+@pytest.mark.slow
+def test_backup_is_replayed_and_one_without_calls_is_no_success(project):
+    project.edit(FEE)
+    backup = project.path / "backup"
+    with project.member() as member:
+        member.submit(CALLS[0])
+        member.snapshot()
+        for call in CALLS[1:3] * 2:
+            member.submit(call)
+        assert main(["snapshot", "save", str(project.data), str(backup)]) == 0
+    assert project.difference(source=backup) == OTHER_FEE
+    assert main(["snapshot", "save", str(project.data), f"{backup}2"]) == 0
+    assert project.report(3, source=f"{backup}2")["verdict"] == "unchecked"
+    backup.write_bytes(backup.read_bytes()[:-20])
+    assert project.run(source=backup)[0] == 2
+
+
+@pytest.mark.slow
+def test_member_may_write_and_compact_during_the_replay(project):
+    def write():
+        for _ in range(20):
+            member.submit(["place", ["x" * 4_000], {}])
+        member.snapshot()
+
+    def keep_writing():
+        while not done.wait(0.2):
+            write()
+
+    project.edit({"version": 1})
+    done = threading.Event()
+    with project.member(segment_bytes=1 << 16, keep_log_entries=1) as member:
+        for _ in range(6):
+            write()
+        writer = threading.Thread(target=keep_writing)
+        writer.start()
+        try:
+            report = project.report(0)
+        finally:
+            done.set()
+            writer.join()
+    assert report["snapshot_seq"] > 0
+    assert report["calls"] >= 20
+
+
+@pytest.mark.slow
+def test_removed_method_is_a_difference_until_a_snapshot_covers_its_calls(project):
+    project.edit({"ship": "«ship|send»", "version": 1})
+    with project.member() as member:
+        member.submit_all(CALLS)
+        assert project.difference()[0] == "ship('old1')"
+        member.snapshot()
+        member.submit(CALLS[1])
+        report = project.report(0)
+    assert report["calls"] == 1
+    assert "ship" in report["skipped"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("statement", "repeated"),
+    [
+        ("CREATE INDEX memos ON entries (memo)", []),
+        ("CREATE UNIQUE INDEX memos ON entries (memo)", [False]),
+        ("UPDATE entries SET memo = json(memo)", [True]),
+    ],
+)
+def test_migration_that_the_data_refuses_is_reported(project, statement, repeated):
+    project.write(LEDGER.replace("\nTABLES =", f"\n«|MIGRATIONS[3] = [{statement!r}]»\nTABLES ="))
+    project.log([["deposit", "ann", 5, "rent"]] * 2)
+    report = project.report(5 if repeated else 0)
+    assert [each["is_repeated"] for each in report["newly_raising"]] == repeated
+
+
+@pytest.mark.slow
+def test_renamed_field_is_reported_although_every_call_replays(project):
+    project.edit({"field": "«note|memo»: str = ''", "place": PUT + "Order(«note|memo»='gift')"})
+    project.log()
+    assert "its value would be lost" in project.difference()[-1]
+
+
+@pytest.mark.slow
+def test_new_initial_value_of_an_attribute_that_a_snapshot_has_saved_passes(project):
+    project.edit({})
+    project.log()
+    project.write(SHOP % BASE + "    limit: int = «100|500»\n")
+    with project.member() as member:
+        member.submit(CALLS[1])
+        member.snapshot()
+        member.submit(CALLS[1])
+        assert project.report(0)["skipped"].startswith("limit")
+
+
+@pytest.mark.slow
+def test_state_on_disk_is_compared_by_its_digest(project):
+    project.write(LEDGER.replace("memo, context.time", "memo«|.lower()», context.time"))
+    project.log([["deposit", "ann", 5, memo] for memo in ("rent", "Tea", "Jam")])
+    assert project.difference()[:2] == ["['deposit', 'ann', 5, 'Tea']", "state_digest()"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("added", "prefix", "status", "text"),
+    [
+        ("change«| ** 2»", "", 1, "DIFFERENT: snapshot(), after 2"),
+        ("change", "«|+»", 3, "the states could not be compared"),
+        ("«change|exit('bye')»", "", 2, "current code ended with status 1: bye"),
+    ],
+)
+def test_state_without_a_digest_does_not_pass_unseen(project, added, prefix, status, text):
+    project.write(TOTAL % (added, prefix))
+    project.log([1, 2, 3])
+    found, output, errors = project.run()
+    assert found == status
+    assert text in output + errors
+
+
+@pytest.mark.slow
+def test_previous_code_must_come_from_its_directory(project, monkeypatch):
+    project.edit(FEE)
+    project.log()
+    (project.path / "previous/shop.py").rename(project.path / "previous/old.py")
+    monkeypatch.setenv("PYTHONPATH", str(project.path / "current"), prepend=":")
+    status, _, errors = project.run()
+    assert status == 2
+    assert "--previous must be the directory that contains shop" in errors
+    assert project.report(1, "--previous-state", "old:Shop", "--current", ".")["calls"] == 2
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "expected"),
+    [
+        ({"a": 1, "b": 2.0}, {"b": 2, "a": 1}, None),
+        ([1], [1, 2], ("x[1]", "missing", "2")),
+        ({"a": {3}}, {"a": set()}, ("x['a']{3}", "3", "missing")),
+        ([], (), ("x", "list(...)", "tuple(...)")),
+    ],
+)
+def test_first_difference_has_the_path_of_the_value(one, other, expected):
+    assert first_difference("x", describe(one), describe(other)) == expected
