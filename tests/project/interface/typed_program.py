@@ -1,13 +1,26 @@
 """A program that `make check` passes to mypy. An ignored error that does not occur fails too."""
 
+import asyncio
+import contextlib
+import time
 from typing import Any, assert_type
 
-from clusterconsensus import EventHandler, Machine, Participant, TcpTransport, calls, query, sync
+from clusterconsensus import (
+    ConsensusError,
+    EventHandler,
+    Machine,
+    Participant,
+    TcpTransport,
+    calls,
+    query,
+    sync,
+)
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 from clusterconsensus.jobs import Jobs, RunningTask, TaskResult, current_task
 from clusterconsensus.store import Lock, SharedStore, Store, StoreClient
 from clusterconsensus.testing import with_context
+from examples import seat_service
 
 M = {"a": "127.0.0.1:7001"}
 
@@ -172,3 +185,30 @@ class Handler(EventHandler):
     def on_lose_master(self) -> None: ...
 
     async def on_become_master(self) -> None: ...
+
+
+assert_type(seat_service.member, Participant[seat_service.Seats])  # mypy follows the import
+
+
+class Seats(Machine):
+    held_until: dict[int, float] = {}  # noqa: RUF012
+
+    def hold(self, seat: int, seconds: float) -> None:
+        self.held_until[seat] = self.context.time + seconds
+
+    def sweep(self) -> None:
+        for seat in self.expired(self.context.time):
+            del self.held_until[seat]
+
+    def expired(self, now: float) -> list[int]:  # only reads, so it has no context
+        return [seat for seat, until in self.held_until.items() if until <= now]
+
+
+async def sweep_seats(shop: Participant[Seats]) -> None:  # a task on every member
+    while True:
+        await asyncio.sleep(1)
+        if not shop.is_master:
+            continue
+        with contextlib.suppress(ConsensusError):  # the next round tries again
+            if await shop.read(Seats.expired, time.time()):
+                await shop.call(Seats.sweep)

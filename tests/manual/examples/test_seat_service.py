@@ -1,0 +1,117 @@
+"""``examples/seat_service.py`` and its page: three servers, a deploy and an outage."""
+
+import contextlib
+import functools
+import sys
+import textwrap
+
+import pytest
+
+from tests.harness import waiting
+from tests.harness.commands import run_process
+from tests.harness.ports import Ports
+from tests.harness.processes import ROOT, Process, at_home
+from tests.harness.web import fetch
+from tests.manual.examples.programs import Client
+from tests.support.documents import example
+from tests.support.patience import PATIENCE
+
+EXAMPLES = ROOT / "examples"
+
+until = functools.partial(waiting.until, seconds=PATIENCE, pause=0.1)
+
+
+def second_version():
+    method = textwrap.indent(example("service/new-method"), "    ")
+    program = example("service/program").replace("(Machine)", "(Machine, version=2)")
+    program = program.replace("    def sweep", f"{method}\n    def sweep")
+    return program + "\n" + example("service/new-route")
+
+
+def python(*arguments, cwd):
+    command = [sys.executable, *map(str, arguments)]
+    done = run_process(command, cwd=cwd, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_page_shows_the_whole_example():
+    program = (EXAMPLES / "seat_service.py").read_text().partition('"""\n\n')[2]
+    assert example("service/program").strip() == program.strip()
+
+
+@pytest.mark.slow
+def test_unit_test_passes(tmp_path):
+    (tmp_path / "seat_service.py").write_text(example("service/program"))
+    call = "test_hold_keeps_others_out_until_it_expires()"
+    python("-c", example("service/unit-test") + "\n" + call, cwd=tmp_path)
+
+
+def test_loop_for_expiry_is_in_the_program_that_mypy_checks():
+    checked = (ROOT / "tests/project/interface/typed_program.py").read_text()
+    assert example("classes/class-seats").strip() in checked.replace("  # noqa: RUF012", "")
+
+
+@pytest.mark.slow
+def test_service_refuses_expires_deploys_and_reports_an_outage(tmp_path):
+    (tmp_path / "seat_service.py").write_text(second_version())
+    with contextlib.ExitStack() as stack:
+        ports = stack.enter_context(Ports())
+        members = ",".join(f"{name}={ports.take()}" for name in "abc")
+        servers, admins, webs = {}, {}, {}
+
+        def start(name, directory):
+            admins[name], port = ports.take(), ports.take().rpartition(":")[2]
+            variables = {"MEMBER": name, "MEMBERS": members, "ADMIN": admins[name]}
+            variables |= at_home(tmp_path) | {"HOLD_SECONDS": "0" if name == "c" else "3600"}
+            command = [sys.executable, "-m", "uvicorn", "seat_service:app", "--port", port]
+            log = tmp_path / f"{port}.log"
+            process = Process([*command, "--app-dir", str(directory)], log, env=variables)
+            servers[name], webs[name] = stack.enter_context(process), Client(int(port))
+
+        def stop(name):
+            servers[name].terminate()
+            servers[name].wait(PATIENCE)
+
+        def served(name, *request):
+            def attempt():
+                with contextlib.suppress(OSError):
+                    response = webs[name](*request)
+                    return response[0] != 503 and response
+
+            return until(attempt)
+
+        for name, directory in zip("abc", (tmp_path, tmp_path, EXAMPLES), strict=True):
+            start(name, directory)
+        until(lambda: fetch(f"http://{admins['a']}/readyz"))
+        assert served("a", "PUT", "/holds/12/ada")[0] == 200
+        assert served("c", "PUT", "/holds/12/bob") == (409, {"error": "seat 12 is taken"})
+        assert served("c", "PUT", "/tickets/12/ada") == (200, {"customer": "ada", "expires": None})
+        assert served("c", "PUT", "/holds/13/bob")[0] == 200
+        until(lambda: served("c", "GET", "/seats/13") == (200, {"customer": None}))
+
+        options = ["--state", "seat_service:Seats", "--previous", EXAMPLES]
+        output = python("-m", "clusterconsensus", "replay", "seats-data/c", *options, cwd=tmp_path)
+        assert "never called:  cancel\n" in output
+        assert webs["a"]("DELETE", "/seats/12")[0] == 503
+        stop("c")
+        start("c", tmp_path)
+        assert served("a", "DELETE", "/seats/12")[0] == 200
+        assert served("c", "GET", "/seats/12") == (200, {"customer": None})
+
+        stop("a")
+        stop("b")
+        assert webs["c"]("PUT", "/holds/14/ada")[0] == 503
+
+
+@pytest.mark.slow
+def test_server_exits_when_an_error_stops_its_member(tmp_path):
+    program = example("service/program").replace(
+        "bookings = self.bookings.items()", "raise StateFailedError('the disk is gone')"
+    )
+    (tmp_path / "broken.py").write_text(f"from clusterconsensus import StateFailedError\n{program}")
+    variables = at_home(tmp_path) | {"MEMBERS": "a=127.0.0.1:0", "ADMIN": "127.0.0.1:0"}
+    command = [sys.executable, "-m", "uvicorn", "broken:app", "--port", "0"]
+    done = run_process(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
+    assert done.returncode != 0
+    assert "StateFailedError: the disk is gone" in done.stderr
