@@ -18,12 +18,13 @@ from pathlib import Path
 
 import pytest
 
-from clusterconsensus import ConsensusError, Context, StateFailedError, sync
+from clusterconsensus import ConsensusError, Context, Member, StateFailedError, sync
 from clusterconsensus.state import whole
 from tests.harness import waiting
-from tests.harness.commands import process_output
+from tests.harness.commands import process_output, run_process
 from tests.harness.ports import Ports
 from tests.harness.processes import ROOT, Process, read_text
+from tests.support import documents
 from tests.support.patience import PATIENCE
 
 sys.path.append(str(ROOT / "examples"))
@@ -308,6 +309,27 @@ def test_first_lines_of_the_example_run(tmp_path):
     assert "is relative" not in read_text(tmp_path / "log")
     printed = list(map(json.loads, read_text(tmp_path / "output").splitlines()))
     assert printed == [300, 180, 180, [["ada", 300], ["bob", 120]]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("index", "status"), [(UNIQUE, 5), (UNIQUE.replace("UNIQUE ", ""), 0)])
+def test_replay_finds_a_migration_that_the_data_refuses(tmp_path, index, status):
+    source = Path(example.__file__).read_text()
+    edited = source.replace("MIGRATIONS = {", f"MIGRATIONS = {{3: [{index!r}],")
+    for folder, text in (("deployed", source), ("examples", edited)):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "sqlite_ledger.py").write_text(text)
+    with Hosts(tmp_path) as hosts:
+        options = {"state": example.Ledger(), "directory": tmp_path / "ledger-data/a"}
+        member = Member("a", hosts.addresses["a"])
+        duplicates = json.dumps(["entries", [[number, "bob", 1, "", 0.5] for number in (1, 2)]])
+        with sync.Participant(cluster="ledger", member=member, **options) as participant:
+            participant.init_master(f"2\n{duplicates}\n".encode())
+            participant.submit(TEA, timeout=PATIENCE)
+        command = ["bash", "-c", documents.example("ledger/replay")]
+        done = run_process(command, cwd=tmp_path, env=hosts.variables, capture_output=True)
+    assert done.returncode == status, done
+    assert (b"migration 3 failed: UNIQUE" in done.stdout) == bool(status), done.stdout.decode()
 
 
 @pytest.mark.slow
