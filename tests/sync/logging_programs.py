@@ -13,6 +13,7 @@ import os
 import threading
 import time
 
+from clusterconsensus.runtime import exit_deadline
 from clusterconsensus.sync import LoopThread, StoreClient, log_relay
 from clusterconsensus.sync.wrapper import bridge_of
 
@@ -61,6 +62,60 @@ def exit_with_stuck_handler():
     logger.addFilter(lambda record: entered.set() or threading.Event().wait())
     LoopThread().add_user("never removed").call(log_numbers)
     entered.wait()
+
+
+def exit_deadline_with_stuck_handler():
+    exit_with_stuck_handler()
+    logging.getLogger("clusterconsensus").addHandler(logging.NullHandler())
+    exit_deadline.LOG_SECONDS = 60
+    deadline = exit_deadline.ExitDeadline(0, 0)
+    deadline.before_exit = log_relay.RELAY.print_backlog
+    deadline.start()
+    threading.Event().wait()
+
+
+def hard_exit_after_error():
+    async def leave():
+        await log_numbers()
+        logger.error("leaving")
+        os._exit(0)
+
+    log_relay.ERROR_SECONDS = 60
+    Handler(print_slowly)
+    LoopThread().add_user("never removed").call(leave)
+
+
+def sentry_events():
+    import sentry_sdk
+    from sentry_sdk.integrations.logging import LoggingIntegration
+
+    class Printer(sentry_sdk.Transport):
+        def capture_envelope(self, envelope):
+            if event := envelope.get_event():
+                crumbs = [each["message"] for each in event["breadcrumbs"]["values"]]
+                print(event["tags"]["order"], event["user"]["id"], crumbs, len(envelope.items))
+
+    async def sell():
+        sentry_sdk.get_isolation_scope().add_attachment(bytes=b"tea", filename="menu")
+        for order in "ab":
+            sentry_sdk.set_tag("order", order)
+            sentry_sdk.get_current_scope().set_user({"id": order})
+            logger.warning("selling")
+            logger.error("refused")
+        sentry_sdk.set_tag("order", "none")
+        has_sold.set()
+
+    sentry_sdk.init(
+        "http://key@127.0.0.1/1",
+        transport=Printer,
+        default_integrations=False,
+        integrations=[LoggingIntegration(event_level=logging.ERROR)],
+    )
+    has_sold = threading.Event()
+    log_relay.FLUSH_SECONDS = 60
+    Handler(lambda text: has_sold.wait())
+    LoopThread().add_user("never removed").call(sell)
+    log_relay.RELAY.flush()
 
 
 def fatal_error():

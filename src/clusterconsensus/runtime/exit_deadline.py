@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+from collections.abc import Callable
 
 LOG_SECONDS = 0.3
 """How long to wait for the last log line, which may go to the same stuck disk."""
@@ -26,6 +27,8 @@ class ExitDeadline:
     ) -> None:
         self._cause = cause
         """The likely reason for a timeout, for the log."""
+        self.before_exit: Callable[[], object] | None = None
+        """Prints what the exit would lose. It gets ``LOG_SECONDS`` too."""
         self._seconds = seconds
         self._status = status
         self._started = threading.Event()
@@ -52,8 +55,14 @@ class ExitDeadline:
         )
         # The log may be on the stuck disk, so write it from a thread that the exit can abandon.
         try:
-            report = threading.Thread(target=_log.error, args=(text,), daemon=True)
-            report.start()
-            report.join(LOG_SECONDS)
+            _call_briefly(lambda: _log.error(text))
+            if self.before_exit is not None:
+                _call_briefly(self.before_exit)
         finally:
             os._exit(self._status)
+
+
+def _call_briefly(function: Callable[[], object]) -> None:
+    thread = threading.Thread(target=function, daemon=True)
+    thread.start()
+    thread.join(LOG_SECONDS)

@@ -17,6 +17,7 @@ import contextlib
 import faulthandler
 import io
 import logging
+import math
 import os
 import queue
 import signal
@@ -35,6 +36,7 @@ from clusterconsensus.runtime.exit_deadline import ExitDeadline
 from clusterconsensus.store.recipes.queue import EXIT_SECONDS
 from clusterconsensus.store.running.executor import Executor
 from clusterconsensus.store.running.loops import JobLoop
+from clusterconsensus.sync.log_relay import RELAY
 from clusterconsensus.sync.threads import uses_gevent
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.util.clock import steady_seconds
@@ -51,6 +53,9 @@ CLOSE_SECONDS = 10.0
 
 REPLACE_SECONDS = EXIT_SECONDS - 1
 """That time in a process that is being replaced. It is gone before a job that hangs is retried."""
+
+PRINT_SECONDS = 2.5
+"""This long before the process is killed, it prints the records that wait for a slow handler."""
 
 SIGNALS = (getattr(signal, "SIGBREAK", signal.SIGTERM), signal.SIGINT)
 """Windows delivers no SIGTERM. Process managers send Ctrl-Break there."""
@@ -138,7 +143,11 @@ def serve(
         start_parent()
     _configure_output()
     worker = _Worker(jobs, parent, reloader, later)
-    status = asyncio.run(worker.serve())
+    try:
+        status = asyncio.run(worker.serve())
+    finally:
+        RELAY.flush()  # a restart runs no exit hook
+        RELAY.deadline = math.inf
     if worker.must_restart:
         if parent is None:
             threads_child.become(threads_child.command_line())
@@ -295,6 +304,7 @@ class _Worker:
             is_replaced = self._must_be_replaced(hangs)
             if is_replaced:
                 parent.request_successor(REPLACE_SECONDS)
+                _print_logs_within(REPLACE_SECONDS)
             else:
                 parent.report()
             # The last pause lets the parent find the subprocesses that it must kill after the exit.
@@ -351,10 +361,16 @@ class _Worker:
     def _start_exit_deadline(self, grace: float) -> ExitDeadline:
         """Start a timer that ends the process if the grace period and the close take too long."""
         deadline = ExitDeadline(
-            grace + CLOSE_SECONDS, FAILED, "a job or one of its threads may hang"
+            grace + CLOSE_SECONDS, FAILED, "a job, one of its threads or a log handler may hang"
         )
+        deadline.before_exit = RELAY.print_backlog
         deadline.start()
+        _print_logs_within(grace + CLOSE_SECONDS)
         return deadline
+
+
+def _print_logs_within(seconds: float) -> None:
+    RELAY.deadline = min(RELAY.deadline, steady_seconds() + seconds - PRINT_SECONDS)
 
 
 def _reset_signals() -> None:
