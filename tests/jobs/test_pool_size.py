@@ -92,3 +92,52 @@ def test_pool_that_was_complete_never_gives_up(pool):
     pool._on_exit(pool.advance()[0])
     pool.fail_starts(3 * START_ROUNDS)
     assert (pool._status, len(pool._children)) == (None, 4)
+
+
+def run_burst(pool, durations, window, start_seconds, ticks_per_window):
+    """Run ticks that are all due now. Return when the last one started, and the processes."""
+    step = 0.05
+    pool._program["schedules"] = len(durations)
+    pool._tick_load.set_window(window, start_seconds, ticks_per_window)
+    pool.load()
+    began = pool.now
+    ends = {}
+    while durations:
+        for child in pool.advance(step):
+            if not child.is_ready and pool.now < child.created_at + start_seconds:
+                continue
+            is_free = pool.now >= ends.get(child, 0)
+            pool._tick_load.add(step, is_free and child in ends)
+            if is_free and durations:
+                pool.tick(child)
+                ends[child] = pool.now + durations.pop(0)
+            child.receive = lambda: {"waiting": len(durations)}
+            pool._on_messages(child)
+    return pool.now - began, len(pool.advance())
+
+
+@pytest.mark.parametrize(
+    ("count", "seconds", "window", "start_seconds"),
+    [(30, 2.5, 30, 1), (30, 2.5, 30, 5), (100, 2.5, 30, 2), (200, 0.3, 20, 2), (20, 1, 10, 1)],
+)
+def test_burst_of_rare_ticks_lets_frequent_ones_start_within_their_period(
+    pool, count, seconds, window, start_seconds
+):
+    waited, processes = run_burst(pool, [seconds] * count + [0] * 6, window, start_seconds, 6)
+    assert waited < window
+    assert processes <= 2 * count * seconds / window + 1
+
+
+def test_eight_short_ticks_that_are_due_together_share_one_process(pool):
+    assert run_burst(pool, [0.4] * 8, 6, 1, 8)[1] == 1
+
+
+def test_waiting_ticks_that_a_long_tick_reports_are_ignored(pool):
+    pool._tick_load.set_window(30, 1, 1)
+    [child] = pool.advance()
+    pool.tick(child)
+    pool._tick_load.add(LONG_TICK_SECONDS, 0)
+    pool.advance(LONG_TICK_SECONDS)
+    child.receive = lambda: {"waiting": 100}
+    pool._on_messages(child)
+    assert len(pool.advance()) == 2
