@@ -38,7 +38,7 @@ def test_crash_ends_a_task_only_in_its_last_try_or_delivery(max_tries, deliverie
         result, execution = task.enqueue(), task.internals.execution()
         queue = store.queue("jobs-tasks:default", Ticket, max_tries=deliveries)
         with contextlib.suppress(LeaseLostError), queue.take() as entry:
-            drive(execution._start(entry))
+            drive(execution._start(entry, []))
             report = JobReport("task", "", failure_of(entry), result.id, entry.token, entry.tries)
             error = ChildProcessError("its process was killed")
             assert not execution.fail_blocked(replace(report, token=entry.token - 1), error)

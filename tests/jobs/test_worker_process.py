@@ -57,6 +57,7 @@ class Worker(contextlib.ExitStack):
             imitate(monkeypatch, module, "threading", Thread=self._thread)
         imitate(monkeypatch, process, "signal", signal=self.handlers.__setitem__)
         monkeypatch.setattr(process, "ExitDeadline", self.deadline)
+        monkeypatch.setattr(process, "RELAY", Mock(deadline=float("inf")))
         monkeypatch.setattr(RunningJob, "observer", None)
 
     def connect(self, cluster, role, claims=()):

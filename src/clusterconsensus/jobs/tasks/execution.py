@@ -40,9 +40,11 @@ from clusterconsensus.jobs.process_job import ProcessJob
 from clusterconsensus.jobs.running_job import HANG_SECONDS, RunningJob, current_job
 from clusterconsensus.jobs.tasks.records import Records, Revisions
 from clusterconsensus.jobs.tasks.store_calls import Work, drive
+from clusterconsensus.jobs.tasks.unstarted import Start, take_back_soon
 from clusterconsensus.jobs.time_limit import TimeLimit
 from clusterconsensus.store.model.atomic_operations import Reject
 from clusterconsensus.store.model.errors import LeaseLostError, QuotaExceededError
+from clusterconsensus.store.model.layout import MAY_NOT_HAVE_STARTED
 from clusterconsensus.store.model.tickets import Ticket
 from clusterconsensus.store.recipes.queue import Entry, charged_tries, count_outage
 from clusterconsensus.store.running.executor import await_job
@@ -209,7 +211,14 @@ class Execution(ABC, Generic[TaskT]):
         called in this thread.
         """
         delivered = steady_seconds()
-        run = await self._while_held(entry, lambda: self._start(entry))
+        starts: list[Start] = []
+        try:
+            run = await self._while_held(entry, lambda: self._start(entry, starts))
+        except (ConsensusError, asyncio.CancelledError):
+            if not entry.held:
+                with contextlib.suppress(ConsensusError):  # the store is closed
+                    await take_back_soon(self.records, entry, starts)
+            raise
         if run is None:
             return
         run.delivered = delivered
@@ -290,7 +299,7 @@ class Execution(ABC, Generic[TaskT]):
         except ConsensusError as failure:
             self.logger.warning("the timeout of task %s was not saved: %s", run.record.id, failure)
 
-    async def _start(self, entry: Entry[Ticket]) -> TaskTry[TaskT] | None:
+    async def _start(self, entry: Entry[Ticket], starts: list[Start]) -> TaskTry[TaskT] | None:
         """Mark the task of an entry as running; return None if this delivery must not run it.
 
         The task does not run if its record has expired, the delivery is obsolete, or a caller has
@@ -299,7 +308,7 @@ class Execution(ABC, Generic[TaskT]):
 
         Each pass of the loop decides from one version of the record. After a conflict, the next
         pass reads the record again. That also follows ``_abandon``, whose write can conflict with
-        the late outcome of an earlier try.
+        the late outcome of an earlier try. ``starts`` receives the latest write of the start.
         """
         records = self.records
         id = entry.value.id
@@ -340,9 +349,11 @@ class Execution(ABC, Generic[TaskT]):
                 return TaskTry(record, revision, task, entry)
             if _has_lost_last_try(record, tries, max_tries):
                 reason = f"its worker was lost in try {tries - 1}"
+                reason += MAY_NOT_HAVE_STARTED if max_tries == 1 else ""
                 await self._abandon(record_to_abandon, revision, reason, entry)
                 continue
             running = self._running_record(record, entry.token)
+            starts[:] = [Start(record, revision, running)]
             new_revision = await records.start(running, revision, entry.id, is_first=record.is_new)
             if new_revision:
                 # If the entry was lost during a slow response, the task counted as waiting, and a

@@ -74,6 +74,8 @@ class Acquisition(LeaseState):
         was still held, or None if it has made no attempt."""
         self.on_end: Callable[[asyncio.Task[bool | ConsensusError]], None] | None = None
         """Is called with the task of ``end_soon`` when that is done, before ``end`` returns."""
+        self.on_undo_failed: Callable[[object], Awaitable[None]] | None = None
+        """Is awaited with the latest request's result, if known, unless ``undo`` was confirmed."""
         self.wrapper: Callable[[], object] = lambda: None
         """Returns the public ``Lease`` of this acquisition, while a program refers to it."""
         self.is_work = False
@@ -289,26 +291,29 @@ class Acquisition(LeaseState):
         # A request of unknown outcome may be applied after the undo, for example if a frozen member
         # forwards it late. Its key would then block others for a TTL, so it must be undone again.
         may_leave_key = request_writes_key and not was_released
+        result = None if request.cancelled() or request_error else request.result()
         if isinstance(request_error, OutcomeUnknownError) and may_leave_key:
-            await self._make_outcome_final(request_error)
-            return await self._send_until_expiry(undo)
+            result = await self._make_outcome_final(request_error)
+            outcome = await self._send_until_expiry(undo)
+        if self.on_undo_failed is not None and outcome is not True:
+            await self.on_undo_failed(result)
         return outcome
 
-    async def _make_outcome_final(self, unknown: OutcomeUnknownError) -> None:
+    async def _make_outcome_final(self, unknown: OutcomeUnknownError) -> object:
         """Repeat a request of unknown outcome, for at most a TTL, until its outcome is final.
 
-        After that, the request can no longer be applied unnoticed.
+        After that, the request can no longer be applied unnoticed. Returns its result, or None.
         """
         expiry = self._store.now() + self.ttl
         while self._store.now() < expiry and not self._store.internals.keeper.is_closing:
             try:
-                await self._store.retry(unknown, timeout=self.ttl / 2)
-                return
+                return await self._store.retry(unknown, timeout=self.ttl / 2)
             except ConsensusError as error:
                 # A definite failure is final, and an expired session cannot apply the request.
                 if isinstance(error, SessionExpiredError) or error.outcome is not Outcome.UNKNOWN:
-                    return
+                    break
             await asyncio.sleep(min(1.0, self.ttl * RETRY_AFTER))
+        return None
 
     async def _send_until_expiry(self, undo: Undo) -> bool | ConsensusError:
         """Send ``undo``, and retry temporary failures for one TTL, unless the store closes.

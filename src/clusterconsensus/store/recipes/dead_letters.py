@@ -132,7 +132,7 @@ class DeadLetters:
                 DeadLetter(
                     id=entry_id(name),
                     value=kv.value,
-                    error=failure.error,
+                    error=failure.description,
                     time=time,
                     host=failure.host,
                     tries=failure.tries,
@@ -168,6 +168,14 @@ class DeadLetters:
             if not found.more:
                 return count
             start = found.kvs[-1].key + b"\0"
+
+    async def requeue_unstarted(self, letter: KeyValue) -> bool:
+        """Requeue a dead letter whose job never started; return False if the letter has changed."""
+        is_requeued = bool(await self._remove_batch((letter,), Deadline(None), requeue=True))
+        if is_requeued:
+            entry = describe_entry(self._label, letter.key.removeprefix(self._keys.dead))
+            logger.warning("%s is requeued, because its job had not started", entry)
+        return is_requeued
 
     def _search_range(self, id: str | None) -> tuple[bytes, bytes, str]:
         """Return the start and end of the keys to search for ``id``, and the task id to match.

@@ -1,0 +1,174 @@
+"""A try is taken back only if its worker knows that the function was never entered."""
+
+import asyncio
+
+import pytest
+
+from clusterconsensus import OutcomeUnknownError
+from clusterconsensus.store import WaitTimeoutError
+from clusterconsensus.store.model.atomic_operations import Take
+from clusterconsensus.store.model.operations import RevokeLease
+from tests.jobs.virtual_tasks import app, work
+from tests.store.virtual import at_levels, hold, started, stop
+
+
+def stall_after(store, is_trigger, seconds, *, loses_response=False):
+    """Cut a store off for a time, from the moment at which one of its changes is applied."""
+    send = store.change
+    stalled = asyncio.Event()
+
+    async def change(change, *, timeout=None):
+        result = await send(change, timeout=timeout)
+        if not stalled.is_set() and is_trigger(change, result):
+            stalled.set()
+            store.is_partitioned = True
+            asyncio.get_running_loop().call_later(seconds, setattr, store, "is_partitioned", False)
+            await asyncio.sleep(seconds + 0.001)
+            if loses_response:
+                store.retry = lambda error, timeout: asyncio.sleep(0, result)
+                raise OutcomeUnknownError("timed out")
+        return result
+
+    store.change = change
+    return stalled
+
+
+def is_claim(change, result):
+    return isinstance(change, Take) and result.name
+
+
+def is_start(change, result):
+    return "RUNNING" in repr(change)
+
+
+def payments(store):
+    return store.queue("x", ttl=5, max_tries=1)
+
+
+async def bury(queue):
+    await asyncio.sleep(10)
+    with pytest.raises(WaitTimeoutError):
+        await hold(queue.take(timeout=0), 0)
+    assert await queue.dead() == [b"pay"]
+
+
+@pytest.mark.parametrize("loses_response", [False, True], ids=["late", "timed out"])
+@pytest.mark.parametrize("is_buried", [False, True], ids=["queued", "buried"])
+@pytest.mark.parametrize("was_idle", [False, True], ids=["busy", "idle"])
+@at_levels(7)
+async def test_entry_whose_claim_expires_unseen_runs_once(
+    cluster, was_idle, is_buried, loses_response
+):
+    runs = []
+    queue = payments(cluster.process())
+    worker = cluster.process()
+    stalled = stall_after(worker, is_claim, 20, loses_response=loses_response)
+    if not was_idle:
+        await queue.put("pay")
+    loop = await started(payments(worker).run(runs.append))
+    if was_idle:
+        await queue.put("pay")
+    await stalled.wait()
+    if is_buried:
+        await bury(queue)
+    await asyncio.sleep(60)
+    assert ([each.tries for each in runs], await queue.dead(), await queue.size()) == ([1], [], 0)
+    await stop(loop)
+
+
+@pytest.mark.parametrize("other", ["after a requeue", "with more tries"])
+@at_levels(7)
+async def test_try_of_another_consumer_is_not_taken_back(cluster, other):
+    runs = []
+    queue = payments(cluster.process())
+    worker = cluster.process()
+    stall_after(worker, is_claim, 30)
+    await queue.put("pay")
+    loop = await started(payments(worker).run(runs.append))
+    await asyncio.sleep(10)
+    if other == "after a requeue":
+        await bury(queue)
+        await queue.revive()
+    assert (await cluster.apply(Take(b"x", 1 if other == "after a requeue" else 2, 7, 5))).name
+    await cluster.apply(RevokeLease(7))
+    await asyncio.sleep(60)
+    assert (runs, await queue.dead()) == ([], [b"pay"])
+    await stop(loop)
+
+
+@at_levels(7)
+async def test_entry_that_is_lost_after_its_start_does_not_run_again(cluster):
+    async def pay(entry):
+        runs.append(entry)
+        worker.is_partitioned = True
+        await asyncio.sleep(100)
+
+    runs = []
+    worker = cluster.process()
+    await payments(worker).put("pay")
+    loop = await started(payments(worker).run(pay))
+    await asyncio.sleep(20)
+    worker.is_partitioned = False
+    await asyncio.sleep(60)
+    assert (len(runs), await payments(worker).dead()) == (1, [b"pay"])
+    await stop(loop)
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "count", "status"),
+    [
+        ("nothing", 1, "succeeded"),
+        ("abandoned", 1, "succeeded"),
+        ("discarded", 0, "failed"),
+        ("requeued and failed", 1, "failed"),
+        ("cancelled", 0, "cancelled"),
+    ],
+)
+@at_levels(9)
+async def test_task_that_is_lost_while_its_start_is_saved_keeps_its_try(
+    cluster, meanwhile, count, status
+):
+    async def pay():
+        runs.append(None)
+        assert meanwhile != "requeued and failed"
+
+    runs = []
+    worker, _ = app(cluster, pay, max_tries=1)
+    other, task = app(cluster, pay, max_tries=1)
+    queue = other.store.queue("jobs-tasks:default")
+    stalled = stall_after(worker.store, is_start, 100)
+    result = await task.enqueue()
+    async with worker:
+        await stalled.wait()
+        if meanwhile == "cancelled":
+            await result.cancel()
+        elif meanwhile != "nothing":
+            await work(other, 60)
+            [letter] = await queue.dead_letters()
+            assert letter.error.endswith("the job may not have started")
+        if meanwhile == "discarded":
+            await queue.discard()
+        elif meanwhile == "requeued and failed":
+            await queue.revive()
+            await work(other)
+        await asyncio.sleep(200)
+    await result.refresh()
+    assert (len(runs), result.status) == (count, status)
+
+
+@at_levels(7)
+async def test_tick_that_is_lost_during_its_claim_runs_once(cluster):
+    ticks = []
+    worker = cluster.process()
+    stalled = stall_after(worker, lambda change, _: has_claimed(change), 60)
+    loop = await started(worker.schedule("s", every=600).run(ticks.append))
+    await stalled.wait()
+    other = await started(cluster.process().schedule("s", every=600).run(ticks.append))
+    await asyncio.sleep(700)
+    first, second = ticks
+    assert (first.previous, second.previous) == (None, first.time)
+    await stop(loop, other)
+
+
+def has_claimed(change):
+    return '"token":' in repr(change) and '"token":0' not in repr(change)
