@@ -127,6 +127,8 @@ async def test_only_a_second_stop_from_one_source_interrupts_a_job(
     limits = [seconds - CLOSE_SECONDS for seconds, *_ in arguments_of(worker.deadline)]
     assert set(limits) == ({GRACE} if finishes else {GRACE, 0})
     assert worker.deadline.return_value.start.call_count == len(limits)
+    assert worker.deadline.return_value.before_exit is process.RELAY.print_backlog
+    assert min(limits) < process.RELAY.deadline - now() < min(limits) + CLOSE_SECONDS
     assert (await serving, now()) == (0, about(2 if finishes else 0))
     assert await cluster.process().queue("q").size() == (1 if finishes else 2)
     assert (worker.handlers[SIGINT] is SIG_DFL) == (len(own) == 2)

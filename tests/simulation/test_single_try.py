@@ -9,9 +9,10 @@ from clusterconsensus.simulation import draw, run
 from clusterconsensus.simulation.faults.plan import STORE_FAULTS
 from clusterconsensus.simulation.recipes.queue import QueueActors
 from clusterconsensus.simulation.recipes.workload import RECIPES
+from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.recipes import consumer
 
-FAULTS = ("isolate", "crash", "pause", *(fault.name for fault in STORE_FAULTS))
+FAULTS = ("isolate", "kill", "pause", *(fault.name for fault in STORE_FAULTS))
 
 
 class SingleTryActors(QueueActors):
@@ -30,11 +31,17 @@ class SingleTryActors(QueueActors):
                         self.broken("T4", f"entry {entry.value} ran twice")
                     self.started.add(entry.value)
                     self.count(process, "entry taken")
-                    await asyncio.sleep(0.05 * rng.random())
+                    await asyncio.sleep(rng.random())
 
 
 @pytest.mark.slow
-def test_entry_with_a_single_try_never_starts_twice(monkeypatch):
+@pytest.mark.parametrize("seed", range(3))
+def test_entry_with_a_single_try_never_starts_twice(monkeypatch, seed):
+    async def renew_late(lease, *arguments):
+        if lease.requested_id % 3 == 0:
+            await asyncio.sleep(1.5 * lease.ttl)
+        await start_renewing(lease, *arguments)
+
     def take_back_try(*arguments):
         taken_back.append(arguments)
         return original(*arguments)
@@ -43,9 +50,8 @@ def test_entry_with_a_single_try_never_starts_twice(monkeypatch):
     original = consumer.take_back_try
     monkeypatch.setattr(consumer, "take_back_try", take_back_try)
     monkeypatch.setitem(RECIPES, "store-queue", SingleTryActors)
-    for seed in range(100):
-        plan = draw(seed, members=3, seconds=3.0, faults=FAULTS, workload="store-queue")
-        assert run(plan).violation is None, seed
-        if len(taken_back) >= 3:
-            return
-    pytest.fail("too few consumers lost a claim before its job started")
+    start_renewing = Acquisition._start_renewing
+    monkeypatch.setattr(Acquisition, "_start_renewing", renew_late)
+    plan = draw(seed, members=3, seconds=6.0, faults=FAULTS, workload="store-queue")
+    assert run(plan).violation is None
+    assert taken_back

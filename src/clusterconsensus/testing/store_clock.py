@@ -165,9 +165,11 @@ class StoreClock:
         while True:
             requests = self._requests
             if not self._in_flight and self._tokens() <= held:
+                is_logging = False  # such a loop has yet to claim its next job
                 for _ in range(QUIET_ITERATIONS):
                     await asyncio.sleep(0)
-                if self._requests == requests and self._tokens() <= held:
+                    is_logging |= any(loop.is_logging for loop in self._store.internals.drain.loops)
+                if not is_logging and self._requests == requests and self._tokens() <= held:
                     return
             await asyncio.sleep(POLL_SECONDS)
 

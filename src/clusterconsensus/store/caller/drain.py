@@ -25,6 +25,7 @@ class Stoppable(Protocol):
     grace: float
     is_stopping: bool
     is_busy: bool
+    is_logging: bool
     deadline: float
     task: asyncio.Task[Any] | None
     ended: asyncio.Event
