@@ -63,10 +63,11 @@ class CompileHook(BuildHookInterface[Any]):
             return
         if version == "editable":
             library = Path(self.root, "src", LIBRARY)
-            library.unlink(missing_ok=True)
-            # Rename, so that a program that starts meanwhile never loads a partial file.
-            if self._build(temporary := library.with_suffix(".new")):
+            # Rename, so that a program that starts meanwhile always finds a complete file.
+            if self._build(temporary := library.with_suffix(f".{os.getpid()}.so")):
                 temporary.rename(library)
+            else:
+                library.unlink(missing_ok=True)
         elif self._build(library := Path(self._scratch.name, "library.so")):
             platform = sysconfig.get_platform().replace("-", "_").replace(".", "_")
             build_data["tag"] = f"py3-none-{platform}"
