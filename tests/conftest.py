@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
+import math
 import os
 import signal
 import sys
@@ -17,6 +18,7 @@ import pytest
 
 from clusterconsensus.testing import harness
 from tests.harness.ports import free_ports, port_scope
+from tests.support.costs import QUICK_SECONDS, cpu_seconds, must_be_quick
 from tests.support.patience import BUSY, PATIENCE
 from tests.support.programs import require
 from tests.support.released_ports import BindWatch
@@ -29,10 +31,23 @@ load; pytest's timeout only ends tests that hang."""
 SAMPLED_PARAMETERS = {"seed", "feature_level", "level", "kind", "role", "shared", "store"}
 """The names under which tests take seeds, feature levels and kinds of store."""
 
+SAMPLED_SHARE = 1 / 4
+"""The part of each test's slow cases that ``--sample-slow`` keeps, rounded up."""
+
 YOUNG_OBJECTS = 10_000
 """The garbage collector's first threshold. With Python's own, collections slow the run."""
 FREEZE_EVERY_TESTS = 50
 _finished_tests = itertools.count(1)
+_costly_tests: list[str] = []
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--sample-slow", action="store_true", help="run a fixed sample of each test's slow cases"
+    )
+    parser.addoption(
+        "--list-costly", type=Path, help="file for the quick tests that exceed their CPU time"
+    )
 
 
 def pytest_configure() -> None:
@@ -89,14 +104,30 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Run the slowest tests first, so that none of them delays the end of the run."""
+    if config.getoption("sample_slow"):
+        omitted = _outside_the_sample(items)
+        config.hook.pytest_deselected(items=list(omitted))
+        items[:] = [item for item in items if item not in omitted]
 
     def seconds(item: pytest.Item) -> float:
         limit = item.get_closest_marker("timeout")
         return float(limit.args[0]) if limit else 0.0
 
     items.sort(key=seconds, reverse=True)
+
+
+def _outside_the_sample(items: list[pytest.Item]) -> set[pytest.Item]:
+    """Return the slow cases to omit. Each test keeps at least one."""
+    tests = defaultdict(dict)
+    for item in filter(_is_slow, items):
+        tests[item.nodeid.partition("[")[0]][item.name] = item
+    omitted = set()
+    for cases in tests.values():
+        kept = sample(cases, math.ceil(len(cases) * SAMPLED_SHARE))
+        omitted.update(cases[name] for name in cases.keys() - kept)
+    return omitted
 
 
 def pytest_collection_finish() -> None:
@@ -125,11 +156,20 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
     """Fail a test that takes a minute, unless it is marked as a search or as slow."""
-    before = os.times()
+    before = cpu_seconds()
     yield
-    spent = sum(os.times()[:4]) - sum(before[:4])
+    spent = cpu_seconds() - before
+    if spent >= QUICK_SECONDS and must_be_quick(item):
+        _costly_tests.append(item.nodeid)
     if not (item.get_closest_marker("search") or item.get_closest_marker("slow")):
         assert spent < MOST_WORK_SECONDS, f"it took {spent:.0f} s of the processor"
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Add this worker's costly tests to the list that ``make costs`` checks."""
+    if path := session.config.getoption("list_costly"):
+        with path.open("a") as file:
+            file.write("".join(f"{name}\n" for name in _costly_tests))
 
 
 @pytest.fixture(scope="session", autouse=True)

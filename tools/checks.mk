@@ -6,7 +6,7 @@ FIND_CONDA := command -v micromamba || command -v mamba || command -v conda
 
 ETCD_SCHEMA := src/clusterconsensus/etcd/schema
 
-.PHONY: simulate search weekly celery airflow lowest kubernetes django budgets protocol diagrams dist bench rehearsal hosts
+.PHONY: simulate search weekly celery airflow lowest kubernetes django budgets costs protocol diagrams dist bench rehearsal hosts
 
 simulate: $(VENV)/installed-demo ## Simulate clusters under faults (options: SIMULATE="--minutes 30")
 	@$(BIN)/clusterconsensus simulate $(if $(SIMULATE),$(SIMULATE),--seeds 300)
@@ -16,7 +16,7 @@ search: $(VENV)/compiled-test $(if $(filter true,$(CI)),$(BIN)/uwsgi) ## Run the
 
 # The searches use Python 3.14, because some faults appear only on newer versions.
 weekly: $(VENV)/python/made ## Run every check that .ci/run leaves out; takes hours (Linux, root)
-	$(MAKE) --keep-going kubernetes django celery airflow hosts rehearsal CELERY=--all REHEARSAL="$(or $(REHEARSAL),--short)"; \
+	$(MAKE) --keep-going slow lowest kubernetes django celery airflow hosts rehearsal CELERY=--all REHEARSAL="$(or $(REHEARSAL),--short)"; \
 	others=$$?; $(MAKE) search VENV=$(VENV)/newer PYTHON=$(VENV)/python/bin/python && exit $$others
 
 celery: $(VENV)/installed-test $(VENV)/servers/made ## Run a sample of Celery's own integration tests on the store (CELERY=--all)
@@ -28,7 +28,7 @@ airflow: $(VENV)/installed-test $(VENV)/airflow/installed ## Run a DAG of Airflo
 		sh -ec 'ip link set lo up; $(RUN) -m pytest tests/celery_adapter/airflow_site.py'
 
 lowest: $(RUN) ## Test with the lowest dependency versions that pyproject.toml allows
-	@$(RUN) -m tools.lowest $(VENV)/lowest
+	@$(RUN) -m tools.lowest $(VENV)/lowest $(TESTS)
 
 kubernetes: $(VENV)/installed-test $(if $(shell command -v kube-apiserver 2>/dev/null),,$(VENV)/kubernetes/made) ## Test a real kube-apiserver on three members (Linux)
 	PATH="$$PATH:$$PWD/$(VENV)/kubernetes/bin" $(RUN) -m pytest tests/etcd/kubernetes.py
@@ -44,6 +44,9 @@ django: $(VENV)/django/installed $(VENV)/servers/made ## Test the Django backend
 budgets: $(VENV)/installed-test ## Check the Python calls per operation, and report the wheel's size (Linux)
 	$(RUN) -m tools.budgets.size
 	$(RUN) -m tools.budgets.calls
+
+costs: $(VENV)/installed-quick ## Check the CPU time of the quick tests, after `make test`
+	$(RUN) -m tools.budgets.quick_tests $(VENV)/costly-tests
 
 # Generated code works with its own major version of protobuf and the next, so an old generator is
 # used. It has a separate environment, because it would downgrade the packages that the tests use.

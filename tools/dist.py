@@ -73,7 +73,7 @@ class Environment:
         return done.stdout
 
     def install(self, *arguments: object) -> None:
-        self.run("-m", "pip", "install", "--quiet", *arguments)
+        self.run("-m", "pip", "install", "--quiet", "--no-compile", *arguments)
 
 
 def build(environment: Environment, scratch: Path) -> Path:

@@ -1,8 +1,9 @@
 """Test against the lowest dependency versions that ``pyproject.toml`` allows.
 
-Usage: ``python -m tools.lowest ENVIRONMENT``. The virtual environment is created if it is missing
-or has other versions. Only tests that exercise third-party packages run. If the packages cannot be
-downloaded, the script reports that and skips the tests, since the library is not at fault.
+Usage: ``python -m tools.lowest ENVIRONMENT [PYTEST OPTIONS]``. The virtual environment is created
+if it is missing or has other versions. Only tests that exercise third-party packages run. If the
+packages cannot be downloaded, the script reports that and skips the tests, since the library is not
+at fault.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ def main() -> int:
         venv.create(environment, clear=True, with_pip=True)
         install = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
         options = {"capture_output": True, "text": True, "timeout": LONG_SECONDS}
-        found = run_process([*install, *versions, *TOOLS], **options)
+        found = run_process([*install, "--no-compile", *versions, *TOOLS], **options)
         if not found.returncode:
             package = ["--no-build-isolation", "--no-deps", "--editable", ROOT]
             found = run_process([*install, *package], **options)
@@ -114,7 +115,7 @@ def main() -> int:
         made.write_text("\n".join(versions))
     # Run without this checkout's compiled extension.
     bare = {**os.environ, "CLUSTERCONSENSUS_COMPILED": "0"}
-    command = [python, "-m", "pytest", "-q", "-n2", *TESTS]
+    command = [python, "-m", "pytest", "-q", "-n2", *TESTS, *sys.argv[2:]]
     return run_process(command, cwd=ROOT, env=bare, timeout=LONG_SECONDS).returncode
 
 

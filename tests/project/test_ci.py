@@ -12,12 +12,12 @@ from tests.support.documents import read
 
 pytestmark = pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="needs a checkout")
 
-FIRST = ["check", "budgets", "test"]
-LATER = ["slow", "slow", "lowest", "dist"]
-NOT_CHECKS = "help demo simulate format protocol diagrams docs bench clean weekly"
+FIRST = ["check", "budgets", "test", "dist", "lowest", "costs"]
+LATER = ["slow", "slow"]
+NOT_CHECKS = "help demo serial simulate format protocol diagrams docs bench clean weekly"
 
 
-@pytest.mark.parametrize("failing", ["nothing", *FIRST, "slow", "lowest", "dist"])
+@pytest.mark.parametrize("failing", ["nothing", *FIRST, "slow"])
 def test_any_failure_fails_the_run_and_only_an_early_one_stops_it(tmp_path, failing):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
     (tmp_path / ".venv").mkdir()
@@ -27,9 +27,9 @@ def test_any_failure_fails_the_run_and_only_an_early_one_stops_it(tmp_path, fail
     done = run_process(
         ["bash", tmp_path / ".ci/run"], env=variables, capture_output=True, text=True
     )
-    expected = FIRST[: FIRST.index(failing) + 1] if failing in FIRST else FIRST + LATER
+    expected = FIRST if failing in FIRST else FIRST + LATER
     made = [each for each in (tmp_path / "targets").read_text().split() if "/" not in each]
-    assert (made[:3], sorted(made)) == (expected[:3], sorted(expected))
+    assert sorted(made) == sorted(expected)
     assert bool(done.returncode) == (failing != "nothing")
     assert done.returncode or done.stdout.endswith("7 passed in test\n")
 

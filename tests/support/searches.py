@@ -2,8 +2,7 @@
 
 ``make test`` runs a fixed subset of each that covers every kind of case. ``make search`` runs only
 these tests, in full; for combinations, it runs those that ``make test`` omits. It also runs the
-tests with the marker ``slow``, as ``make slow`` does; ``make test`` runs those only if ``TESTS``
-selects them.
+tests with the marker ``slow``, as ``make slow`` does.
 """
 
 from __future__ import annotations
