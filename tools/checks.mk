@@ -86,11 +86,12 @@ CONDA_kubernetes := kubernetes-server=1.34
 CONDA_node := kubernetes=1.34 coredns
 CONDA_django := python=3.14 pip
 CONDA_python := python=3.14 pip
+CONDA_proxies := caddy=2 traefik=3
 CONDA_d2 := d2=0.7
 CONDA_servers := postgresql=18 valkey-server=9
 CONDA_rabbitmq := rabbitmq-server=4.2
 
-$(VENV)/kubernetes/made $(VENV)/node/made $(VENV)/django/made $(VENV)/python/made $(VENV)/d2/made $(VENV)/servers/made $(VENV)/rabbitmq/made: $(VENV)/%/made: | $(RUN)
+$(VENV)/kubernetes/made $(VENV)/node/made $(VENV)/django/made $(VENV)/python/made $(VENV)/d2/made $(VENV)/servers/made $(VENV)/rabbitmq/made $(VENV)/proxies/made: $(VENV)/%/made: | $(RUN)
 	@conda=$$($(FIND_CONDA)) || { \
 		echo "Put micromamba, mamba or conda on the PATH, to install $(CONDA_$*)." >&2; exit 1; }; \
 	rm -rf $(@D); \
