@@ -133,5 +133,6 @@ def _parts_of(value: Any) -> Iterable[object]:
         return chain(value)
     if hasattr(type(value), "__del__"):
         raise TypeError("the finalizer of a copy could release what the original uses")
-    _, arguments, state, items, pairs, *_ = (*value.__reduce_ex__(4), None, None, None)
+    reduced = list(value.__reduce_ex__(4))
+    _, arguments, state, items, pairs, *_ = reduced + [None] * 3
     return chain(arguments, [state], items or (), pairs or ())
