@@ -262,6 +262,7 @@ def _opened(state: State, directory: str) -> Iterator[None]:
 def main(connection: Connection) -> None:
     """Import the application, describe its state, and replay."""
     load = msgspec.msgpack.decode(connection.recv_bytes(), type=messages.Load)
+    sys.dont_write_bytecode = True  # the application's directory stays unchanged
     with contextlib.ExitStack() as stack:
         try:
             os.chdir(load.code.directory or ".")

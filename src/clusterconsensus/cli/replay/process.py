@@ -93,8 +93,8 @@ def started(
 ) -> Iterator[Process]:
     """Start a replay. The end of the block kills its process, and removes its files."""
     own_end, child_end = Pipe()
-    # -P keeps the current code off the path, and -B keeps the code's directory unchanged.
-    command = [sys.executable, "-P", "-B", "-m", f"{__package__}.child", str(child_end.fileno())]
+    # -P keeps the current code off the path.
+    command = [sys.executable, "-P", "-m", f"{__package__}.child", str(child_end.fileno())]
     with (
         own_end,
         tempfile.TemporaryDirectory(prefix="clusterconsensus-") as scratch,
