@@ -232,8 +232,8 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     clock, even across a restart (L2). ``leases`` is an obsolete flag without a duration and must
     not be relied on. ``condition`` and ``trust`` (V4) describe the sender's copy of the state.
     ``program`` identifies the code of its state machine; 0 if it can neither compare nor repair.
-    ``wall_seconds`` is its wall clock, or 0 (R10). ``is_suspect`` means that the sender has raised
-    an exception which others did not share, and should not become master (V11).
+    ``wall_seconds`` is its wall clock, or 0 (R10). ``is_suspect`` means that the sender should not
+    become master: it has raised an exception that others did not (V11), or its state lags (E16).
     """
 
     ballot: Ballot

@@ -1,5 +1,7 @@
 """Digests of a ``DiskState`` that are slow (V3), or that raise (V10)."""
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 
@@ -60,6 +62,30 @@ def test_quick_digest_repairs_a_successor_before_it_leads(tmp_path):
             await members["a"].submit(1)  # a round may have digested the previous sequence already
             await members["a"].transfer_master("b")
             assert await members["b"].read(Ledger.amounts) == [*AMOUNTS, 0, 1]
+
+    run(main())
+
+
+def test_waiting_snapshot_precedes_the_next_digest(tmp_path, monkeypatch):
+    class Counted(Slow):
+        def state_digest(self):
+            self.calls.append("state_digest")
+            return super().state_digest()
+
+    async def main():
+        async with running(tmp_path, "ab", Counted) as members:
+            state = members["a"].state
+            state.held.add("state_digest")
+            monkeypatch.setattr(schedule.Schedule, "due_at", lambda *_: 0.0)
+            monkeypatch.setattr(schedule.Schedule, "depth", lambda *_: schedule.Depth.WHOLE)
+            await until(lambda: state.working)
+            state.calls.clear()
+            snapshot = asyncio.create_task(members["a"].snapshot())
+            await asyncio.sleep(0)
+            state.held.clear()
+            await snapshot
+            assert state.calls[0] == "snapshot"
+            monkeypatch.undo()
 
     run(main())
 
