@@ -530,6 +530,21 @@ def test_caught_method_does_not_run_on_a_state_too_large_to_check(
     assert len(till.due) == 5_000
 
 
+def test_caught_method_never_sleeps_in_the_loop(till, owner, monkeypatch):
+    monkeypatch.setattr(ownership, "sleep", lambda _: pytest.fail("slept"))
+    for _ in range(2):
+        catch(till.order)
+
+
+def test_method_that_is_caught_while_it_waits_gets_an_exclusive_check(till, owner, monkeypatch):
+    def catch_meanwhile(check):
+        catch(till.run, Till.sell)
+        return True
+
+    monkeypatch.setattr(owner, "wait_for_head", catch_meanwhile)
+    assert till.run(lambda _: owner.own_check().is_exclusive)
+
+
 def test_signal_handler_may_read_during_a_check_or_a_write(till, owner):
     seen = []
     previous = signal.signal(signal.SIGUSR1, lambda *_: seen.append(till.first()))
