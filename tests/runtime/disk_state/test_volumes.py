@@ -7,7 +7,7 @@ import pytest
 
 from clusterconsensus import DiskFullError
 from clusterconsensus.storage.files import RealFiles
-from tests.participant.helpers import run
+from tests.participant.helpers import cluster, run
 from tests.runtime.disk_state.helpers import AMOUNTS, has_resumed, running, stopped
 from tests.runtime.disk_state.states import Ledger
 
@@ -95,3 +95,16 @@ def test_install_that_fails_for_the_empty_state_is_reported_at_the_first_start(t
     (error,) = (each.message for each in caplog.records if each.levelname == "ERROR")
     assert "ValueError" in error
     assert "Correct Faulty.install" in error
+
+
+def test_install_is_not_tried_if_the_first_snapshot_fails(tmp_path):
+    class Unsaved(Ledger):
+        def snapshot(self):
+            raise RuntimeError("no snapshots")
+
+    async def main():
+        async with cluster(tmp_path, "a", state=Unsaved()) as members:
+            assert await members["a"].submit(5) == 5
+            assert "install" not in members["a"].state.calls
+
+    run(main())
