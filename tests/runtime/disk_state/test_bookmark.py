@@ -10,6 +10,7 @@ from clusterconsensus import Ballot, StorageError
 from clusterconsensus.consensus.types import Position
 from clusterconsensus.runtime.disk_state.bookmark import Bookmark
 from clusterconsensus.runtime.initial_state import MAX_ENTRY_BYTES
+from clusterconsensus.runtime.replicated_data import SnapshotCost
 from clusterconsensus.runtime.versions.replay import records
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.journal import Journal
@@ -250,11 +251,13 @@ def test_log_growth_counts_across_restarts(tmp_path):
     run(main())
 
 
-def test_replay_time_counts_across_restarts(tmp_path):
+@pytest.mark.parametrize(("rest_seconds", "calls"), [(0, ["open", "snapshot"]), (900, ["open"])])
+def test_replay_time_counts_across_restarts(tmp_path, rest_seconds, calls):
     async def main():
         async with stopped(tmp_path) as members:
-            edit_bookmark(tmp_path / "a", replay_seconds=2000.0)
+            cost = SnapshotCost(cpu_seconds=1.0, rest_seconds=rest_seconds)
+            edit_bookmark(tmp_path / "a", replay_seconds=2000.0, snapshot_cost=cost)
             member = await members.start("a", state=Ledger())
-            assert member.state.calls == ["open", "snapshot"]
+            assert member.state.calls == calls
 
     run(main())
