@@ -199,7 +199,8 @@ def test_eight_threads_keep_two_sessions_and_few_connections(tmp_path, monkeypat
             warm_client(relay.address, relay) as client,
         ):
             assert await together(8, work) == [None] * 8
-            assert len(relay.open) <= 6  # another member as the master would add two lines
+            # Another member as the master would add two lines.
+            await until(lambda: len(relay.open) <= 6)
             sessions = store.participant._driver.parts.applier.sessions._sessions.values()
             assert sum(each.owner.startswith("client:") for each in sessions) == 2
 

@@ -117,6 +117,7 @@ class Lines(Generic[ConnectionT]):
     def end_late(self, connection: LineConnection, request: OpenRequest) -> None:
         """Stop waiting for a response, and report the address if its line is still silent."""
         request.close()
+        self._dialer.close_spare_connections()
         if connection.is_overdue:
             self._failover.note_silence(connection.address)
 

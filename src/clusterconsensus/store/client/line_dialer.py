@@ -31,8 +31,8 @@ RECONNECT_SECONDS = 1.0
 NO_LINE_SECONDS = 60.0
 """The pause after a server has declined, unless it asks for a longer one. The pause after failures
 doubles up to it."""
-SPARE_CONNECTIONS = 2
-"""The idle HTTP connections that a client keeps when a new line takes over their requests."""
+TRIM_SECONDS = (0.1, 0.9)
+"""The pauses after which spare HTTP connections are closed, once their requests have ended."""
 
 
 class Dialer:
@@ -110,7 +110,12 @@ class Dialer:
 
     def close_spare_connections(self) -> None:
         """Close the HTTP connections that concurrent calls have opened for lack of a line."""
-        self._failover.drop_idle(self._failover.address, keep=SPARE_CONNECTIONS)
+        self.spawn(self, self._trim)
+
+    async def _trim(self) -> None:
+        for seconds in TRIM_SECONDS:
+            await asyncio.sleep(seconds)
+            self._failover.drop_idle(self._failover.address, keep=1)
 
     def _pause(self, address: str, error: ConnectError) -> None:
         """Stop connecting to an address for a while, because an attempt has failed."""
@@ -173,10 +178,10 @@ class Slot(Generic[ConnectionT]):
             upgraded.close()
         if previous is not None:
             previous.retire()  # it closes once its requests have ended
+        self._dialer.close_spare_connections()
         # While this task runs, the slot opens no other connection, even if this one ends at once.
         del previous, upgraded  # a thread's socket closes with its last reference
         await asyncio.sleep(RECONNECT_SECONDS)
-        self._dialer.close_spare_connections()
 
     def retire(self, address: str) -> None:
         """Stop using the connection, if it leads to an address."""
