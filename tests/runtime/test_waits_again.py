@@ -43,6 +43,7 @@ def make_host(one=None, **settings):
     host.parts.envelopes.take_rivals.return_value = []
     host.parts.environment.chance.getrandbits.return_value = 1
     host.messenger.reason.return_value = ""
+    host.parts.applier.last_change_seq = 0
     return host
 
 
@@ -237,7 +238,7 @@ def test_checkpoints_and_their_digests_wait_again_and_a_failure_is_logged_once(m
         def digests(limit):
             spent.append(5.5 * recorder.DIGEST_SHARE)
 
-        applier = MagicMock(result_bytes=0, installing=False, failure=None)
+        applier = MagicMock(applied=0, result_bytes=0, installing=False, failure=None)
         applier.isolated.side_effect = lambda function, *args: function(*args)
         worker, guard = MagicMock(), MagicMock(**{"digests.side_effect": digests})
         worker.call.side_effect = lambda write, done: done(None, OSError("full"))
