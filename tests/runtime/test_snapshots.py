@@ -20,9 +20,9 @@ from clusterconsensus.runtime.replicated_data import Capture
 from clusterconsensus.runtime.snapshots import snapshotter
 from clusterconsensus.runtime.snapshots.snapshotter import (
     AbandonedError,
-    Pacer,
     SnapshotListener,
     Snapshotter,
+    WorkerPacer,
 )
 from clusterconsensus.runtime.worker import ThreadWorker, Worker
 from clusterconsensus.settings import Settings
@@ -664,7 +664,7 @@ def test_stop_discards_snapshot_in_progress(tmp_path: Path) -> None:
 
 def test_pacer_pauses_as_long_as_work_took_up_to_a_limit() -> None:
     rested: list[float] = []
-    pacer = Pacer(rested.append)
+    pacer = WorkerPacer(rested.append)
     pacer(0.002)
     pacer(7.0)
     assert rested == [0.002, snapshotter.REST_AT_MOST_SECONDS]

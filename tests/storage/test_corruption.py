@@ -231,7 +231,7 @@ def test_commit_hint_beyond_log_is_corruption() -> None:
     journal.append([Persist(1, ballot(1), None, entries(1, 3), 99)])
     assert open_journal(copy(files)).recovered.commit_hint == 3
     encoder = Encoder(
-        file_seed(DISK, 1), used(files, FIRST), journal._tip.batch, journal._tip.chain, 3
+        file_seed(DISK, 1), used(files, FIRST), journal._tail.batch, journal._tail.chain, 3
     )
     encoder.trailer(3, 7, ballot(1))
     damaged = changed(files, FIRST, used(files, FIRST), b"".join(encoder.chunks))
@@ -361,7 +361,7 @@ def test_misplaced_record_with_valid_checksum_is_corruption(what: str) -> None:
     at = used(files, FIRST)
 
     def behind(forge: Callable[[Encoder], None] | None) -> Disk:
-        tip = journal._tip
+        tip = journal._tail
         encoder = Encoder(file_seed(DISK, 1), at, tip.batch, tip.chain, 3)
         if what == "a write that began before":
             encoder.entry(entry(4))

@@ -21,7 +21,7 @@ KIB, MIB = 1024, 1024 * 1024
 
 def test_documented_limits_match_constants() -> None:
     size = "`max_message_bytes`"
-    asking = f"{admission.KEPT_PART - 1} of {admission.KEPT_PART} connections"
+    asking = f"{admission.RESERVED_ONE_IN - 1} of {admission.RESERVED_ONE_IN} connections"
     control = f"{frames.MAX_CONTROL_BYTES // KIB} KiB a message, {incoming.HANDSHAKE_SECONDS:g} s"
     head = f"{connection.MAX_HEAD_BYTES // KIB} KiB, {connection.HEAD_SECONDS:g} s"
     pace = f"{connection.SLOWEST_BYTES_PER_SECOND // KIB} KiB a second"

@@ -51,7 +51,7 @@ def test_name_counts_as_refused_only_if_all_its_addresses_do(number, order, monk
 
 @each_error
 def test_probe_of_a_grpc_peer(number, monkeypatch):
-    monkeypatch.setattr(probe, "DOUBT_SECONDS", (0, 0))
+    monkeypatch.setattr(probe, "RETRY_DELAYS_SECONDS", (0, 0))
     monkeypatch.setattr(probe, "probe", AsyncMock(side_effect=[None, os_error(number)]))
     assert asyncio.run(probe.is_gone(Mock(), "127.0.0.1:1")) == (number in PROVE_EXIT)
 

@@ -272,7 +272,7 @@ def test_cancelled_stop_closes_every_connection(tls):
                     await asyncio.wait([stopping])
                     await iterate(10)
                     assert len(open_sockets() - before) <= 1
-                    assert server._sweep.cancelled()
+                    assert server._tick_timer.cancelled()
 
     run(main())
 

@@ -66,7 +66,7 @@ def clock(monkeypatch):
     clock = Clock()
     monkeypatch.setattr(expiry, "time", clock)
     monkeypatch.setattr(client_certificates, "time", clock)
-    monkeypatch.setattr(expiry, "LOOK_SECONDS", 0.005)
+    monkeypatch.setattr(expiry, "CHECK_SECONDS", 0.005)
     monkeypatch.setattr(expiry, "_warned_at", {})
     return clock
 
@@ -343,7 +343,7 @@ def test_table_and_report_are_bounded_and_keep_the_urgent_clients(seen):
 
 
 def test_connection_attempts_do_not_parse_the_bundle(tmp_path, monkeypatch):
-    monkeypatch.setattr(expiry, "LOOK_SECONDS", PATIENCE)
+    monkeypatch.setattr(expiry, "CHECK_SECONDS", PATIENCE)
     tls, parsed = write(tmp_path, CLIENT, believes=["ours"] * 10), []
     convert = ssl.PEM_cert_to_DER_cert
 

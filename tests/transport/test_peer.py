@@ -63,7 +63,7 @@ class Line(Connection):
 
     def welcome(self) -> None:
         """The other side takes messages from now on."""
-        self.peer.welcomed(self)
+        self.peer.activate(self)
         self.wake()
 
 
@@ -86,7 +86,7 @@ class Cluster:
             raise self.error
         line = Line(peer)
         self.lines.append(line)
-        peer.reached(line)
+        peer.register(line)
 
     def send(self, channel: Channel, text: bytes) -> None:
         self.peer.send(channel, len(text), (text,))
@@ -181,7 +181,7 @@ def test_old_connection_stays_in_use_if_renewal_fails() -> None:
         await until(lambda: cluster.endpoint.counters.dials_failed)
         cluster.error = None
         cluster.peer.renew()
-        cluster.peer.break_off(await cluster.line(1), "says nothing", is_down=True)
+        cluster.peer.abandon(await cluster.line(1), "says nothing", is_down=True)
         cluster.send(cluster.shop, b"2")
         assert old.said == [b"1", b"2"]
         assert cluster.lost() == [0, 0]
@@ -222,7 +222,7 @@ def test_refused_cluster_is_retried_when_peer_makes_contact(
         cluster.send(cluster.bank, b"2")
         assert cluster.endpoint.counters.dropped_refused == 1
         assert cluster.lost() == [1, 0]
-        cluster.peer.hurry()
+        cluster.peer.reset_backoff()
         cluster.send(cluster.shop, b"3")
         assert line.said == [b"1", b"2", b"3"]
 
@@ -284,21 +284,21 @@ def test_connections_that_fail_at_once_do_not_reset_the_backoff(is_welcomed: boo
 
 def test_contacts_of_the_peer_do_not_remove_the_pause_between_dials() -> None:
     """The shortest pause after a failure is half a backoff."""
-    assert 50 <= count_dials(False, lambda cluster: cluster.peer.hurry()) <= 200
+    assert 50 <= count_dials(False, lambda cluster: cluster.peer.reset_backoff()) <= 200
 
 
 @pytest.mark.parametrize("between", ["welcome", "refusal"])
 def test_only_consecutive_unanswered_handshakes_suggest_tls(between):
     async def check(cluster):
         async def suggests_tls():
-            cluster.peer.watch()
+            cluster.peer.keep_connected()
             cluster.peer.lost(await cluster.line(len(cluster.lines)), None)
             return "require TLS" in cluster.peer.obstacle
 
-        cluster.peer._delay = lambda _: 0.0
+        cluster.peer._backoff = lambda _: 0.0
         assert [await suggests_tls(), await suggests_tls()] == [False, True]
         cluster.error = ConnectionRefusedError() if between == "refusal" else None
-        cluster.peer.watch()
+        cluster.peer.keep_connected()
         if cluster.error:
             await until(lambda: "failed to connect" in cluster.peer.obstacle)
         else:

@@ -38,7 +38,7 @@ def names(monkeypatch):
 async def resolve(host="a.test", seconds=PATIENCE):
     """Return the first numeric host of a name, and the doubt about it."""
     found = await RESOLVER.resolve(asyncio.get_running_loop(), host, 7001, seconds)
-    return found.addresses[0][1][0], found.doubt
+    return found.addresses[0][1][0], found.stale_reason
 
 
 def named(address):

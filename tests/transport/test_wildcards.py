@@ -54,14 +54,14 @@ def accepts(host, port):
 
 
 def without_ipv6(monkeypatch):
-    listening = addresses._listening
+    listening = addresses._open_listener
 
     def only_ipv4(family, *more):
         if family == socket.AF_INET6:
             raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT))
         return listening(family, *more)
 
-    monkeypatch.setattr(addresses, "_listening", only_ipv4)
+    monkeypatch.setattr(addresses, "_open_listener", only_ipv4)
 
 
 @asynccontextmanager
@@ -193,7 +193,7 @@ def test_explicit_ipv4_listener_gets_ipv4_and_peers_are_not_mapped(hosts, runner
 
 
 def test_port_zero_is_free_in_both_families(monkeypatch):
-    listening, rivals = addresses._listening, []
+    listening, rivals = addresses._open_listener, []
 
     def with_rival(family, sockaddr, backlog):
         if family == socket.AF_INET and not rivals:
@@ -201,7 +201,7 @@ def test_port_zero_is_free_in_both_families(monkeypatch):
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
         return listening(family, sockaddr, backlog)
 
-    monkeypatch.setattr(addresses, "_listening", with_rival)
+    monkeypatch.setattr(addresses, "_open_listener", with_rival)
 
     async def main():
         with ExitStack() as stack:

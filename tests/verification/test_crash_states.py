@@ -110,25 +110,25 @@ def forget_data(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def believe_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     """What the last process left unsynced is not written again (W2)."""
-    real = Journal._settle
+    real = Journal._prepare_appending
 
     def settle(journal: Journal, scan: Scan) -> None:
         if scan.segments:
             scan.group = scan.segments[scan.tail].used_bytes
         real(journal, scan)
 
-    monkeypatch.setattr(Journal, "_settle", settle)
+    monkeypatch.setattr(Journal, "_prepare_appending", settle)
 
 
 def leave_what_was_torn(monkeypatch: pytest.MonkeyPatch) -> None:
     """The rest of a torn write stays behind the log, and may fit to what comes."""
-    real = Journal._settle
+    real = Journal._prepare_appending
 
     def settle(journal: Journal, scan: Scan) -> None:
         scan.torn = None
         real(journal, scan)
 
-    monkeypatch.setattr(Journal, "_settle", settle)
+    monkeypatch.setattr(Journal, "_prepare_appending", settle)
 
 
 def take_torn_writes_for_damage(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,9 +31,9 @@ def collection(annotation: Any, items: Any = ()) -> Any:
     kind = get_origin(annotation) or annotation
     if kind is not defaultdict:
         return kind(items)
-    held = (get_args(annotation) or [Any])[-1]
-    factory = held if isinstance(held, type) else EmptyFactory(held)
-    return defaultdict(None if held is Any else factory, items)
+    value_type = (get_args(annotation) or [Any])[-1]
+    factory = value_type if isinstance(value_type, type) else EmptyFactory(value_type)
+    return defaultdict(None if value_type is Any else factory, items)
 
 
 class EmptyFactory:

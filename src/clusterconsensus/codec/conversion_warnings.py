@@ -12,27 +12,27 @@ from clusterconsensus.codec.nesting import SETS, SIMPLE, TEXTS, kinds_in
 
 logger = logging.getLogger("clusterconsensus.codec")
 
-LOOKS = 100
+MAX_DATETIME_CHECKS = 100
 """The number of values to inspect whose ``datetime`` survives decoding. A later one may lack a time
 zone and arrive as text.
 """
 
 
-class Conversions:
+class ConversionWarnings:
     """Logs each type that a decoder converts to another, once.
 
     Arguments:
         decode: The decoder.
-        sentence: The log format; receives the type's name and its replacement.
+        template: The log format; receives the type's name and its replacement.
     """
 
-    def __init__(self, decode: Callable[[bytes], Any], sentence: str) -> None:
+    def __init__(self, decode: Callable[[bytes], Any], template: str) -> None:
         self._decode = decode
-        self._sentence = sentence
+        self._template = template
         self._seen: set[type[Any]] = set()
-        self._looks = LOOKS
+        self._checks_left = MAX_DATETIME_CHECKS
 
-    def look(self, kinds: Collection[type[Any]], data: bytes) -> None:
+    def check(self, kinds: Collection[type[Any]], data: bytes) -> None:
         """Inspect the encoding of a value that contained these types (``kinds_in``)."""
         new = set(kinds).difference(self._seen)
         if not new:
@@ -42,16 +42,16 @@ class Conversions:
             arrived = kinds_in(self._decode(data))
         except Exception:
             return  # the caller that decodes it gets the error
-        if datetime in new & arrived and self._looks:
-            self._looks -= 1
+        if datetime in new & arrived and self._checks_left:
+            self._checks_left -= 1
             self._seen.discard(datetime)
         for kind in sorted(new - arrived, key=lambda kind: kind.__name__):
-            plainer = _plainer(kind)
-            if plainer:
-                logger.warning(self._sentence, kind.__name__, plainer)
+            decoded_as = _describe_decoded(kind)
+            if decoded_as:
+                logger.warning(self._template, kind.__name__, decoded_as)
 
 
-def _plainer(kind: type[Any]) -> str:
+def _describe_decoded(kind: type[Any]) -> str:
     """Describe the result of decoding a type without an annotation; empty if it is equivalent."""
     if issubclass(kind, (*SIMPLE, dict, bytearray, memoryview)):
         return ""

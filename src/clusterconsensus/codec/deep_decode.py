@@ -34,14 +34,14 @@ class KeyMap(dict[Any, Any]):
         return id(self)
 
 
-class _Open:
+class _Container:
     """An incomplete list or map. Lists inside a key become tuples, so that the key is hashable."""
 
-    __slots__ = ("in_key", "is_map", "items", "wanted")
+    __slots__ = ("in_key", "is_map", "item_count", "items")
 
-    def __init__(self, is_map: bool, wanted: int, in_key: bool) -> None:
+    def __init__(self, is_map: bool, item_count: int, in_key: bool) -> None:
         self.is_map = is_map
-        self.wanted = wanted
+        self.item_count = item_count
         self.in_key = in_key
         self.items: list[Any] = []
 
@@ -66,51 +66,51 @@ def decode_nested(data: bytes, key_map: type[dict[Any, Any]] = dict) -> Any:
     Raises:
         Exception: the data is not MessagePack.
     """
-    place = 0
-    held: list[_Open] = []
+    offset = 0
+    stack: list[_Container] = []
     while True:
-        header = parse_header(data, place)
+        header = parse_header(data, offset)
         if header is not None:
-            is_map, wanted, place = header
-            held.append(_Open(is_map, wanted, bool(held) and held[-1].next_in_key()))
+            is_map, item_count, offset = header
+            stack.append(_Container(is_map, item_count, bool(stack) and stack[-1].next_in_key()))
         else:
-            end = end_of_leaf(data, place)
-            found, place = _decode(data[place:end]), end
-            if not held:
-                return found
-            held[-1].items.append(found)
-        while len(held[-1].items) == held[-1].wanted:
-            found = held.pop().value(key_map)
-            if not held:
-                return found
-            held[-1].items.append(found)
+            end = end_of_leaf(data, offset)
+            decoded, offset = _decode(data[offset:end]), end
+            if not stack:
+                return decoded
+            stack[-1].items.append(decoded)
+        while len(stack[-1].items) == stack[-1].item_count:
+            decoded = stack.pop().value(key_map)
+            if not stack:
+                return decoded
+            stack[-1].items.append(decoded)
 
 
-def parse_header(data: bytes | memoryview, place: int) -> tuple[bool, int, int] | None:
+def parse_header(data: bytes | memoryview, offset: int) -> tuple[bool, int, int] | None:
     """Parse a container's header: whether it is a map, its item count, and the items' offset."""
-    first = data[place]
-    place += 1
+    first = data[offset]
+    offset += 1
     if 0x80 <= first < 0xA0:
         is_map = first < 0x90
         count = first & 0x0F
     elif first in _LISTS or first in _MAPS:
         is_map = first in _MAPS
         width = _MAPS[first] if is_map else _LISTS[first]
-        count = int.from_bytes(data[place : place + width], "big")
-        place += width
+        count = int.from_bytes(data[offset : offset + width], "big")
+        offset += width
     else:
         return None
-    return is_map, 2 * count if is_map else count, place
+    return is_map, 2 * count if is_map else count, offset
 
 
-def end_of_leaf(data: bytes | memoryview, place: int) -> int:
+def end_of_leaf(data: bytes | memoryview, offset: int) -> int:
     """Return the end offset of a scalar."""
-    first = data[place]
-    place += 1
+    first = data[offset]
+    offset += 1
     if 0xA0 <= first < 0xC0:
-        return place + (first & 0x1F)
+        return offset + (first & 0x1F)
     width = _SIZED.get(first)
     if width is None:
-        return place + _FIXED.get(first, 0)
-    size = int.from_bytes(data[place : place + width], "big")
-    return place + width + size + (first in _EXTENSIONS)
+        return offset + _FIXED.get(first, 0)
+    size = int.from_bytes(data[offset : offset + width], "big")
+    return offset + width + size + (first in _EXTENSIONS)

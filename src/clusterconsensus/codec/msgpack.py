@@ -8,11 +8,11 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.codec.canonical import canonical, is_canonical
-from clusterconsensus.codec.conversion_warnings import Conversions
+from clusterconsensus.codec.conversion_warnings import ConversionWarnings
 from clusterconsensus.codec.deep_decode import decode_nested
 from clusterconsensus.codec.nesting import EXACT, NestingError, is_flat, kinds_in
 
-LOOKS = 100
+CHECKED_CHANGES = 100
 """The number of changes inspected for type conversions. Mistakes show in the first few, so later
 changes skip the cost.
 """
@@ -45,21 +45,21 @@ class MsgpackCodec:
         self._encode_exact: Callable[[Any], bytes] = (
             _encode if type(self) is MsgpackCodec else self.encode_result
         )
-        self._looks = LOOKS
-        self._has_warned = True
+        self._checks_left = CHECKED_CHANGES
+        self._checks_results = True
         remedy = "; to keep the type, give every member codec=MsgpackCodec"
-        self._changes = Conversions(
+        self._changes = ConversionWarnings(
             self.decode_change,
             f"a change holds a %s, and State.apply gets %s instead{remedy}(change_type=...)",
         )
-        self._results = Conversions(
+        self._results = ConversionWarnings(
             self.decode_result,
             f"State.apply returned a %s, and submit returns %s instead{remedy}(result_type=...)",
         )
 
     def be_quiet(self) -> None:
         """Disable conversion warnings, for callers that restore the types themselves."""
-        self._looks, self._has_warned = 0, False
+        self._checks_left, self._checks_results = 0, False
 
     def encode_change(self, change: Any) -> bytes:
         """Encode a change. Logs once for each type that ``decode_change`` would convert.
@@ -71,9 +71,9 @@ class MsgpackCodec:
             data = _encode(change)
         except RecursionError:
             raise NestingError from None
-        if self._looks:
-            self._looks -= 1
-            self._changes.look(kinds_in(change), data)
+        if self._checks_left:
+            self._checks_left -= 1
+            self._changes.check(kinds_in(change), data)
         return data
 
     def decode_change(self, data: bytes) -> Any:
@@ -108,8 +108,8 @@ class MsgpackCodec:
         except RecursionError:
             raise NestingError from None
         kinds: Collection[type[Any]] = () if is_flat(result) else kinds_in(result)
-        if kinds and self._has_warned:
-            self._results.look(kinds, data)
+        if kinds and self._checks_results:
+            self._results.check(kinds, data)
         return data if is_canonical(kinds, data) else self.encode_result(canonical(result))
 
     def decode_result(self, data: bytes) -> Any:

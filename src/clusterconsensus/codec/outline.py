@@ -59,25 +59,25 @@ def _first_value(data: memoryview) -> Outline:
         if end > len(data):
             raise IndexError(end)
         return Outline(data[:end])
-    is_map, values, place = container
+    is_map, values, offset = container
     width = 2 if is_map else 1
     parts: list[Run | list[Outline]] = []
-    left, count = values // width, 16
-    while count := min(count, left):
-        if size := _size_of(count * width, data[place : place + PIECE_BYTES]):
-            parts.append(Run(count, data[place : place + size]))
-            place, left = place + size, left - count
+    remaining, count = values // width, 16
+    while count := min(count, remaining):
+        if size := _size_of(count * width, data[offset : offset + PIECE_BYTES]):
+            parts.append(Run(count, data[offset : offset + size]))
+            offset, remaining = offset + size, remaining - count
             count = max(1, count * PIECE_BYTES * 3 // (4 * size))
         elif count > 1:
             count //= 2
         else:
             item = []
             for _ in range(width):
-                item.append(_first_value(data[place:]))
-                place += len(item[-1].data)
+                item.append(_first_value(data[offset:]))
+                offset += len(item[-1].data)
             parts.append(item)
-            left -= 1
-    return Outline(data[:place], is_map, parts if place > PIECE_BYTES else ())
+            remaining -= 1
+    return Outline(data[:offset], is_map, parts if offset > PIECE_BYTES else ())
 
 
 def _size_of(values: int, window: memoryview) -> int:

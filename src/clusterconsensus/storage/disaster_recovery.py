@@ -70,7 +70,7 @@ from clusterconsensus.storage.identity import (
     is_retired,
     make_directories,
     retire,
-    take_back,
+    undo_retire,
     write_identity,
 )
 from clusterconsensus.storage.journal import Journal
@@ -78,7 +78,7 @@ from clusterconsensus.storage.offline import ClusterHistory, directory_history, 
 from clusterconsensus.storage.snapshot_store import SnapshotStore
 from clusterconsensus.storage.token_floor import BY_CLOCK, TokenJump
 
-UNIT_BYTES = 1024 * 1024
+BATCH_BYTES = 1024 * 1024
 """The approximate payload size of each batch in the new journal."""
 SEGMENT_BYTES = Settings().segment_bytes
 LOST_AND_FOUND = "lost+found"
@@ -266,7 +266,7 @@ def recover(
             rebuilt = rebuild(files, history, directory, new, segment_bytes)
         except BaseException:
             if retired:
-                take_back(files, source)
+                undo_retire(files, source)
             raise
         if is_held:
             with contextlib.suppress(OSError):  # only a DiskState has one
@@ -426,7 +426,7 @@ def _build(
     _copy_defaults(files, history.source, directory)
     if history.evidence is not None:
         evidence.install(files, directory, history.evidence)
-    _check(files, directory, history, last)
+    _verify_written(files, directory, history, last)
     identity = Identity(
         cluster=new.cluster,
         cluster_id=new.cluster_id,
@@ -446,7 +446,7 @@ def _copy_initial(files: Files, source: str, directory: str) -> None:
         reader = SnapshotStore(files, source).load_initial()
     except (SnapshotError, DamagedError):  # a backup has none; the first start saves its own
         return
-    SnapshotStore(files, directory).write_initial(iter(lambda: reader.read(UNIT_BYTES), b""))
+    SnapshotStore(files, directory).write_initial(iter(lambda: reader.read(BATCH_BYTES), b""))
 
 
 def _copy_defaults(files: Files, source: str, directory: str) -> None:
@@ -464,17 +464,17 @@ def _copy_defaults(files: Files, source: str, directory: str) -> None:
 
 
 def _batches(entries: Iterator[Entry]) -> Iterator[tuple[Entry, ...]]:
-    """Group entries into batches of about ``UNIT_BYTES``."""
-    unit: list[Entry] = []
+    """Group entries into batches of about ``BATCH_BYTES``."""
+    batch: list[Entry] = []
     size = 0
     for entry in entries:
-        unit.append(entry)
+        batch.append(entry)
         size += len(entry.payload) + 64
-        if size >= UNIT_BYTES:
-            yield tuple(unit)
-            unit, size = [], 0
-    if unit:
-        yield tuple(unit)
+        if size >= BATCH_BYTES:
+            yield tuple(batch)
+            batch, size = [], 0
+    if batch:
+        yield tuple(batch)
 
 
 def _new_entries(history: ClusterHistory, new: NewCluster, floor: int) -> tuple[Entry, ...]:
@@ -495,7 +495,7 @@ def _new_entries(history: ClusterHistory, new: NewCluster, floor: int) -> tuple[
     )
 
 
-def _check(files: Files, directory: str, history: ClusterHistory, last: Entry) -> None:
+def _verify_written(files: Files, directory: str, history: ClusterHistory, last: Entry) -> None:
     """Read the new directory back and verify that it contains what was written."""
     found = directory_history(files, directory)
     if (

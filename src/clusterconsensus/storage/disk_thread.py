@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from clusterconsensus.storage.files import RealFile, deleted
+from clusterconsensus.storage.files import RealFile, deleted_error
 
 if TYPE_CHECKING:
     import ctypes
@@ -143,8 +143,8 @@ class DiskThread:
         if result >= 0:
             self._done(result, None)
         elif not math.isnan(result):
-            number = -int(result)
-            failure = deleted() if number == errno.ENOENT else OSError(number, os.strerror(number))
+            code = -int(result)
+            failure = deleted_error() if code == errno.ENOENT else OSError(code, os.strerror(code))
             self._done(None, failure)
 
     def close(self) -> None:

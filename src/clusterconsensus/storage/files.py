@@ -42,8 +42,8 @@ ZEROS = bytes(1024 * 1024)
 SYNC_BYTES = 4 * 1024 * 1024
 """The number of bytes that ``LargeFile`` writes between syncs."""
 
-_READ_AT_MOST = 1024 * 1024 * 1024
-_WRITE_AT_MOST = 1280 * 1024
+_MAX_READ_BYTES = 1024 * 1024 * 1024
+_MAX_WRITE_BYTES = 1280 * 1024
 """The maximum size of one write call. From 2 MiB on, Linux looks for larger blocks of memory, which
 can take several times as long.
 """
@@ -220,12 +220,12 @@ class LargeFile:
         self._file.close()
 
 
-def deleted() -> OSError:
+def deleted_error() -> OSError:
     """Return the error for syncing a deleted file, whose data would not survive a restart."""
     return OSError(errno.ENOENT, "the file was deleted while it was in use")
 
 
-def too_large(error: OSError) -> OSError:
+def explain_size_limit(error: OSError) -> OSError:
     """Replace EFBIG with an error that names RLIMIT_FSIZE; return other errors unchanged.
 
     The system's message does not mention the limit. It is not a temporary ``shortage``.
@@ -252,33 +252,33 @@ class RealFile:
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> None:
         written = 0
         try:
-            if len(data) <= _WRITE_AT_MOST:
+            if len(data) <= _MAX_WRITE_BYTES:
                 written = os.pwrite(self.descriptor, data, offset)
                 if written == len(data):
                     return
             rest = memoryview(data).cast("B")
             while written < len(rest):
-                chunk = rest[written : written + _WRITE_AT_MOST]
+                chunk = rest[written : written + _MAX_WRITE_BYTES]
                 more = os.pwrite(self.descriptor, chunk, offset + written)
                 if more <= 0:
                     raise OSError(errno.EIO, "a write made no progress")
                 written += more
         except OSError as error:
-            raise too_large(error) from None
+            raise explain_size_limit(error) from None
 
     def reserve(self, size_bytes: int) -> None:
         try:
             if system.allocate(self.descriptor, size_bytes):
                 return
         except OSError as error:
-            raise too_large(error) from None
+            raise explain_size_limit(error) from None
         for offset in range(0, size_bytes, len(ZEROS)):
             self.pwrite(memoryview(ZEROS)[: size_bytes - offset], offset)
 
     def datasync(self) -> None:
         system.sync_data(self.descriptor)
         if self.has_links and not os.fstat(self.descriptor).st_nlink:
-            raise deleted()
+            raise deleted_error()
 
     def close(self) -> None:
         descriptor, self.descriptor = self.descriptor, -1
@@ -291,22 +291,22 @@ class RealFile:
 class RealFiles:
     """The ``Files`` implementation for POSIX file systems."""
 
-    _settled: dict[str, int]
+    _locked_directories: dict[str, int]
     """Open descriptors of the locked directories, by path."""
 
     def __new__(cls, *_: object, **__: object) -> Self:
         refuse_on_windows()
         instance = super().__new__(cls)
-        instance._settled = {}
+        instance._locked_directories = {}
         return instance
 
-    def _at(self, path: str) -> tuple[str, int | None]:
+    def _locate(self, path: str) -> tuple[str, int | None]:
         """Return ``(name, dir_fd)`` for a file in a locked directory, else ``(path, None)``."""
-        directory = self._settled.get(parent_of(path))
+        directory = self._locked_directories.get(parent_of(path))
         return (path, None) if directory is None else (os.path.basename(path), directory)
 
     def _open(self, path: str, flags: int) -> int:
-        name, directory = self._at(path)
+        name, directory = self._locate(path)
         return os.open(name, flags, 0o600, dir_fd=directory)
 
     def _open_to_read(self, path: str, flags: int = os.O_RDONLY) -> int:
@@ -314,19 +314,19 @@ class RealFiles:
 
         Failing instead would make the member treat its own directory as corrupt.
         """
-        waits = False
+        has_waited = False
         while True:
             try:
                 descriptor = self._open(path, flags)
             except OSError as error:
-                if not is_out_of_files(error) or self._at(path)[1] is None:
+                if not is_out_of_files(error) or self._locate(path)[1] is None:
                     raise
-                if not waits:
+                if not has_waited:
                     logger.error("%s: cannot be read yet: %s", path, error.strerror)
-                waits = True
+                has_waited = True
                 time.sleep(_FILES_PAUSE_SECONDS)
             else:
-                if waits:
+                if has_waited:
                     logger.warning("%s: can be read again", path)
                 return descriptor
 
@@ -341,7 +341,7 @@ class RealFiles:
         return os.path.isdir(path)
 
     def list_directory(self, path: str) -> list[str]:
-        if path not in self._settled:
+        if path not in self._locked_directories:
             return sorted(os.listdir(path))
         # Reopen the directory: listing moves a position that duplicated descriptors share.
         while True:
@@ -356,9 +356,9 @@ class RealFiles:
             time.sleep(_FILES_PAUSE_SECONDS)
 
     def sync_directory(self, path: str) -> None:
-        settled = self._settled.get(path)
-        if settled is not None:
-            system.sync_names(settled)
+        locked = self._locked_directories.get(path)
+        if locked is not None:
+            system.sync_names(locked)
             return
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
@@ -372,14 +372,14 @@ class RealFiles:
             os.close(descriptor)
 
     def size(self, path: str) -> int:
-        name, directory = self._at(path)
+        name, directory = self._locate(path)
         return os.stat(name, dir_fd=directory).st_size
 
     def read(self, path: str, offset: int = 0, size: int | None = None) -> bytes:
         descriptor = self._open_to_read(path)
         try:
             wanted = os.fstat(descriptor).st_size - offset if size is None else size
-            data = os.pread(descriptor, max(0, min(wanted, _READ_AT_MOST)), offset)
+            data = os.pread(descriptor, max(0, min(wanted, _MAX_READ_BYTES)), offset)
             if len(data) == wanted or not data:
                 return data
             chunks = [data]
@@ -398,26 +398,26 @@ class RealFiles:
         return RealFile(self._open(path, os.O_WRONLY))
 
     def rename(self, source: str, target: str) -> None:
-        name, directory = self._at(source)
-        new_name, new_directory = self._at(target)
+        name, directory = self._locate(source)
+        new_name, new_directory = self._locate(target)
         os.rename(name, new_name, src_dir_fd=directory, dst_dir_fd=new_directory)
 
     def remove(self, path: str) -> None:
-        name, directory = self._at(path)
+        name, directory = self._locate(path)
         os.remove(name, dir_fd=directory)
 
     def free_bytes(self, path: str) -> int:
-        return system.free_bytes(self._settled.get(path, path))
+        return system.free_bytes(self._locked_directories.get(path, path))
 
     def lock(self, path: str) -> FileLock:
         parent = parent_of(path)
 
-        def unsettle(directory: int) -> None:
-            if self._settled.get(parent) == directory:
-                del self._settled[parent]
+        def forget(directory: int) -> None:
+            if self._locked_directories.get(parent) == directory:
+                del self._locked_directories[parent]
 
-        lock = locks.DirectoryLock(parent, os.path.basename(path), unsettle)
-        self._settled.setdefault(parent, lock.directory)
+        lock = locks.DirectoryLock(parent, os.path.basename(path), forget)
+        self._locked_directories.setdefault(parent, lock.directory)
         return lock
 
     def lock_holder(self, path: str) -> str:

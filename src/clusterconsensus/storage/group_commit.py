@@ -19,7 +19,7 @@ from clusterconsensus.storage.records import (
     ANCHOR,
     CLOSED,
     HEADER_BYTES,
-    MOST_OWNER_BYTES,
+    MAX_OWNER_BYTES,
     RECORD_BYTES,
     RECOVERING,
     Encoder,
@@ -37,7 +37,7 @@ CLOSING_BYTES = 1024
 """Space reserved at the end of each segment, so that a clean close never needs a new segment."""
 
 
-AT_ONCE_BYTES = 1024 * 1024
+JOINED_BYTES = 1024 * 1024
 """The approximate size up to which buffers are joined for one system call."""
 
 TRUNCATED = 0
@@ -109,7 +109,7 @@ class Write(msgspec.Struct):
         pending: list[bytes] = []
         size = 0
         for chunk in self.chunks:
-            if pending and size + len(chunk) > AT_ONCE_BYTES:
+            if pending and size + len(chunk) > JOINED_BYTES:
                 yield b"".join(pending)
                 pending, size = [], 0
             pending.append(chunk)
@@ -118,7 +118,7 @@ class Write(msgspec.Struct):
 
 
 def plan(
-    tip: JournalTail,
+    tail: JournalTail,
     batches: Sequence[Persist],
     room_bytes: int,
     segment_bytes: int,
@@ -131,11 +131,11 @@ def plan(
         segment_bytes: The size of a new segment, unless a batch needs more.
         ready: The sizes of preallocated segments, by number.
     """
-    promised, log = tip.promised, tip.log.copy()
-    group = PlannedWrite(tip.segment, 0)
+    promised, log = tail.promised, tail.log.copy()
+    group = PlannedWrite(tail.segment, 0)
     groups = [group]
     room = room_bytes - CLOSING_BYTES
-    if tip.is_blank:
+    if tail.is_blank:
         room -= start_bytes(promised, log.last.ballot)
     for batch in batches:
         start = start_bytes(promised, log.last.ballot)
@@ -156,7 +156,7 @@ def plan(
         if size > room:
             fixed = HEADER_BYTES + start + CLOSING_BYTES
             # If the current segment is still empty, recreate it larger instead of skipping it.
-            unused = group is groups[0] and tip.is_blank and not group.batches
+            unused = group is groups[0] and tail.is_blank and not group.batches
             number = group.segment if unused else group.segment + 1
             # A segment preallocated for a larger batch keeps its size.
             size_bytes = max(segment_bytes, fixed + size, ready.get(number, 0))
@@ -174,14 +174,14 @@ def _check_promise(promise: Ballot, before: Ballot) -> None:
             f"promises must not decrease: got promise {promise} after {before} (I-5)"
         )
     length = len(promise.owner.encode())
-    if length > MOST_OWNER_BYTES:
+    if length > MAX_OWNER_BYTES:
         raise BrokenInvariantError(
             f"a promise cannot be written: its owner's name has {length} bytes; at most "
-            f"{MOST_OWNER_BYTES} are possible"
+            f"{MAX_OWNER_BYTES} are possible"
         )
 
 
-def _check_beginning(batch: Persist, commit: int) -> None:
+def _check_truncation(batch: Persist, commit: int) -> None:
     """Raise ``BrokenInvariantError`` if a batch truncates or resets the log illegally."""
     if batch.truncate_from is not None:
         if batch.base is not None:
@@ -200,7 +200,7 @@ def _check_beginning(batch: Persist, commit: int) -> None:
         )
 
 
-def encode(tip: JournalTail, groups: Sequence[PlannedWrite], disk_id: str) -> list[Write]:
+def encode(tail: JournalTail, groups: Sequence[PlannedWrite], disk_id: str) -> list[Write]:
     """Encode the planned writes, in order.
 
     Raises:
@@ -209,24 +209,24 @@ def encode(tip: JournalTail, groups: Sequence[PlannedWrite], disk_id: str) -> li
     writes: list[Write] = []
     for group in groups:
         if group.size_bytes:
-            tip = msgspec.structs.replace(tip, segment=group.segment, used_bytes=HEADER_BYTES)
-        write = encode_write(tip, group.batches, disk_id)
+            tail = msgspec.structs.replace(tail, segment=group.segment, used_bytes=HEADER_BYTES)
+        write = encode_write(tail, group.batches, disk_id)
         writes.append(write)
-        tip = write.after
+        tail = write.after
     return writes
 
 
-def encode_write(tip: JournalTail, batches: Sequence[Persist], disk_id: str) -> Write:
+def encode_write(tail: JournalTail, batches: Sequence[Persist], disk_id: str) -> Write:
     """Encode batches as one write to the current segment. Raises the errors of ``encode``."""
-    promised, log, commit, recovering = tip.promised, tip.log.copy(), tip.commit, tip.recovering
-    encoder = _encoder(tip, disk_id)
+    promised, log, commit, recovering = tail.promised, tail.log.copy(), tail.commit, tail.recovering
+    encoder = _encoder(tail, disk_id)
     changes: list[tuple[int, int]] = []
     for batch in batches:
         if batch.promised is not None and batch.promised != promised:
             _check_promise(batch.promised, promised)
             promised = batch.promised
             encoder.promise(promised)
-        _check_beginning(batch, commit)
+        _check_truncation(batch, commit)
         if batch.truncate_from is not None and batch.truncate_from <= log.last_seq:
             log.truncate(batch.truncate_from)
             changes.append((batch.truncate_from, TRUNCATED))
@@ -253,15 +253,15 @@ def encode_write(tip: JournalTail, batches: Sequence[Persist], disk_id: str) -> 
         # end of the log always indicates corruption (C-7).
         commit = max(commit, min(batch.commit, last_seq))
         encoder.trailer(last_seq, commit, promised)
-    return _finish(tip, encoder, promised, log, commit, recovering, changes)
+    return _finish(tail, encoder, promised, log, commit, recovering, changes)
 
 
-def encode_closing(tip: JournalTail, commit: int, disk_id: str) -> Write:
+def encode_closing(tail: JournalTail, commit: int, disk_id: str) -> Write:
     """Encode the batch that marks a clean close."""
-    commit = max(tip.commit, min(commit, tip.last_seq))
-    encoder = _encoder(tip, disk_id)
-    encoder.trailer(tip.last_seq, commit, tip.promised, CLOSED)
-    return _finish(tip, encoder, tip.promised, tip.log, commit, tip.recovering, [])
+    commit = max(tail.commit, min(commit, tail.last_seq))
+    encoder = _encoder(tail, disk_id)
+    encoder.trailer(tail.last_seq, commit, tail.promised, CLOSED)
+    return _finish(tail, encoder, tail.promised, tail.log, commit, tail.recovering, [])
 
 
 def encode_anchor(number: int, promised: Ballot, base: Position, disk_id: str) -> bytes:
@@ -274,16 +274,16 @@ def encode_anchor(number: int, promised: Ballot, base: Position, disk_id: str) -
     return b"".join(encoder.chunks)
 
 
-def _encoder(tip: JournalTail, disk_id: str) -> Encoder:
-    seed = file_seed(disk_id, tip.segment)
-    encoder = Encoder(seed, tip.used_bytes, tip.batch, tip.chain, tip.last_seq)
-    if tip.is_blank:
-        encoder.start(tip.promised, tip.log.last, RECOVERING if tip.recovering else 0)
+def _encoder(tail: JournalTail, disk_id: str) -> Encoder:
+    seed = file_seed(disk_id, tail.segment)
+    encoder = Encoder(seed, tail.used_bytes, tail.batch, tail.chain, tail.last_seq)
+    if tail.is_blank:
+        encoder.start(tail.promised, tail.log.last, RECOVERING if tail.recovering else 0)
     return encoder
 
 
 def _finish(
-    tip: JournalTail,
+    tail: JournalTail,
     encoder: Encoder,
     promised: Ballot,
     log: Extent,
@@ -292,7 +292,7 @@ def _finish(
     changes: list[tuple[int, int]],
 ) -> Write:
     after = JournalTail(
-        tip.segment,
+        tail.segment,
         encoder.offset,
         encoder.number,
         encoder.chain,
@@ -301,5 +301,5 @@ def _finish(
         commit,
         recovering,
     )
-    before = tip.log.last if tip.is_blank else None
-    return Write(tip.segment, tip.used_bytes, encoder.chunks, after, before, changes)
+    before = tail.log.last if tail.is_blank else None
+    return Write(tail.segment, tail.used_bytes, encoder.chunks, after, before, changes)

@@ -55,7 +55,7 @@ DEFAULTS = "defaults"
 BOOKMARK = "bookmark"
 """Lets the next start resume with the files of a ``DiskState``."""
 LOCK = "lock"
-COME_BACK = (
+READMIT_ADVICE = (
     "Start this member on an empty directory, then readmit it: `clusterconsensus member replace "
     "ID ADDRESS`"
 )
@@ -115,13 +115,13 @@ class Directory:
             DiskFullError: the disk is full; the identity is unchanged.
             StoragePoisonedError: the write failed; the identity may or may not have changed.
         """
-        self._become(cluster_id, self.identity.founder)
+        self._set_cluster(cluster_id, self.identity.founder)
 
     def found(self, cluster_id: str) -> None:
         """Like ``join``, but also record that this member bootstrapped the cluster."""
-        self._become(cluster_id, founder=True)
+        self._set_cluster(cluster_id, founder=True)
 
-    def _become(self, cluster_id: str, founder: bool) -> None:
+    def _set_cluster(self, cluster_id: str, founder: bool) -> None:
         if self._poison:
             raise StoragePoisonedError(self._poison)
         current = self.identity
@@ -205,9 +205,9 @@ def open_directory(
     except LockHeldError as error:
         raise in_use(path, error) from None
     except OSError as error:
-        short = shortage(error, f"directory {path}: {error}")
-        if short is not None:
-            raise short from error
+        exhausted = shortage(error, f"directory {path}: {error}")
+        if exhausted is not None:
+            raise exhausted from error
         raise StorageError(
             f"directory {path} cannot be opened: {error}{permission_advice(error, path)}"
         ) from error
@@ -241,7 +241,7 @@ def open_directory(
                 # The member never joined a cluster, so a misspelled name can still be corrected.
                 identity = msgspec.structs.replace(identity, cluster=cluster)
                 _write(files, path, identity)
-        _check(path, identity, cluster, member_id)
+        _check_owner(path, identity, cluster, member_id)
         return Directory(files, path, identity, lock)
     except BaseException as error:
         lock.release()
@@ -282,7 +282,7 @@ def make_directories(files: Files, path: str) -> None:
         files.sync_directory(parent_of(path))
 
 
-def _check(path: str, identity: Identity, cluster: str, member_id: str) -> None:
+def _check_owner(path: str, identity: Identity, cluster: str, member_id: str) -> None:
     if identity.cluster != cluster:
         raise OtherMemberError(
             f"directory {path} belongs to cluster {identity.cluster!r}; {cluster!r} was expected"
@@ -333,7 +333,7 @@ def mark_superseded(files: Files, path: str, reason: str) -> None:
     files.sync_directory(path)
 
 
-def take_back(files: Files, path: str) -> None:
+def undo_retire(files: Files, path: str) -> None:
     """Undo ``retire``.
 
     Raises:
@@ -399,14 +399,14 @@ def _read(files: Files, path: str) -> Identity | None:
         if has_journal:
             raise DamagedError(
                 f"{file} is missing though {path} holds a journal, so the journal's owner is "
-                f"unknown. {COME_BACK}"
+                f"unknown. {READMIT_ADVICE}"
             )
         return None
     identity = _decode(file, files.read(file, 0, MAX_IDENTITY_BYTES))
     if identity.cluster_id and not has_journal:
         raise DamagedError(
             f"{path} holds no journal though it belongs to cluster {identity.cluster!r} "
-            f"({identity.cluster_id}): this member's votes and log are lost. {COME_BACK}"
+            f"({identity.cluster_id}): this member's votes and log are lost. {READMIT_ADVICE}"
         )
     return identity
 
@@ -419,7 +419,7 @@ def _encode(identity: Identity) -> bytes:
 def _decode(file: str, data: bytes) -> Identity:
     line, newline, rest = data.partition(b"\n")
     if rest != f"{crc32(line + newline):08x}\n".encode():
-        raise DamagedError(f"{file}: the identity is corrupt (checksum mismatch). {COME_BACK}")
+        raise DamagedError(f"{file}: the identity is corrupt (checksum mismatch). {READMIT_ADVICE}")
     try:
         version = msgspec.json.decode(line, type=_Version).format_version
         if version != FORMAT_VERSION:
@@ -428,7 +428,7 @@ def _decode(file: str, data: bytes) -> Identity:
             )
         return msgspec.json.decode(line, type=Identity)
     except msgspec.DecodeError as error:
-        raise DamagedError(f"{file}: the identity is corrupt: {error}. {COME_BACK}") from error
+        raise DamagedError(f"{file}: the identity is corrupt: {error}. {READMIT_ADVICE}") from error
 
 
 def write_identity(files: Files, path: str, identity: Identity) -> None:
@@ -465,9 +465,9 @@ def _write(files: Files, path: str, identity: Identity) -> None:
         files.rename(temporary, file)
         files.sync_directory(path)
     except OSError as error:
-        short = shortage(error, f"{file}: cannot be written: {error}")
-        if short is None:
+        exhausted = shortage(error, f"{file}: cannot be written: {error}")
+        if exhausted is None:
             raise
         with contextlib.suppress(OSError):
             files.remove(temporary)
-        raise short from error
+        raise exhausted from error

@@ -37,13 +37,13 @@ SPACING_BYTES = 64 * 1024
 class Index:
     """A sparse map from sequences to segments and offsets. Not thread-safe."""
 
-    __slots__ = ("_forced", "_numbers", "_offsets", "_seqs", "first_seq", "last_seq")
+    __slots__ = ("_needs_point", "_numbers", "_offsets", "_seqs", "first_seq", "last_seq")
 
     def __init__(self) -> None:
         self._seqs = array("Q")
         self._numbers = array("L")
         self._offsets = array("Q")
-        self._forced = True
+        self._needs_point = True
         self.first_seq = 1
         self.last_seq = 0
 
@@ -54,14 +54,14 @@ class Index:
         """Record that the next log entry is stored at ``offset`` in segment ``number``."""
         self.last_seq = seq
         if (
-            self._forced
+            self._needs_point
             or number != self._numbers[-1]
             or offset - self._offsets[-1] >= SPACING_BYTES
         ):
             self._seqs.append(seq)
             self._numbers.append(number)
             self._offsets.append(offset)
-            self._forced = False
+            self._needs_point = False
 
     def truncate(self, seq: int) -> None:
         """Drop the entries from ``seq`` on."""
@@ -70,13 +70,13 @@ class Index:
         slot = bisect_left(self._seqs, seq)
         del self._seqs[slot:], self._numbers[slot:], self._offsets[slot:]
         self.last_seq = seq - 1
-        self._forced = True
+        self._needs_point = True
 
     def reset(self, seq: int) -> None:
         """Empty the index; the log now starts after ``seq``."""
         for points in (self._seqs, self._numbers, self._offsets):
             del points[:]
-        self._forced = True
+        self._needs_point = True
         self.first_seq = seq + 1
         self.last_seq = seq
 
@@ -85,7 +85,7 @@ class Index:
         slot = bisect_right(self._seqs, seq)
         for points in (self._seqs, self._numbers, self._offsets):
             del points[:slot]
-        self._forced = self._forced or not self._seqs
+        self._needs_point = self._needs_point or not self._seqs
         self.first_seq = seq + 1
 
     def find(self, seq: int) -> tuple[int, int, int, int, int]:
@@ -144,7 +144,7 @@ class EntryReader:
                 while point <= limit and seq <= last:
                     record = reader.record(offset)
                     if record is None or (record.kind == RecordKind.ENTRY and record.seq != point):
-                        if self._is_gone(seq):
+                        if self._is_compacted(seq):
                             return entries
                         raise DamagedError(
                             f"{path}: no valid record for sequence {point} at offset {offset}; "
@@ -164,19 +164,19 @@ class EntryReader:
                     if size >= max_bytes:
                         return entries
             except OSError as error:
-                if self._is_gone(seq):
+                if self._is_compacted(seq):
                     return entries
                 raise DamagedError(
                     f"{path}: sequences {seq} to {limit} cannot be read: {error}"
                 ) from error
 
-    def _is_gone(self, seq: int) -> bool:
+    def _is_compacted(self, seq: int) -> bool:
         """Return whether an entry was compacted away since it was looked up."""
         with self._lock:
             return seq < self._index.first_seq
 
 
-_first = itemgetter(0)
+_run_start = itemgetter(0)
 
 
 class Extent:
@@ -219,7 +219,7 @@ class Extent:
 
     def compact(self, base: Position) -> None:
         """Drop the entries up to and including ``base``, which must be in the log."""
-        slot = bisect_right(self.runs, base.seq, key=_first)
+        slot = bisect_right(self.runs, base.seq, key=_run_start)
         if self.last_seq > base.seq and (
             slot == len(self.runs) or self.runs[slot][0] > base.seq + 1
         ):
@@ -234,7 +234,7 @@ class Extent:
             return self.base.ballot
         if not self.base.seq < seq <= self.last_seq:
             return None
-        return self.runs[bisect_right(self.runs, seq, key=_first) - 1][1]
+        return self.runs[bisect_right(self.runs, seq, key=_run_start) - 1][1]
 
     @property
     def last(self) -> Position:

@@ -132,30 +132,30 @@ def inspect(directory: str, files: Files | None = None) -> DirectoryReport:
     files = files or RealFiles()
     report = DirectoryReport(directory=directory.rstrip("/") or "/")
     try:
-        held = MemberDirectory(files, directory)
+        stored = MemberDirectory(files, directory)
     except StorageError as error:
         report.verdict = FOREIGN
         report.damage.append(str(error))
         return report
-    report.in_use_by = held.holder
-    report.given_up = held.is_retired
-    report.identity = held.identity
-    if held.identity_error is not None:
-        report.damage.append(str(held.identity_error))
-    elif held.identity is None and not held.has_journal:
+    report.in_use_by = stored.holder
+    report.given_up = stored.is_retired
+    report.identity = stored.identity
+    if stored.identity_error is not None:
+        report.damage.append(str(stored.identity_error))
+    elif stored.identity is None and not stored.has_journal:
         report.verdict = FOREIGN
-        report.damage.append(f"{held.path} holds neither an identity nor a journal")
+        report.damage.append(f"{stored.path} holds neither an identity nor a journal")
         return report
     damage = ""
-    for _ in attempts(held.holder):
-        journal = held.journal()
-        _fill(report, journal.scan)
-        damage = str(journal.error or "") or _count(report, journal)
+    for _ in attempts(stored.holder):
+        journal = stored.journal()
+        _copy_scan(report, journal.scan)
+        damage = str(journal.error or "") or _count_entries(report, journal)
         if not damage:
             break
     if damage:
         report.damage.append(damage)
-    _snapshots(report, held)
+    _check_snapshots(report, stored)
     if report.damage:
         report.verdict = DAMAGED
     elif report.torn:
@@ -176,7 +176,7 @@ def entries(directory: str, files: Files | None = None) -> Iterator[Entry]:
         raise journal.error
 
 
-def _count(report: DirectoryReport, journal: StoredJournal) -> str:
+def _count_entries(report: DirectoryReport, journal: StoredJournal) -> str:
     """Count and verify all entries. Return a description of the first corruption, or ""."""
     kinds: Counter[str] = Counter()
     payload_bytes = 0
@@ -201,22 +201,22 @@ def _count(report: DirectoryReport, journal: StoredJournal) -> str:
     return ""
 
 
-def _snapshots(report: DirectoryReport, held: MemberDirectory) -> None:
+def _check_snapshots(report: DirectoryReport, stored: MemberDirectory) -> None:
     """Verify every snapshot, and check that a valid one covers the entries before the log."""
     covered = 0
     try:
-        for found in held.snapshots():
-            ballot = found.head.position.ballot if found.head is not None else ZERO
-            damage = str(found.error or "")
-            name = found.path.rpartition("/")[2]
-            version = max(1, found.head.version) if found.head is not None else 1
+        for snapshot in stored.snapshots():
+            ballot = snapshot.head.position.ballot if snapshot.head is not None else ZERO
+            damage = str(snapshot.error or "")
+            name = snapshot.path.rpartition("/")[2]
+            version = max(1, snapshot.head.version) if snapshot.head is not None else 1
             report.snapshots.append(
                 SnapshotReport(
                     name,
-                    found.seq,
+                    snapshot.seq,
                     ballot.instance,
                     ballot.owner,
-                    found.size_bytes,
+                    snapshot.size_bytes,
                     damage,
                     version,
                 )
@@ -224,7 +224,7 @@ def _snapshots(report: DirectoryReport, held: MemberDirectory) -> None:
             if damage:
                 report.damage.append(damage)
             else:
-                covered = max(covered, found.seq)
+                covered = max(covered, snapshot.seq)
     except StorageError as error:
         report.damage.append(str(error))
         return
@@ -243,8 +243,8 @@ def kind_name(kind: int) -> str:
         return f"UNKNOWN {kind}"
 
 
-def _fill(report: DirectoryReport, scan: Scan) -> None:
-    report.segments = [_segment(segment) for segment in scan.segments]
+def _copy_scan(report: DirectoryReport, scan: Scan) -> None:
+    report.segments = [_segment_report(segment) for segment in scan.segments]
     report.unfinished = list(scan.unfinished)
     names = [set_aside_path("", number) for number in scan.set_aside]
     names += [segment_path("", number) for number in scan.ignored]
@@ -268,7 +268,7 @@ def _fill(report: DirectoryReport, scan: Scan) -> None:
     ]
 
 
-def _segment(segment: Segment) -> SegmentReport:
+def _segment_report(segment: Segment) -> SegmentReport:
     return SegmentReport(
         segment.path.rpartition("/")[2],
         segment.size_bytes,

@@ -145,7 +145,7 @@ class Scan:
         self.compaction_points = CompactionPoints()
         self.log = Extent()
         self.recovering = False
-        self._floating = False  # the base is unknown; a later START or BASE must supply it
+        self._is_base_unknown = False  # the base is unknown; a later START or BASE must supply it
         self.index = Index()
         self.promised = ZERO
         self.commit_hint = 0
@@ -200,11 +200,11 @@ class Scan:
                     raise DamagedError(f"{missing}: is missing, though {path} exists")
                 segment, self.disk_id = open_segment(self._files, path, number, self.disk_id)
                 self.segments.append(segment)
-            used = [self._last_byte(segment, HEADER_BYTES) for segment in self.segments]
+            used = [self._end_of_data(segment, HEADER_BYTES) for segment in self.segments]
             last_used = max((i for i, end in enumerate(used) if end > HEADER_BYTES), default=-1)
             for index in range(last_used + 1):
                 path = self.segments[index].path
-                self._segment(index, used[index], index == last_used)
+                self._scan_segment(index, used[index], index == last_used)
         except OSError as error:
             if isinstance(error, PermissionError | FileNotFoundError):
                 raise StorageError(f"{path}: cannot be read: {error}") from error
@@ -213,12 +213,12 @@ class Scan:
             ) from error
         if self.segments and self.segments[0].number > 1 and not self.number:
             first = self.segments[0]
-            self._damaged(
+            self._raise_corrupt(
                 first,
                 HEADER_BYTES,
                 "earlier segments were removed, so this one must start with a valid batch",
             )
-        if self._floating:
+        if self._is_base_unknown:
             missing = segment_path(self._directory, self.segments[0].number - 1)
             raise DamagedError(
                 f"{missing}: is missing, and with it sequences up to {self.log.base.seq} of the log"
@@ -230,7 +230,7 @@ class Scan:
                 f"committed, but the journal ends with sequence {self.log.last_seq}"
             )
 
-    def _last_byte(self, segment: Segment, start: int) -> int:
+    def _end_of_data(self, segment: Segment, start: int) -> int:
         """Return the offset after the last nonzero byte, or ``start`` if only zeros follow it."""
         end = start
         for offset in range(start, segment.size_bytes, len(ZEROS)):
@@ -239,11 +239,11 @@ class Scan:
                 end = offset + len(rest)
         return end
 
-    def _segment(self, index: int, used: int, is_last: bool) -> None:
+    def _scan_segment(self, index: int, used: int, is_last: bool) -> None:
         segment = self.segments[index]
         before = (self.number, self.chain)
         if index and self.segments[index - 1].used_bytes == HEADER_BYTES:
-            self._damaged(
+            self._raise_corrupt(
                 self.segments[index - 1],
                 HEADER_BYTES,
                 f"the later segment {segment.path} is in use",
@@ -252,7 +252,7 @@ class Scan:
         assert self.disk_id is not None
         seed = file_seed(self.disk_id, segment.number)
         reader = RecordReader(self._files, segment.path, seed, segment.size_bytes)
-        while (end := self._batch(segment, reader)) > segment.used_bytes:
+        while (end := self._scan_batch(segment, reader)) > segment.used_bytes:
             segment.used_bytes = end
         if not is_last:
             # Bytes after the last batch are padding only if the next segment continues from that
@@ -264,7 +264,7 @@ class Scan:
         if not index and segment.number > 1 and at == HEADER_BYTES:
             # This cannot be a torn write: the segment's first write was durable before earlier
             # segments were removed, or before this one was renamed into place.
-            self._damaged(
+            self._raise_corrupt(
                 segment,
                 at,
                 "earlier segments were removed, so this one must start with a valid batch",
@@ -275,20 +275,20 @@ class Scan:
             self._expect_trailing_zeros(self.segments[index - 1], segment)
         evidence = self._find_later_write(segment, reader, seed, at, used)
         if evidence:
-            self._damaged(segment, at, evidence)
+            self._raise_corrupt(segment, at, evidence)
         if self._paranoid:
-            self._damaged(
+            self._raise_corrupt(
                 segment, at, "the paranoid setting treats a possibly torn write as corruption"
             )
         self.torn = TornWrite(segment.path, at, used)
 
     def _expect_trailing_zeros(self, segment: Segment, following: Segment) -> None:
-        if self._last_byte(segment, segment.used_bytes) > segment.used_bytes:
-            self._damaged(
+        if self._end_of_data(segment, segment.used_bytes) > segment.used_bytes:
+            self._raise_corrupt(
                 segment, segment.used_bytes, f"the later segment {following.path} is in use"
             )
 
-    def _damaged(self, segment: Segment, offset: int, why: str) -> None:
+    def _raise_corrupt(self, segment: Segment, offset: int, why: str) -> None:
         raise DamagedError(
             f"{segment.path}: corrupt journal: no valid batch at offset {offset}, after sequence "
             f"{self.log.last_seq} (batch {self.number + 1}): {why}"
@@ -313,12 +313,12 @@ class Scan:
                 found = data.find(MAGIC, found + 1)
         return ""
 
-    def _batch(self, segment: Segment, reader: RecordReader) -> int:
+    def _scan_batch(self, segment: Segment, reader: RecordReader) -> int:
         """Apply the next batch if it is complete. Return the offset after the last valid batch."""
         offset = segment.used_bytes
         batch = Batch(self.promised, self.log.last_seq, self.recovering)
         chain, count, group = self.chain, 0, -1
-        like = self.log.last.ballot
+        latest = self.log.last.ballot
         while True:
             record = reader.record(offset)
             if record is None:
@@ -332,7 +332,7 @@ class Scan:
                 problem = "a segment must have exactly one START record, at its beginning"
             elif record.kind == RecordKind.START:
                 batch.start = record.start()
-                problem = self._begin(segment, batch)
+                problem = self._check_start(segment, batch)
                 chain = self.chain
             elif record.kind == RecordKind.TRAILER:
                 trailer = record.trailer()
@@ -349,10 +349,10 @@ class Scan:
                         "records"
                     )
                 else:
-                    self._take(segment, record, trailer, batch, link(chain, record.crc))
+                    self._apply_batch(segment, record, trailer, batch, link(chain, record.crc))
                     return record.end
             else:
-                like, problem = self._change(record, offset, batch, like)
+                latest, problem = self._add_change(record, offset, batch, latest)
             if problem:
                 raise DamagedError(
                     f"{segment.path}: the record at offset {offset}, after sequence "
@@ -363,7 +363,7 @@ class Scan:
             count += 1
             offset = record.end
 
-    def _begin(self, segment: Segment, batch: Batch) -> str:
+    def _check_start(self, segment: Segment, batch: Batch) -> str:
         """Adopt the START record of a compacted journal's first segment; verify any other.
 
         Return a description of the mismatch, or "".
@@ -380,50 +380,50 @@ class Scan:
         found = (start.promised, start.last_seq, start.number, start.chain)
         expected = (self.promised, self.log.last_seq, self.number, self.chain)
         last = self.log.last.ballot
-        if self._floating and not self.log.runs:
+        if self._is_base_unknown and not self.log.runs:
             last = start.ballot  # the ballot is unknown, so skip its comparison
         if found == expected and (start.ballot, start.recovering) == (last, self.recovering):
             return ""
         if self.tail:
             # The missing batches were at the end of the previous segment.
             before = self.segments[self.tail - 1]
-            why = f"{segment.path} continues from {_state(found)}"
-            self._damaged(before, before.used_bytes, why)
-        return f"it continues from {_state(found)}, not from {_state(expected)}"
+            why = f"{segment.path} continues from {_describe(found)}"
+            self._raise_corrupt(before, before.used_bytes, why)
+        return f"it continues from {_describe(found)}, not from {_describe(expected)}"
 
-    def _change(
-        self, record: Record, offset: int, batch: Batch, like: Ballot
+    def _add_change(
+        self, record: Record, offset: int, batch: Batch, latest: Ballot
     ) -> tuple[Ballot, str]:
         """Add a record's change to ``batch``. Return the latest entry ballot and any problem."""
         if record.kind == RecordKind.PROMISE:
             ballot = record.ballot(batch.promised)
             if ballot < batch.promised:
-                return like, f"it promises {ballot} after {batch.promised}"
+                return latest, f"it promises {ballot} after {batch.promised}"
             batch.promised = ballot
         elif record.kind == RecordKind.TRUNCATE:
             if record.seq <= self.commit_hint:
-                return like, f"it truncates committed sequence {self.commit_hint}"
+                return latest, f"it truncates committed sequence {self.commit_hint}"
             batch.last_seq = min(batch.last_seq, record.seq - 1)
             batch.changes.append((record.kind, record.seq, offset, ZERO))
         elif record.kind == RecordKind.BASE:
             if record.seq < self.commit_hint:
-                return like, f"it discards committed sequence {self.commit_hint}"
+                return latest, f"it discards committed sequence {self.commit_hint}"
             batch.last_seq = record.seq
             batch.changes.append((record.kind, record.seq, offset, record.ballot(ZERO)))
         elif record.kind == RecordKind.RECOVERY:
             batch.recovering = bool(record.detail)
         else:
             if record.seq != batch.last_seq + 1:
-                return like, f"it holds sequence {record.seq} after {batch.last_seq}"
+                return latest, f"it holds sequence {record.seq} after {batch.last_seq}"
             batch.last_seq = record.seq
             batch.first_seq = batch.first_seq or record.seq
-            like = record.ballot(like)
-            batch.changes.append((record.kind, record.seq, offset, like))
+            latest = record.ballot(latest)
+            batch.changes.append((record.kind, record.seq, offset, latest))
             if record.detail == EntryKind.CONFIG:
-                batch.configurations.append(record.entry(like))
-        return like, ""
+                batch.configurations.append(record.entry(latest))
+        return latest, ""
 
-    def _take(
+    def _apply_batch(
         self, segment: Segment, record: Record, trailer: Trailer, batch: Batch, chain: int
     ) -> None:
         """Apply a verified batch to the scan's state."""
@@ -432,7 +432,7 @@ class Scan:
         if start is not None:
             last = Position(start.ballot, start.last_seq)
             self.compaction_points.add(segment.number, last)
-            if self._floating:
+            if self._is_base_unknown:
                 self._rebase(last)
         for kind, seq, offset, ballot in batch.changes:
             if kind == RecordKind.ENTRY:
@@ -450,7 +450,7 @@ class Scan:
                     configurations.pop()
                 if seq <= log.base.seq:
                     self._rebase(Position(ZERO, seq - 1))
-                    self._floating = True
+                    self._is_base_unknown = True
         configurations += batch.configurations
         if batch.first_seq:
             segment.first_seq = segment.first_seq or batch.first_seq
@@ -469,9 +469,9 @@ class Scan:
         self.log.reset(base)
         self.index.reset(base.seq)
         self.configurations.clear()
-        self._floating = False
+        self._is_base_unknown = False
 
 
-def _state(found: tuple[Ballot, int, int, int]) -> str:
+def _describe(found: tuple[Ballot, int, int, int]) -> str:
     promised, last_seq, number, _ = found
     return f"batch {number} (sequence {last_seq}, promise {promised})"

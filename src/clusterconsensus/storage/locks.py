@@ -16,7 +16,7 @@ from weakref import WeakSet
 from clusterconsensus.storage import system
 from clusterconsensus.storage.forks import close_in_forked_children
 
-_PATIENCE_SECONDS = 0.25
+_RETRY_SECONDS = 0.25
 """How long to retry a held lock, because a search for its holder takes it briefly."""
 _PAUSE_SECONDS = 0.01
 
@@ -66,7 +66,7 @@ class DirectoryLock:
             opened.callback(os.close, directory)
             descriptor = os.open(name, os.O_RDWR | os.O_CREAT, 0o600, dir_fd=directory)
             opened.callback(os.close, descriptor)
-            until = time.monotonic() + _PATIENCE_SECONDS
+            until = time.monotonic() + _RETRY_SECONDS
             # Lock the directory too, so that deleting the lock file admits no second process.
             while not (system.lock(descriptor) and _lock_directory(directory)):
                 if time.monotonic() >= until:

@@ -238,13 +238,13 @@ class ClusterHistory:
             for entry in self._read():
                 if last_seq is not None and entry.seq > last_seq:
                     break
-                if problem := self._take(entry):
+                if problem := self._add_entry(entry):
                     return f"{self.source}: the entry of sequence {entry.seq} {problem}"
         except DamagedError as error:
             return str(error)
         return ""
 
-    def _take(self, entry: Entry) -> str:
+    def _add_entry(self, entry: Entry) -> str:
         if entry.seq != self.last.seq + 1:
             return f"follows sequence {self.last.seq}"
         if entry.ballot < self.last.ballot:
@@ -337,7 +337,7 @@ def directory_history(files: Files, directory: str, *, known_only: bool = False)
         WrongDirectoryError: the directory has a newer format version.
     """
     stored = MemberDirectory(files, directory)
-    damaged_identity = _damage(stored.identity_error)
+    damaged_identity = _corruption_text(stored.identity_error)
     if stored.identity is None and not stored.has_journal and not stored.has_snapshots:
         raise StorageError(
             damaged_identity or f"{stored.path} holds neither an identity nor a journal"
@@ -345,14 +345,14 @@ def directory_history(files: Files, directory: str, *, known_only: bool = False)
     evidence = collect(files, stored.path)  # first, so that the journal has its entries
     journal = stored.journal()
     scan = journal.scan
-    damage = _damage(journal.error)
+    damage = _corruption_text(journal.error)
     damaged_snapshots: list[str] = []
     head, snapshot_path = _empty_head(stored.identity), ""
     for snapshot in stored.snapshots():
         if snapshot.head is not None:
             head, snapshot_path = snapshot.head, snapshot.path
             break
-        damaged_snapshots.append(_damage(snapshot.error))
+        damaged_snapshots.append(_corruption_text(snapshot.error))
     log = scan.log
     if not snapshot_path and log.base.seq:
         found = "; ".join(damaged_snapshots) or "no snapshot file exists"
@@ -385,7 +385,7 @@ def directory_history(files: Files, directory: str, *, known_only: bool = False)
     return history
 
 
-def _damage(error: StorageError | None) -> str:
+def _corruption_text(error: StorageError | None) -> str:
     """Return the message of a ``DamagedError``, or "" for None. Raise any other error."""
     if error is None or isinstance(error, DamagedError):
         return str(error or "")

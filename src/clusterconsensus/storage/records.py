@@ -59,7 +59,7 @@ ANCHOR = 1
 """A flag in a START record's ``detail``: the journal starts here; ignore earlier segments."""
 RECOVERING = 2
 """A flag in a START record's ``detail``: the member was recovering from corruption."""
-MOST_OWNER_BYTES = 512
+MAX_OWNER_BYTES = 512
 """The maximum length of a ballot owner's name, so that the closing batch fits its reserved
 space.
 """
@@ -141,17 +141,17 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     end: int
     """The file offset just after the record."""
 
-    def ballot(self, like: Ballot) -> Ballot:
-        """Return the record's ballot, reusing the object ``like`` if equal to save memory."""
+    def ballot(self, known: Ballot) -> Ballot:
+        """Return the record's ballot, reusing the object ``known`` if equal to save memory."""
         owner = self.owner.decode()
-        if self.instance == like.instance and owner == like.owner:
-            return like
+        if self.instance == known.instance and owner == known.owner:
+            return known
         return Ballot(self.instance, Incarnation(owner))
 
-    def entry(self, like: Ballot) -> Entry:
+    def entry(self, known: Ballot) -> Entry:
         """Decode an ENTRY record into a log entry."""
         return Entry(
-            self.seq, self.ballot(like), self.detail, self.time, bytes(self.payload), self.check
+            self.seq, self.ballot(known), self.detail, self.time, bytes(self.payload), self.check
         )
 
     def trailer(self) -> Trailer:

@@ -31,7 +31,7 @@ from clusterconsensus.consensus.types import ZERO, Ballot, Entry, EntryKind, Pos
 from clusterconsensus.errors import DamagedError, StoragePoisonedError
 from clusterconsensus.storage.files import Files
 from clusterconsensus.storage.group_commit import CLOSING_BYTES, encode_anchor
-from clusterconsensus.storage.identity import COME_BACK
+from clusterconsensus.storage.identity import READMIT_ADVICE
 from clusterconsensus.storage.records import (
     HEADER_BYTES,
     MAGIC,
@@ -67,7 +67,7 @@ def replace_damaged(
     try:
         names = files.list_directory(directory)
         numbers = segment_numbers(names)
-        promised = _promise(files, directory, disk_id, numbers, paranoid)
+        promised = _highest_promise(files, directory, disk_id, numbers, paranoid)
         for name in unfinished_segments(names):
             files.remove(f"{directory}/{name}")
     except OSError as error:
@@ -78,7 +78,7 @@ def replace_damaged(
     NewSegment(files, directory, disk_id, number, size_bytes, content).advance()
 
 
-def _promise(
+def _highest_promise(
     files: Files, directory: str, disk_id: str, numbers: list[int], paranoid: bool
 ) -> Ballot:
     """Return the highest promise in any valid record.
@@ -88,14 +88,14 @@ def _promise(
     """
     promised = ZERO
     doubt = "there is no journal"
-    before: _PromiseReading | None = None
+    before: _PromiseScan | None = None
     for number in numbers:
         path = segment_path(directory, number)
-        found = _PromiseReading(path, read_damaged(files, path), number, disk_id)
+        found = _PromiseScan(path, read_damaged(files, path), number, disk_id)
         promised = max(promised, found.promised)
         if found.is_blank:
             continue  # preallocated and unused
-        if found.restates:
+        if found.states_promise:
             doubt = found.doubt
         else:
             # This segment's first write may be torn, but then the previous segment must be intact.
@@ -112,7 +112,8 @@ def _promise(
         )
     if doubt:
         raise DamagedError(
-            f"{directory}: this member's promised ballot cannot be recovered: {doubt}. {COME_BACK}"
+            f"{directory}: this member's promised ballot cannot be recovered: {doubt}. "
+            f"{READMIT_ADVICE}"
         )
     return promised
 
@@ -144,13 +145,13 @@ def read_damaged(files: Files, path: str) -> bytes:
     return b"".join(chunks)
 
 
-class _PromiseReading:
+class _PromiseScan:
     """The evidence about the promise in one possibly corrupt segment.
 
     Attributes:
         is_blank: Whether the segment is valid and unused.
         promised: The highest ballot in the segment.
-        restates: Whether it has a valid START or TRAILER, which repeats the promise.
+        states_promise: Whether it has a valid START or TRAILER, which repeats the promise.
         doubt: Why a later promise may be hidden, or "" if none can be.
         tail_at: The offset of an apparently torn write after the last batch, or 0.
     """
@@ -159,7 +160,7 @@ class _PromiseReading:
         self.path = path
         self.number = number
         self.promised = ZERO
-        self.restates = False
+        self.states_promise = False
         self.doubt = ""
         self.tail_at = 0
         header = decode_header(data[:HEADER_BYTES])
@@ -170,26 +171,26 @@ class _PromiseReading:
         if not self.is_blank:
             for at, record in valid_records(data, file_seed(disk_id, number)):
                 if record is not None:
-                    self._take(record, at)
+                    self._on_record(record, at)
         if self._later_write_at:
-            self._doubt(self._batch_end)
+            self._note_corruption(self._batch_end)
         if used > self._batch_end:
             self.tail_at = self._batch_end
-        if header is None and not self.restates:
-            self._doubt(0)
+        if header is None and not self.states_promise:
+            self._note_corruption(0)
         elif header is not None and len(data) < header.size_bytes:
-            self._doubt(len(data))
+            self._note_corruption(len(data))
 
-    def _doubt(self, offset: int) -> None:
+    def _note_corruption(self, offset: int) -> None:
         self.doubt = self.doubt or f"{self.path} is corrupt at offset {offset}"
 
-    def _take(self, record: Record, at: int) -> None:
+    def _on_record(self, record: Record, at: int) -> None:
         if record.kind in _WITH_BALLOT:
             self.promised = max(self.promised, record.ballot(self.promised))
         if record.group > self._batch_end:
             self._later_write_at = at
         if record.kind in (RecordKind.START, RecordKind.TRAILER):
-            self.restates = True
+            self.states_promise = True
             self.doubt = ""
         if record.kind == RecordKind.TRAILER:
             self._batch_end = record.end
@@ -230,18 +231,18 @@ def read_in_place(files: Files, directory: str, disk_id: str) -> SalvageResult:
 
 
 def _read(files: Files, disk_id: str, segments: Iterable[tuple[int, str]]) -> SalvageResult:
-    reading = _LogReading()
+    scan = _LogScan()
     for number, path in segments:
         data = read_damaged(files, path)
         for offset, record in valid_records(data, file_seed(disk_id, number)):
             if record is not None:
-                reading.take(record)
+                scan.on_record(record)
             else:
-                reading.miss(is_beginning=offset == HEADER_BYTES)
-    return SalvageResult(reading.configuration, reading.log())
+                scan.on_gap(is_beginning=offset == HEADER_BYTES)
+    return SalvageResult(scan.configuration, scan.log())
 
 
-class _LogReading:
+class _LogScan:
     """A tracker that reconstructs the end of a corrupt log from its valid records."""
 
     def __init__(self) -> None:
@@ -254,51 +255,51 @@ class _LogReading:
         self._number = 0
         self._records: list[Record] = []
         """The records of the current, incomplete batch."""
-        self._is_broken = False
+        self._follows_gap = False
         """Whether invalid data precedes the current batch's records."""
 
-    def miss(self, *, is_beginning: bool) -> None:
+    def on_gap(self, *, is_beginning: bool) -> None:
         """Handle invalid data by discarding the incomplete batch.
 
         At the start of a segment, the lost record may have been an ANCHOR, so the current log end
         is saved as a candidate.
         """
         if is_beginning:
-            self._note()
+            self._keep_if_best()
         self._records.clear()
-        self._is_broken = True
+        self._follows_gap = True
 
-    def take(self, record: Record) -> None:
+    def on_record(self, record: Record) -> None:
         """Process a valid record. A batch is applied when its trailer arrives."""
         self._records.append(record)
         if record.kind != RecordKind.TRAILER:
             return
         trailer = record.trailer()
         complete = trailer.number == self._number + 1 and trailer.records == len(self._records) - 1
-        if self._is_broken or not complete:
-            self._note()
-            self._forget(None)
+        if self._follows_gap or not complete:
+            self._keep_if_best()
+            self._reset_tail(None)
         for each in self._records[:-1]:
             self._apply(each)
         if self._end is None or self._end.seq != record.seq:
             # The promise is an upper bound for the last entry's ballot.
-            self._forget(Position(record.ballot(ZERO), record.seq))
+            self._reset_tail(Position(record.ballot(ZERO), record.seq))
         self._commit = max(self._commit, trailer.commit)
         self._number = trailer.number
         self._records.clear()
-        self._is_broken = False
+        self._follows_gap = False
 
     def log(self) -> LostLog | None:
         """Return the highest log end found, or None if it is below the known commit index."""
-        self._note()
+        self._keep_if_best()
         best = self._best
         return None if best is None or best.last.seq < self._commit else best
 
-    def _note(self) -> None:
+    def _keep_if_best(self) -> None:
         if self._end is not None and (self._best is None or self._end > self._best.last):
             self._best = LostLog(self._end, tuple(self._tail))
 
-    def _forget(self, end: Position | None) -> None:
+    def _reset_tail(self, end: Position | None) -> None:
         """Discard the collected entries and set the log end, which is None if unknown."""
         self._end = end
         self._tail.clear()
@@ -309,18 +310,18 @@ class _LogReading:
             start = record.start()
             end = Position(start.ballot, start.last_seq)
             if start.anchor:
-                self._note()
+                self._keep_if_best()
             if start.anchor or end != self._end:
-                self._forget(end)
+                self._reset_tail(end)
         elif record.kind == RecordKind.BASE:
-            self._forget(Position(record.ballot(ZERO), record.seq))
+            self._reset_tail(Position(record.ballot(ZERO), record.seq))
         elif record.kind == RecordKind.TRUNCATE:
             while self._tail and self._tail[-1].seq >= record.seq:
                 self._tail_bytes -= len(self._tail.pop().payload)
             if self._tail:
                 self._end = Position(self._tail[-1].ballot, self._tail[-1].seq)
             else:
-                self._forget(None)
+                self._reset_tail(None)
         elif record.kind == RecordKind.ENTRY:
             self._append(record)
 
@@ -331,7 +332,7 @@ class _LogReading:
         ):
             self.configuration = entry
         if self._end is not None and self._end.seq != entry.seq - 1:
-            self._forget(None)
+            self._reset_tail(None)
         self._end = Position(entry.ballot, entry.seq)
         self._tail.append(entry)
         self._tail_bytes += len(entry.payload)

@@ -122,12 +122,12 @@ class NewSegment:
             return self._advance(slice_bytes)
         except OSError as error:
             self.abandon()
-            short = shortage(error, self._full(f"failed: {error}"))
-            if short is not None:
-                raise short from error
+            exhausted = shortage(error, self._creation_text(f"failed: {error}"))
+            if exhausted is not None:
+                raise exhausted from error
             raise StoragePoisonedError(f"{self._path}: cannot be created: {error}") from error
 
-    def _full(self, detail: str) -> str:
+    def _creation_text(self, detail: str) -> str:
         return f"{self._path}: creating a journal segment of {self.size_bytes} bytes {detail}"
 
     def _advance(self, slice_bytes: int | None) -> bool:
@@ -136,7 +136,7 @@ class NewSegment:
         if file is None:
             free = files.free_bytes(self._directory)
             if free < self.size_bytes:
-                raise DiskFullError(self._full(f"is not possible: {free} bytes are free"))
+                raise DiskFullError(self._creation_text(f"is not possible: {free} bytes are free"))
             file = self._file = files.create(temporary)
             if self._reserves:
                 file.reserve(self.size_bytes)

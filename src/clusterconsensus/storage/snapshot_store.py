@@ -105,9 +105,9 @@ def damaged_path(path: str) -> str:
     return f"{directory}/{name.replace('snapshot-', 'damaged-', 1)}"
 
 
-def checked(files: Files, path: str, did: Callable[[int], None]) -> SnapshotId:
+def _verify_file(files: Files, path: str, on_progress: Callable[[int], None]) -> SnapshotId:
     """Verify a snapshot file, check that it matches its name, and return its id."""
-    found, _, totals = examine(files, path, did)
+    found, _, totals = examine(files, path, on_progress)
     if totals.entries or snapshot_path("", found.seq) != f"/{path.rpartition('/')[2]}":
         raise DamagedError(
             f"{path}: at offset 0: the content does not match the file name: {found}"
@@ -115,7 +115,7 @@ def checked(files: Files, path: str, did: Callable[[int], None]) -> SnapshotId:
     return found
 
 
-def same(path: str, found: SnapshotId, expected: SnapshotId) -> None:
+def _check_unchanged(path: str, found: SnapshotId, expected: SnapshotId) -> None:
     """Check that a snapshot file has the expected id.
 
     Raises:
@@ -127,15 +127,15 @@ def same(path: str, found: SnapshotId, expected: SnapshotId) -> None:
         )
 
 
-class Pacer:
-    """A throttle that calls ``pause`` after every ``PACE_BYTES`` of work."""
+class WorkMeter:
+    """A byte counter that calls ``pause`` after every ``PACE_BYTES`` of work."""
 
     def __init__(self, pause: Callable[[float], None] | None) -> None:
         self._pause = pause
         self._bytes = 0
         self._since = time.thread_time()
 
-    def did(self, size_bytes: int) -> None:
+    def add(self, size_bytes: int) -> None:
         self._bytes += size_bytes
         if self._pause is None or self._bytes < PACE_BYTES:
             return
@@ -144,7 +144,7 @@ class Pacer:
         self._since = time.thread_time()
 
 
-def given(what: str, parts: Iterable[Data], pacer: Pacer) -> Iterator[Data]:
+def metered_chunks(what: str, parts: Iterable[Data], meter: WorkMeter) -> Iterator[Data]:
     """Yield the chunks of a caller's iterable, throttled. Wrap its errors in ``SnapshotError``."""
     try:
         iterator = iter(parts)
@@ -161,7 +161,7 @@ def given(what: str, parts: Iterable[Data], pacer: Pacer) -> Iterator[Data]:
             raise SnapshotError(f"{what} raised {type(error).__name__}: {error}") from error
         if not isinstance(part, Data):
             raise SnapshotError(f"{what} must yield bytes, got {type(part).__name__}")
-        pacer.did(len(part))
+        meter.add(len(part))
         yield part
 
 
@@ -248,7 +248,7 @@ class SnapshotStore:
             for name in stored:
                 path = f"{directory}/{name}"
                 try:
-                    found.append(checked(files, path, self.raise_if_stopping))
+                    found.append(_verify_file(files, path, self.raise_if_stopping))
                 except DamagedError as error:
                     logger.warning("%s; the snapshot is not used", error)
                     self.damaged.append(str(error))
@@ -310,19 +310,19 @@ class SnapshotStore:
         """
         path = snapshot_path(self._directory, head.position.seq)
         temporary = f"{path}.new"
-        pacer = Pacer(pause)
+        meter = WorkMeter(pause)
         self._refuse_older(path, head.position.seq)
         if not isinstance(state, Data):
-            state = self._until_stopping(given("the state's snapshot", state, pacer))
-        parts = encode(head, given("the sessions", sessions, pacer), state)
+            state = self._until_stopping(metered_chunks("the state's snapshot", state, meter))
+        parts = encode(head, metered_chunks("the sessions", sessions, meter), state)
         with self._cleanup_on_error(path, temporary):
             with contextlib.closing(LargeFile(self._files, temporary)) as file:
                 for part in self._leaving_reserve(parts):
                     file.append(part)
-                    pacer.did(len(part))
+                    meter.add(len(part))
                 file.sync()
-            found, back, _ = examine(self._files, temporary, pacer.did)
-            if back.position != head.position or found.size_bytes != file.size_bytes:
+            found, stored_head, _ = examine(self._files, temporary, meter.add)
+            if stored_head.position != head.position or found.size_bytes != file.size_bytes:
                 raise SnapshotError(
                     f"{temporary}: verification failed: the data read back differs from the "
                     "data written"
@@ -431,7 +431,7 @@ class SnapshotStore:
         path = snapshot_path(self._directory, snapshot.seq)
         if incoming is None or incoming.snapshot != snapshot:
             self.drop_received()
-            incoming = self._begin(snapshot, path)
+            incoming = self._begin_receiving(snapshot, path)
         if offset != incoming.size_bytes or not chunk:
             return incoming.size_bytes
         with self._receiving(path, incoming):
@@ -443,7 +443,7 @@ class SnapshotStore:
             incoming.append(chunk)
         return incoming.size_bytes
 
-    def _begin(self, snapshot: SnapshotId, path: str) -> Incoming:
+    def _begin_receiving(self, snapshot: SnapshotId, path: str) -> Incoming:
         if snapshot.size_bytes > self._max_snapshot_bytes:
             raise SnapshotError(
                 f"{path}: a snapshot of {snapshot.size_bytes} bytes is too large to receive: the "
@@ -546,7 +546,7 @@ class SnapshotStore:
         """
         with self._existing_path(snapshot) as path:
             found, _, _ = examine(self._files, path, self.raise_if_stopping)
-            same(path, found, snapshot)
+            _check_unchanged(path, found, snapshot)
             return load_file(self._files, path, self.raise_if_stopping)
 
     def load_initial(self) -> StateReader:
@@ -581,7 +581,7 @@ class SnapshotStore:
             raise StorageError(f"{path}: cannot be read: {error}") from error
         if done:
             yield done
-        same(path, SnapshotId(file.head.position, file.size_bytes, file.crc), snapshot)
+        _check_unchanged(path, SnapshotId(file.head.position, file.size_bytes, file.crc), snapshot)
 
     @contextlib.contextmanager
     def _existing_path(self, snapshot: SnapshotId) -> Iterator[str]:

@@ -328,7 +328,7 @@ class ConnectionManager(ABC):
                 self._counters.dropped_bad_address += 1
                 endpoint.log.warn(to.id, "address", str(error))
                 return None
-            if len(self._peers) >= MAX_PEERS and not self._make_room():
+            if len(self._peers) >= MAX_PEERS and not self._evict_idle_peer():
                 self._counters.dropped_too_many_peers += 1
                 endpoint.log.warn(to.address, "peers", f"the limit of {MAX_PEERS} peers is reached")
                 return None
@@ -340,9 +340,9 @@ class ConnectionManager(ABC):
         """Reset the reconnect backoff for an address whose member has just contacted this one."""
         for peer in self._peers.values():
             if peer.address == address:
-                peer.hurry()
+                peer.reset_backoff()
 
-    def _make_room(self) -> bool:
+    def _evict_idle_peer(self) -> bool:
         """Evict an idle peer. Return False if there is none."""
         for peer in self._peers.values():
             if peer.is_idle and not peer.queue:

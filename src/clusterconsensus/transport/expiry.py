@@ -17,8 +17,8 @@ from clusterconsensus.util.printable import printable
 
 DAY_SECONDS = 86_400.0
 RENEWAL_SECONDS = 30 * DAY_SECONDS
-RENEWAL_PART = 1 / 3
-LOOK_SECONDS = 60.0
+RENEWAL_FRACTION = 1 / 3
+CHECK_SECONDS = 60.0
 
 _warned_at: dict[str, float] = {}
 """The time of each warning of the last day, by subject. All users of a file in this process share
@@ -27,7 +27,7 @@ it, so that a thousand clients log one line."""
 
 def is_due(seconds_left: float, lifetime_seconds: float) -> bool:
     """Return whether a certificate is in its last 30 days, or the last third of a shorter life."""
-    return seconds_left < min(RENEWAL_SECONDS, RENEWAL_PART * lifetime_seconds)
+    return seconds_left < min(RENEWAL_SECONDS, RENEWAL_FRACTION * lifetime_seconds)
 
 
 def describe_expiry(ends: float) -> str:
@@ -52,7 +52,7 @@ class ExpiryTimer:
         if self._tls is not None and self._handle is None:
             # The loop must keep neither an abandoned client's timer nor its caller's context.
             self._handle = asyncio.get_running_loop().call_later(
-                LOOK_SECONDS, _restart, weakref.ref(self), context=Context()
+                CHECK_SECONDS, _restart, weakref.ref(self), context=Context()
             )
             with suppress(TransportError, ValueError):  # unusable files are reported elsewhere
                 _check(self._tls)

@@ -230,25 +230,25 @@ class FrameParser:
             if start:
                 self._start = self._end = end = 0
             if capacity != self.read_bytes:
-                self._move(self.read_bytes)
+                self._move_to_front(self.read_bytes)
         elif start + self._need > capacity or capacity - end < _MIN_ROOM_BYTES:
-            have = end - start
-            wanted = max(min(self._need, 4 * have), have + _MIN_ROOM_BYTES, self.read_bytes)
-            self._move(wanted if wanted > capacity else capacity)
-            end = have
+            buffered = end - start
+            wanted = max(min(self._need, 4 * buffered), buffered + _MIN_ROOM_BYTES, self.read_bytes)
+            self._move_to_front(wanted if wanted > capacity else capacity)
+            end = buffered
         return self._view[end:] if end else self._view
 
-    def _move(self, capacity: int) -> None:
+    def _move_to_front(self, capacity: int) -> None:
         """Move the unparsed bytes to the front of a buffer of size ``capacity``."""
-        have = self._end - self._start
+        buffered = self._end - self._start
         if capacity == len(self._buffer):
-            self._view[:have] = self._view[self._start : self._end]
+            self._view[:buffered] = self._view[self._start : self._end]
         else:
             buffer = bytearray(capacity)
-            buffer[:have] = self._view[self._start : self._end]
+            buffer[:buffered] = self._view[self._start : self._end]
             self._buffer = buffer
             self._view = memoryview(buffer)
-        self._start, self._end = 0, have
+        self._start, self._end = 0, buffered
 
     def advance(self, count: int) -> list[Frame]:
         """Parse ``count`` newly received bytes and return the completed frames.
@@ -261,7 +261,7 @@ class FrameParser:
         if not self._greeted and not self._read_preamble():
             return frames
         start, view, limit = self._start, self._view, self.limit
-        need = 0
+        frame_bytes = 0
         while end - start >= HEADER_BYTES:
             length, crc, channel = HEADER.unpack_from(view, start)
             if length > limit:
@@ -271,7 +271,7 @@ class FrameParser:
             begin = start + HEADER_BYTES
             stop = begin + length
             if stop > end:
-                need = HEADER_BYTES + length
+                frame_bytes = HEADER_BYTES + length
                 break
             content = bytes(view[begin:stop])
             checksum = small_crc32 if length < LARGE_BYTES else crc32
@@ -282,15 +282,15 @@ class FrameParser:
             frames.append((channel, content))
             start = stop
         self._start = start
-        self._need = need
+        self._need = frame_bytes
         return frames
 
     def _read_preamble(self) -> bool:
         """Return whether the preamble is complete. Raise ``FrameError`` as soon as it is wrong."""
-        got = bytes(self._view[: min(self._end, PREAMBLE_BYTES)])
-        magic = got[: len(MAGIC)]
+        received = bytes(self._view[: min(self._end, PREAMBLE_BYTES)])
+        magic = received[: len(MAGIC)]
         if magic != MAGIC[: len(magic)]:
-            if got.startswith(TLS_PROBE_START):
+            if received.startswith(TLS_PROBE_START):
                 raise TlsProbeError(Fault.FOREIGN, "this side uses plain text")
             hint = ""
             if magic.startswith(b"\x16"):
@@ -300,9 +300,9 @@ class FrameParser:
             raise FrameError(
                 Fault.FOREIGN, f"the stream begins with {magic!r}, not {MAGIC!r}{hint}"
             )
-        if len(got) < PREAMBLE_BYTES:
+        if len(received) < PREAMBLE_BYTES:
             return False
-        version = int.from_bytes(got[len(MAGIC) :], "big")
+        version = int.from_bytes(received[len(MAGIC) :], "big")
         if version != VERSION:
             raise FrameError(
                 Fault.VERSION, f"the peer uses protocol version {version}, this side {VERSION}"

@@ -96,7 +96,7 @@ class Channel:
 class Connection(ABC):
     """The transport-specific part of an outgoing connection.
 
-    It must call ``Peer.reached`` once connected, ``welcomed`` after the handshake, and ``closed``
+    It must call ``Peer.register`` once connected, ``activate`` after the handshake, and ``closed``
     or ``lost`` once fully closed.
     """
 
@@ -167,7 +167,7 @@ class Peer:
 
     Arguments:
         address: The remote address, as in ``Member.address``.
-        connect: Opens a connection for the given peer, and ensures that ``reached`` is called.
+        connect: Opens a connection for the given peer, and ensures that ``register`` is called.
     """
 
     def __init__(
@@ -194,7 +194,7 @@ class Peer:
         self._loop = endpoint.loop
         self._counters = endpoint.counters
         self._dial: asyncio.Task[None] | None = None
-        self._greeting: Connection | None = None
+        self._handshaking: Connection | None = None
         """The connection whose handshake is in progress."""
         self._connections: set[Connection] = set()
         """All connections that are not fully closed yet."""
@@ -202,7 +202,7 @@ class Peer:
         self._next_dial_at = 0.0
         self._last_dial_at = 0.0
         self._failures = 0
-        self._unanswered = 0
+        self._closed_handshakes = 0
         """The number of consecutive connections that were closed during the handshake."""
         self._may_require_tls = True
         """False if the latest probe during those connections has found no TLS."""
@@ -214,7 +214,7 @@ class Peer:
     @property
     def is_idle(self) -> bool:
         """Whether the peer is neither connected nor connecting."""
-        return self.connection is None and self._greeting is None and self._dial is None
+        return self.connection is None and self._handshaking is None and self._dial is None
 
     @property
     def ready_seconds(self) -> float:
@@ -234,7 +234,7 @@ class Peer:
         self._last_number += 1
         channel = Channel(self, self._last_number, attachment, member)
         self.channels[channel.number] = channel
-        for connection in (self.connection, self._greeting):
+        for connection in (self.connection, self._handshaking):
             if connection is not None:
                 connection.open(channel)
         return channel
@@ -245,13 +245,13 @@ class Peer:
             self.finish()  # closing the connection also closes its last channel
             return
         del self.channels[channel.number]
-        for connection in (self.connection, self._greeting):
+        for connection in (self.connection, self._handshaking):
             if connection is not None:
                 connection.close(channel)
         if self.connection is None:
             self._counters.dropped_not_attached += self.queue.keep(self.channels)
 
-    def leads_to(self, connection: Connection, channel: Channel) -> bool:
+    def is_trusted(self, connection: Connection, channel: Channel) -> bool:
         """Return whether the connection authenticates the channel's member; True without TLS."""
         tls = self.endpoint.tls
         return tls is None or tls.name_shown(connection.names, channel.member.id) is not None
@@ -308,14 +308,14 @@ class Peer:
 
     # Dialing
 
-    def watch(self) -> None:
+    def keep_connected(self) -> None:
         """Connect even if nothing is queued, in order to detect when the remote process exits."""
         if self.is_idle and self._next_dial is None:
             self._dial_when_due()
 
     def renew(self) -> None:
         """Open a new connection, which replaces the active one after its handshake."""
-        if self._dial is None and self._greeting is None:
+        if self._dial is None and self._handshaking is None:
             self._begin_dial()
 
     def _renew_if_due(self) -> None:
@@ -325,7 +325,7 @@ class Peer:
         if age >= RENEW_SHARED_SECONDS or all(each.obstacle for each in self.channels.values()):
             self.renew()
 
-    def hurry(self) -> None:
+    def reset_backoff(self) -> None:
         """Reset the dial and channel backoffs, because the peer has just made contact.
 
         The contact may be spoofed, so dials stay at least ``BACKOFF_SECONDS`` apart.
@@ -360,7 +360,7 @@ class Peer:
 
     async def dial(self, connection: Callable[[], asyncio.BaseProtocol]) -> None:
         """Connect as ``Endpoint.dial``, after checking why earlier connections were closed."""
-        if self._unanswered % TLS_PROBE_DIALS == 1 and self.endpoint.tls is None:
+        if self._closed_handshakes % TLS_PROBE_DIALS == 1 and self.endpoint.tls is None:
             self._may_require_tls = await uses_tls(self._loop, self.address)
         await self.endpoint.dial(self.address, connection)
 
@@ -374,7 +374,7 @@ class Peer:
         # Treat any exception, such as a UnicodeError for the host name, as a failed dial, so that
         # the peer never gets stuck dialing.
         reason = reason_to_fail(error)
-        self._unanswered = 0
+        self._closed_handshakes = 0
         if isinstance(error, ssl.SSLError):
             self._counters.tls_failures += 1
             reason = f"the TLS handshake failed: {reason_of(error)}"
@@ -382,43 +382,43 @@ class Peer:
         is_timeout = isinstance(error, ConnectionAbortedError)
         self._counters.handshake_timeouts += is_timeout
         is_refused = isinstance(error, ConnectionError) and not is_timeout
-        self.failed(None, f"failed to connect: {reason}", is_down=is_refused, is_usual=is_refused)
+        self.failed(None, f"failed to connect: {reason}", is_down=is_refused, is_routine=is_refused)
 
     # Callbacks from connections
 
-    def reached(self, connection: Connection) -> bool:
+    def register(self, connection: Connection) -> bool:
         """Register a new connection. If its certificate matches no channel, abort and return
         False.
         """
         self._dial = None
-        self._greeting = connection
+        self._handshaking = connection
         self._connections.add(connection)
-        if any(self.leads_to(connection, channel) for channel in self.channels.values()):
+        if any(self.is_trusted(connection, channel) for channel in self.channels.values()):
             return True
         self._counters.wrong_certificates += 1
         expected = sorted({channel.member.id or "any member" for channel in self.channels.values()})
         detail = f"presented a certificate that was not issued to {', '.join(expected)}"
-        self.break_off(connection, detail, is_down=False)
+        self.abandon(connection, detail, is_down=False)
         return False
 
-    def welcomed(self, connection: Connection) -> None:
+    def activate(self, connection: Connection) -> None:
         """Make a connection the active one after its handshake."""
         if self.connection is not None:
             self.connection.retire()
         for channel in self.channels.values():
-            if self.leads_to(connection, channel):  # an earlier refusal was another connection's
+            if self.is_trusted(connection, channel):  # an earlier refusal was another connection's
                 channel.refused_until, channel.obstacle = 0.0, ""
         self.connection = connection
-        self._greeting = None
+        self._handshaking = None
         self._ready_since = self._loop.time()
-        self._unanswered = 0
+        self._closed_handshakes = 0
         self.obstacle = ""
         self._counters.connected += 1
 
     def refused(self, channel: Channel, reason: str) -> None:
         """Handle the peer's refusal of a channel: back off, log, and report a disconnect."""
         self._counters.refusals_received += 1
-        channel.refused_until = self._loop.time() + self._delay(channel.failures)
+        channel.refused_until = self._loop.time() + self._backoff(channel.failures)
         channel.failures += 1
         cluster = channel.attachment.cluster
         is_absent = NOT_ATTACHED in reason
@@ -435,10 +435,10 @@ class Peer:
         )
         channel.attachment.disconnected(channel.member)
 
-    def break_off(self, connection: Connection, detail: str, *, is_down: bool) -> None:
+    def abandon(self, connection: Connection, detail: str, *, is_down: bool) -> None:
         """Abort a connection and record the failure."""
         connection.abort()
-        if connection in (self.connection, self._greeting):
+        if connection in (self.connection, self._handshaking):
             self.failed(connection, detail, is_down=is_down)
 
     def on_fault(self, connection: Connection, error: FrameError) -> None:
@@ -446,26 +446,26 @@ class Peer:
         self._counters.fault(error.fault)
         # If another program has the address, the member's process is not running there.
         is_down = error.fault in (Fault.FOREIGN, Fault.VERSION)
-        self.break_off(connection, f"sent an invalid response: {error.detail}", is_down=is_down)
+        self.abandon(connection, f"sent an invalid response: {error.detail}", is_down=is_down)
 
     def lost(self, connection: Connection, error: Exception | None) -> None:
         """Handle a closed socket, as a failure unless this side was closing the connection."""
         is_ready = connection is self.connection
-        if (is_ready or connection is self._greeting) and not self.is_finishing:
+        if (is_ready or connection is self._handshaking) and not self.is_finishing:
             self._counters.connections_lost += is_ready
             # ETIMEDOUT or an unreachable host does not prove that the process is down.
             is_down = error is None or isinstance(error, ConnectionError)
             reason = str(error or "closed by the peer")
             may_be_tls = False
             if not is_ready:
-                self._unanswered += 1
+                self._closed_handshakes += 1
                 reason += " during the handshake"
                 # A single occurrence may just be a process that is exiting.
-                if self._unanswered > 1 and self.endpoint.tls is None:
+                if self._closed_handshakes > 1 and self.endpoint.tls is None:
                     may_be_tls = self._may_require_tls
                     reason += "; does the peer require TLS?" if may_be_tls else DOWN_BEHIND_PROXY
             detail = f"the connection was lost: {reason}"
-            self.failed(connection, detail, is_down=is_down, is_usual=is_down and not may_be_tls)
+            self.failed(connection, detail, is_down=is_down, is_routine=is_down and not may_be_tls)
         self.closed(connection)
 
     def closed(self, connection: Connection) -> None:
@@ -474,7 +474,7 @@ class Peer:
         self._forget(connection)
         self._end_if_finished()
 
-    def parted(self, connection: Connection, pause: float) -> None:
+    def on_graceful_close(self, connection: Connection, pause: float) -> None:
         """Handle a graceful close by the server.
 
         Redial immediately if messages are queued; otherwise after ``pause``, as a liveness check.
@@ -490,16 +490,16 @@ class Peer:
         detail: str,
         *,
         is_down: bool,
-        is_usual: bool = False,
-        is_in_doubt: bool = False,
+        is_routine: bool = False,
+        must_redial: bool = False,
     ) -> None:
         """Log a failed connection or dial, and schedule the next attempt.
 
         Arguments:
             news: Whether the failure shows that the remote process is down (E13).
-            is_usual: Whether the failure is normal when a member stops; it is then logged at debug
-                level.
-            is_in_doubt: Redial even if nothing is queued, to check whether the process is running.
+            is_routine: Whether the failure is normal when a member stops; it is then logged at
+                debug level.
+            must_redial: Redial even if nothing is queued, to check whether the process is running.
         """
         was_ready = connection is not None and connection is self.connection
         self._forget(connection)
@@ -510,13 +510,13 @@ class Peer:
             for channel in self.channels.values():
                 channel.failures = 0
             log.forget(self.address)
-            level = logging.DEBUG if is_usual else logging.INFO
+            level = logging.DEBUG if is_routine else logging.INFO
             logger.log(level, "%s: %s", self.address, detail, extra={"peer": self.address})
         else:
             self._counters.dials_failed += 1
-            self._next_dial_at = now + self._delay(self._failures)
+            self._next_dial_at = now + self._backoff(self._failures)
             self._failures += 1
-            if is_usual:
+            if is_routine:
                 log.note(self.address, "gone", detail)
             else:
                 log.warn(self.address, "dial", detail)
@@ -531,13 +531,13 @@ class Peer:
             return
         self._counters.dropped_not_attached += self.queue.keep(self.channels)
         self.queue.drop_before(now - STALE_SECONDS)
-        if (self.queue or is_in_doubt) and self.is_idle:
+        if (self.queue or must_redial) and self.is_idle:
             self._dial_when_due()
         if is_down:
             self.run = None
-            self.report_gone()
+            self.report_down()
 
-    def report_gone(self) -> None:
+    def report_down(self) -> None:
         """Notify every cluster that the process at this address is down (E13)."""
         for channel in list(self.channels.values()):
             channel.attachment.disconnected(channel.member)
@@ -545,10 +545,10 @@ class Peer:
     def _forget(self, connection: Connection | None) -> None:
         if connection is self.connection:
             self.connection = None
-        if connection is self._greeting:
-            self._greeting = None
+        if connection is self._handshaking:
+            self._handshaking = None
 
-    def _delay(self, failures: int) -> float:
+    def _backoff(self, failures: int) -> float:
         longest = min(MAX_BACKOFF_SECONDS, BACKOFF_SECONDS * 2.0 ** min(failures, 16))
         return longest * self.endpoint.random.uniform(0.5, 1.0)
 
@@ -557,7 +557,7 @@ class Peer:
     def finish(self) -> None:
         """Send queued messages if connected or connecting, then shut down and resolve ``done``."""
         self.is_finishing = True
-        connection = self.connection or self._greeting
+        connection = self.connection or self._handshaking
         if connection is not None:
             connection.finish()
         elif self._dial is None or not self.queue:

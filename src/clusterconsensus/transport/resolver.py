@@ -48,7 +48,7 @@ class Resolved(NamedTuple):
     """The addresses of a name."""
 
     addresses: Addresses
-    doubt: str = ""
+    stale_reason: str = ""
     """Why the addresses are those of an earlier lookup, or "" if they are current."""
 
 
@@ -146,9 +146,9 @@ class Resolver:
             del self._names[idle]
         return _Name()
 
-    def _look_up(self, host: str, port: int, name: _Name, began: float, ask: _GetAddrInfo) -> None:
+    def _look_up(self, host: str, port: int, name: _Name, began: float, get: _GetAddrInfo) -> None:
         try:
-            found = ask(host, port, type=socket.SOCK_STREAM)
+            found = get(host, port, type=socket.SOCK_STREAM)
         except Exception as error:
             self._finish(name, began, (), getattr(error, "strerror", None) or repr(error))
         else:
@@ -185,7 +185,7 @@ def _start_thread(look_up: Callable[[_GetAddrInfo], None], name: str) -> None:
         return
     get_hub = sys.modules["gevent"].get_hub
 
-    def ask_with_hub(host: str, port: int, type: int) -> Any:
+    def get_with_hub(host: str, port: int, type: int) -> Any:
         try:
             return socket.getaddrinfo(host, port, type=type)
         finally:  # before the caller gets the result, and perhaps exits
@@ -193,7 +193,7 @@ def _start_thread(look_up: Callable[[_GetAddrInfo], None], name: str) -> None:
 
     # A thread's hub can crash an exit, and aborts the process if no descriptor is free.
     is_plain = _is_system_lookup(get_hub())  # the caller's must be first, to get the default loop
-    start_os_thread(partial(look_up, _socket.getaddrinfo if is_plain else ask_with_hub))
+    start_os_thread(partial(look_up, _socket.getaddrinfo if is_plain else get_with_hub))
 
 
 def _is_system_lookup(hub: Any) -> bool:

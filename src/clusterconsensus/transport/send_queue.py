@@ -24,7 +24,7 @@ SHARE_BYTES = 32 * 1024
 """The approximate number of bytes taken from one channel before moving to the next."""
 
 
-class _Waiting:
+class _QueuedFrame:
     """A queued message or channel-close frame."""
 
     __slots__ = ("cost", "is_message", "parts", "since")
@@ -42,10 +42,10 @@ class _Queue:
     __slots__ = ("items", "size")
 
     def __init__(self) -> None:
-        self.items: deque[_Waiting] = deque()
+        self.items: deque[_QueuedFrame] = deque()
         self.size = 0
 
-    def pop(self) -> _Waiting:
+    def pop(self) -> _QueuedFrame:
         """Remove and return the oldest frame."""
         item = self.items.popleft()
         self.size -= item.cost
@@ -83,7 +83,7 @@ class SendQueue:
     def add(self, channel: int, size: int, parts: tuple[bytes, ...], now: float) -> int:
         """Queue a message. Return the number of older messages dropped to make room."""
         cost = size + MESSAGE_BYTES
-        queue = self._append(channel, _Waiting(cost, parts, now, True))
+        queue = self._append(channel, _QueuedFrame(cost, parts, now, True))
         dropped = 0
         while self.size > self._limit and self._drop_oldest(queue):
             dropped += 1
@@ -92,9 +92,9 @@ class SendQueue:
 
     def add_control(self, channel: int, frame: bytes) -> None:
         """Queue a control frame after the messages of its channel."""
-        self._append(channel, _Waiting(0, (frame,), 0.0, False))
+        self._append(channel, _QueuedFrame(0, (frame,), 0.0, False))
 
-    def _append(self, channel: int, item: _Waiting) -> _Queue:
+    def _append(self, channel: int, item: _QueuedFrame) -> _Queue:
         queue = self._queues.get(channel)
         if queue is None:
             queue = self._queues[channel] = _Queue()
@@ -126,8 +126,8 @@ class SendQueue:
         while queues and gathered < WRITE_BYTES:
             channel = next(iter(queues))
             queue = queues.pop(channel)
-            enough = min(gathered + SHARE_BYTES, WRITE_BYTES)
-            while queue.items and gathered < enough:
+            share_end = min(gathered + SHARE_BYTES, WRITE_BYTES)
+            while queue.items and gathered < share_end:
                 item = queue.pop()
                 chunks.extend(item.parts)
                 gathered += item.cost
@@ -139,7 +139,7 @@ class SendQueue:
         self._counters.bytes_sent += gathered - messages * MESSAGE_BYTES
         return b"".join(chunks)
 
-    def take_turn(self) -> tuple[int, list[tuple[bytes, ...]]]:
+    def take_from_next_channel(self) -> tuple[int, list[tuple[bytes, ...]]]:
         """Dequeue one write's worth of frames from the next channel; return its number and them.
 
         This is for transports that cannot mix channels in one write.

@@ -68,7 +68,7 @@ MEMBER_NAME = "{id}.member.clusterconsensus.internal"
 CLIENT_NAME = "{permission}.client.clusterconsensus.internal"
 EXPIRED = 10
 """X509_V_ERR_CERT_HAS_EXPIRED of OpenSSL."""
-ANOTHER_KEY = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
+KEY_MISMATCH = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
 """OpenSSL's reasons for a key that does not match the certificate; the last for different types."""
 
 
@@ -197,9 +197,9 @@ class Tls:
         This runs an in-memory handshake between the two contexts, and so assumes that peers have
         the same CAs and ``member_name``.
         """
-        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-        dialer = dialing.wrap_bio(back, there)
-        sides = (dialer, accepting.wrap_bio(there, back, server_side=True))
+        to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+        dialer = dialing.wrap_bio(to_client, to_server)
+        sides = (dialer, accepting.wrap_bio(to_server, to_client, server_side=True))
         for side in (*sides, *sides):
             try:
                 side.do_handshake()
@@ -231,10 +231,10 @@ class Tls:
         Raises:
             TransportError: a file is unreadable or invalid.
         """
-        chosen = tuple(protocols)
-        context = self._renewed(ssl.PROTOCOL_TLS_SERVER, lambda _: self._accepting(chosen))
-        self._fill(context, chosen)
-        self._accepting(chosen)
+        offered = tuple(protocols)
+        context = self._renewing(ssl.PROTOCOL_TLS_SERVER, lambda _: self._accepting(offered))
+        self._configure(context, offered)
+        self._accepting(offered)
         return context
 
     def client_context(self) -> ssl.SSLContext:
@@ -247,10 +247,10 @@ class Tls:
         Raises:
             TransportError: as for ``server_context``.
         """
-        context = self._renewed(
+        context = self._renewing(
             ssl.PROTOCOL_TLS_CLIENT, lambda checks: self._newest.get().dialing[checks]
         )
-        self._fill(context)
+        self._configure(context)
         return context
 
     def pem(self) -> Pem:
@@ -281,7 +281,7 @@ class Tls:
             return ""
         return f"; the certificate {self.certificate} has expired"
 
-    def _renewed(self, protocol: int, newest: Callable[[bool], ssl.SSLContext]) -> ssl.SSLContext:
+    def _renewing(self, protocol: int, newest: Callable[[bool], ssl.SSLContext]) -> ssl.SSLContext:
         """Return a context for connections. Callers of ``pem`` alone need none of these checks."""
         base: type = ssl.SSLContext
         check_context_class(base)
@@ -294,7 +294,7 @@ class Tls:
         cached = self._newest.get().accepting
         if protocols not in cached:  # the first listener with these protocols
             self._protocols.add(protocols)
-            cached[protocols] = self._make(ssl.PROTOCOL_TLS_SERVER, protocols)
+            cached[protocols] = self._new_context(ssl.PROTOCOL_TLS_SERVER, protocols)
         return cached[protocols]
 
     @cached_property
@@ -305,9 +305,9 @@ class Tls:
     @cached_property
     def _newest(self) -> FileReloader[_Loaded]:
         """The reloader shared by all contexts, so that they agree and errors are logged once."""
-        return FileReloader(self._paths, self._read, self._compare)
+        return FileReloader(self._paths, self._read, self._check_reloaded)
 
-    def _compare(self, new: _Loaded, used: _Loaded) -> None:
+    def _check_reloaded(self, new: _Loaded, used: _Loaded) -> None:
         """Verify reloaded files as peers would, and log any rejection.
 
         Raises:
@@ -340,16 +340,16 @@ class Tls:
 
     def _read(self) -> _Loaded:
         accepting = {
-            protocols: self._make(ssl.PROTOCOL_TLS_SERVER, protocols)
+            protocols: self._new_context(ssl.PROTOCOL_TLS_SERVER, protocols)
             for protocols in tuple(self._protocols)
         }
-        dialing = {checks: self._make(ssl.PROTOCOL_TLS_CLIENT) for checks in (False, True)}
+        dialing = {checks: self._new_context(ssl.PROTOCOL_TLS_CLIENT) for checks in (False, True)}
         dialing[False].check_hostname = False
         try:
             certificate, key, authority = map(read_pem, self._paths)
         except OSError as error:
             raise TransportError(f"the files for TLS cannot be read: {error}") from error
-        usable, corrupt = _trust(dialing[False], authority)
+        usable, corrupt = _load_skipped_cas(dialing[False], authority)
         for position in corrupt:
             text = "%s: certificate %d is not trusted, because it is truncated or corrupt"
             logger.warning(text, printable(self._paths[2]), position)
@@ -357,14 +357,14 @@ class Tls:
         pem = Pem(certificate, key, found or authority)
         return _Loaded(pem, accepting, dialing, _period_of(pem), corrupt)
 
-    def _make(self, protocol: int, protocols: tuple[str, ...] = ()) -> ssl.SSLContext:
+    def _new_context(self, protocol: int, protocols: tuple[str, ...] = ()) -> ssl.SSLContext:
         if self._has_contexts:
             check_context_class(ssl.SSLContext)
         context = ssl.SSLContext(protocol)
-        self._fill(context, protocols)
+        self._configure(context, protocols)
         return context
 
-    def _fill(self, context: ssl.SSLContext, protocols: tuple[str, ...] = ()) -> None:
+    def _configure(self, context: ssl.SSLContext, protocols: tuple[str, ...] = ()) -> None:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.verify_mode = ssl.CERT_REQUIRED
         # Allow an intermediate CA as the trust anchor, without trusting its issuer.
@@ -378,7 +378,7 @@ class Tls:
         if protocols:
             context.set_alpn_protocols(list(protocols))
         certificate, key, authority = self._paths
-        read: tuple[tuple[str, str], ...] = ((certificate, CERTIFICATE), (key, KEY))
+        suspects: tuple[tuple[str, str], ...] = ((certificate, CERTIFICATE), (key, KEY))
         try:
             with (
                 path_for_openssl(certificate, read_pem(certificate)) as certificate_path,
@@ -386,23 +386,23 @@ class Tls:
             ):
                 # The empty password stops OpenSSL from prompting on the terminal.
                 context.load_cert_chain(certificate_path, key_path, password="")
-            read = ((authority, CERTIFICATE),)
+            suspects = ((authority, CERTIFICATE),)
             data = read_pem(authority)
             try:
                 with path_for_openssl(authority, data) as authority_path:
                     context.load_verify_locations(authority_path)
             except ssl.SSLError:
-                if not _trust(context, data)[0]:
+                if not _load_skipped_cas(context, data)[0]:
                     raise
             else:
-                _trust(context, data)
+                _load_skipped_cas(context, data)
         except (OSError, ValueError) as error:
-            for path, wanted in read:
+            for path, wanted in suspects:
                 if fault := fault_in(path, wanted):
                     raise TransportError(f"{path} cannot be used for TLS: {fault}") from error
-            files = " with the key ".join(path for path, _ in read)
+            files = " with the key ".join(path for path, _ in suspects)
             fault = str(error)
-            if isinstance(error, ssl.SSLError) and error.reason in ANOTHER_KEY:
+            if isinstance(error, ssl.SSLError) and error.reason in KEY_MISMATCH:
                 fault = (
                     "the key does not match the first certificate in the file; this process's "
                     "certificate must come first, followed by any CA certificates"
@@ -410,7 +410,7 @@ class Tls:
             raise TransportError(f"{files} cannot be used for TLS: {fault}") from error
 
 
-def _trust(context: ssl.SSLContext, data: bytes) -> tuple[list[bytes], list[int]]:
+def _load_skipped_cas(context: ssl.SSLContext, data: bytes) -> tuple[list[bytes], list[int]]:
     """Load the CAs that OpenSSL has skipped, such as indented ones.
 
     Returns:

@@ -279,7 +279,7 @@ def test_frame_that_arrives_slowly_ends_the_connection(start, has_tls):
     until(lambda: server.arrived_bytes == 2)
     [accepted] = member.admission.connections
     member.store.get("k")
-    assert (server.arriving_since, accepted.used_at, accepted.may_end) == (began, began, True)
+    assert (server.arriving_since, accepted.used_at, accepted.may_close) == (began, began, True)
     member.expire(connection.HEAD_SECONDS + 1)
     assert raw.response() is None
 

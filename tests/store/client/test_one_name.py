@@ -143,7 +143,7 @@ def test_clients_need_no_timeout_to_leave_addresses_that_drop_packets(
 def test_distant_member_is_reached_although_a_frozen_one_accepts_sooner(
     tmp_path, dns, delays, monkeypatch
 ):
-    monkeypatch.setattr(http, "SILENT_SECONDS", 0.02)
+    monkeypatch.setattr(http, "NEXT_ADDRESS_SECONDS", 0.02)
     monkeypatch.setattr(requests, "PATIENCE", 0.1)
 
     async def main():

@@ -422,7 +422,7 @@ async def calls() -> AsyncIterator[Target]:
 @asynccontextmanager
 async def named() -> AsyncIterator[Target]:
     """Fuzz members' JSON messages; the first byte selects the path."""
-    from clusterconsensus.transport.http.bodies import SEVERAL, Reader
+    from clusterconsensus.transport.http.bodies import BATCH_PATH, Reader
     from tests.transport.http.helpers import golden
 
     reader = Reader(SMALL.max_message_bytes, Counters())
@@ -430,7 +430,7 @@ async def named() -> AsyncIterator[Target]:
     words = [msgspec.json.decode(body)["message"]["type"] for body in bodies]
 
     async def feed(data: bytes) -> None:
-        word = [SEVERAL, *words][data[0] % (1 + len(words)) if data else 0]
+        word = [BATCH_PATH, *words][data[0] % (1 + len(words)) if data else 0]
         with suppress(FrameError):
             reader.read(word, data[1:])
 
@@ -510,7 +510,7 @@ async def requests() -> AsyncIterator[Target]:
             raise NotReadyError("nothing is answered here")
 
     service = ClientService({"shop": Desk()}, None)
-    served = [service._serving(method) for method in METHODS.values()]
+    served = [service._handler_for(method) for method in METHODS.values()]
 
     async def feed(data: bytes) -> None:
         with suppress(EndedError):

@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from clusterconsensus.transport.address import UNHEARD_SECONDS
+from clusterconsensus.transport.address import UNACKED_SECONDS
 from clusterconsensus.transport.grpc.server import PING_TIMEOUT_SECONDS
 from clusterconsensus.transport.sockets import KEEPALIVE_SECONDS, MAX_PROBES
 from tests.harness.commands import run_process
@@ -71,7 +71,7 @@ def test_followers_elect_a_master_without_waiting_for_a_dead_connection(tmp_path
             await group.steady()
             await asyncio.sleep(2 * IDLE_SECONDS)
             await group.running.pop(master := await group.master()).kill()
-            async with asyncio.timeout(UNHEARD_SECONDS / 2):
+            async with asyncio.timeout(UNACKED_SECONDS / 2):
                 await group.progress(*others(group, master))
             await group.start(master)
             check(group, await group.finish())
@@ -155,8 +155,8 @@ def test_both_ends_close_an_idle_connection_to_a_dead_host(transport):
         assert is_connected(sender)
         assert is_connected(receiver)
         hosts.cut("a", "b")
-        time.sleep(KEEPALIVE_SECONDS + UNHEARD_SECONDS + 3)
+        time.sleep(KEEPALIVE_SECONDS + UNACKED_SECONDS + 3)
         assert not is_connected(sender)
-        time.sleep(PING_TIMEOUT_SECONDS - UNHEARD_SECONDS if transport == "grpc" else 7)
+        time.sleep(PING_TIMEOUT_SECONDS - UNACKED_SECONDS if transport == "grpc" else 7)
         assert not is_connected(receiver)
         assert ask(sender)["disconnects"] == ask(receiver)["disconnects"] == 0

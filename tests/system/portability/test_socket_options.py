@@ -13,7 +13,7 @@ def test_macos_gets_its_own_option_for_the_idle_time(monkeypatch):
     for name in ("TCP_KEEPIDLE", "TCP_USER_TIMEOUT"):
         monkeypatch.delattr(socket, name, raising=False)
     monkeypatch.setattr(socket, "TCP_KEEPALIVE", MACOS_TCP_KEEPALIVE, raising=False)
-    configure_tcp(sock := Mock(), unheard_seconds=1)
+    configure_tcp(sock := Mock(), unacked_seconds=1)
     sock.setsockopt.assert_any_call(socket.IPPROTO_TCP, MACOS_TCP_KEEPALIVE, KEEPALIVE_SECONDS)
     sock.setsockopt.assert_any_call(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 

@@ -250,13 +250,13 @@ def test_handshake_timeout_does_not_report_peer_lost(monkeypatch: pytest.MonkeyP
 def test_call_to_unresponsive_peer_is_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
     # A short timeout could cancel the call before the peer has read the message. So the timeouts
     # are long, and the test makes the pending one expire.
-    monkeypatch.setattr(outgoing, "ANSWER_SECONDS", 1000.0)
+    monkeypatch.setattr(outgoing, "PONG_SECONDS", 1000.0)
     monkeypatch.setattr(outgoing, "GREETING_SECONDS", 5000.0)
     opened = []
-    welcomed = outgoing.OutgoingCall._welcomed
+    welcomed = outgoing.OutgoingCall._on_welcome
     monkeypatch.setattr(
         outgoing.OutgoingCall,
-        "_welcomed",
+        "_on_welcome",
         lambda call, run: opened.append(call) or welcomed(call, run),
     )
     runs = iter([1, 1, 2])
@@ -286,7 +286,7 @@ def test_call_to_unresponsive_peer_is_restarted(monkeypatch: pytest.MonkeyPatch)
                 assert received[-1].ask
                 assert left.statistics()["connected"] == calls
                 timeout = opened[-1]._deadline
-                timeout.reschedule(timeout.when() - outgoing.ANSWER_SECONDS)
+                timeout.reschedule(timeout.when() - outgoing.PONG_SECONDS)
                 await until(lambda: left.statistics()["now_connected"] == 0)
 
             await send_until_given_up(1)
@@ -307,5 +307,5 @@ def test_ping_after_a_large_batch_gets_time_for_its_transfer(seconds: int) -> No
     call._peer, call._loop, call._next_ping = Mock(), Mock(time=lambda: 100.0), 0.0
     call._peer.queue.take.return_value = bytes(seconds * outgoing.SLOWEST_BYTES_PER_SECOND)
     call._deadline = Mock(when=lambda: None)
-    assert call._next_content().endswith(outgoing.ASK)
-    call._deadline.reschedule.assert_called_once_with(100 + outgoing.ANSWER_SECONDS + seconds)
+    assert call._next_content().endswith(outgoing.PING)
+    call._deadline.reschedule.assert_called_once_with(100 + outgoing.PONG_SECONDS + seconds)

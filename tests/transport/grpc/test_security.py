@@ -88,7 +88,7 @@ def test_unauthorized_request_is_denied_without_reading_body(
         read.append(stream)
 
     for module in (unary, incoming):
-        monkeypatch.setattr(module, "received", received)
+        monkeypatch.setattr(module, "read_message", received)
     pem = write(tmp_path / "reader", ["read.client.clusterconsensus.internal"]).pem()
     credentials = grpc.ssl_channel_credentials(pem.authority, pem.key, pem.certificate)
     name = ("grpc.ssl_target_name_override", names_of("a")[0])

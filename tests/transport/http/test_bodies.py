@@ -28,8 +28,8 @@ from clusterconsensus.transport import envelope
 from clusterconsensus.transport.endpoint import Counters
 from clusterconsensus.transport.envelope import EnvelopeError, Header
 from clusterconsensus.transport.frames import FrameError
-from clusterconsensus.transport.http.bodies import SEVERAL, Packer, Reader, written
-from clusterconsensus.transport.http.json_messages import SHOWN_BYTES, WORDS
+from clusterconsensus.transport.http.bodies import BATCH_PATH, Packer, Reader, encode_request
+from clusterconsensus.transport.http.json_messages import SHOWN_BYTES, TYPE_NAMES
 from tests.consensus.messages import BALLOT, EARLIER, EXAMPLES, LAST
 from tests.support.searches import how_many
 from tests.transport.http.helpers import golden
@@ -76,18 +76,18 @@ def test_every_message_type_has_golden_json() -> None:
 @pytest.mark.parametrize("name", MESSAGES)
 def test_message_matches_golden_json_and_round_trips(name: str) -> None:
     sent = parts(MESSAGES[name])
-    word, body = written([Packer().pack(sent)])
-    assert word == WORDS[type(MESSAGES[name])]
+    word, body = encode_request([Packer().pack(sent)])
+    assert word == TYPE_NAMES[type(MESSAGES[name])]
     assert body.decode() == golden()[name]
     (delivery,) = reader()[0].read(word, body)
     assert delivery.data == b"".join(sent)
-    assert delivery.word == word
+    assert delivery.type_name == word
     assert delivery.source.id == "a"
 
 
 @pytest.mark.parametrize("name", sorted(EARLIER.keys() & golden().keys()))
 def test_json_from_earlier_version_is_decoded(name: str) -> None:
-    word = WORDS[type(EARLIER[name])]
+    word = TYPE_NAMES[type(EARLIER[name])]
     (delivery,) = reader()[0].read(word, golden()[name].encode())
     assert delivery.data == b"".join(parts(EARLIER[name]))
 
@@ -117,7 +117,7 @@ def test_arbitrary_codec_payload_round_trips_through_json(requests: list[Any]) -
     group = Group(3, 1, 2, len(requests), encode(requests))
     messages: list[Message] = [Submit(9, group), accept(EntryKind.CHANGES, encode([group]))]
     packer = Packer()
-    word, body = written([packer.pack(parts(message)) for message in messages])
+    word, body = encode_request([packer.pack(parts(message)) for message in messages])
     found = [delivery.data for delivery in reader()[0].read(word, body)]
     assert found == [b"".join(parts(message)) for message in messages]
 
@@ -139,13 +139,13 @@ def test_url_path_determines_message_type() -> None:
 def test_invalid_message_is_dropped_without_rest_of_batch() -> None:
     packer = Packer()
     good = parts(EXAMPLES[0])
-    _, body = written([packer.pack(good)] * 2)
+    _, body = encode_request([packer.pack(good)] * 2)
     one, _, _ = body[1:-1].partition(b',{"version"')
     later = one.replace(b'"probe"', b'"later"')
-    large = written([packer.pack(parts(accept(0, bytes(2000))))])[1]
+    large = encode_request([packer.pack(parts(accept(0, bytes(2000))))])[1]
     newer = one.replace(b'"configuration_seq"', b'"unheard_of": 1, "configuration_seq"')
     held, counters = reader(limit=1000)
-    found = held.read(SEVERAL, b"[%s]" % b",".join((later, large, b"{}", newer)))
+    found = held.read(BATCH_PATH, b"[%s]" % b",".join((later, large, b"{}", newer)))
     assert [delivery.data for delivery in found] == [b"".join(good)]
     assert counters.fault_malformed == 3
 
@@ -153,7 +153,7 @@ def test_invalid_message_is_dropped_without_rest_of_batch() -> None:
 @pytest.mark.parametrize("body", [b"", b"{}", b"[", b"[1", b"\xff", b"[" * 100_000])
 def test_batch_body_that_is_not_a_json_list_is_rejected(body: bytes) -> None:
     with pytest.raises(FrameError, match="invalid body for 'messages'"):
-        reader()[0].read(SEVERAL, body)
+        reader()[0].read(BATCH_PATH, body)
 
 
 @pytest.mark.parametrize("item", [b"1", b"{}", b'{"message":1}', b"[]"])
@@ -162,7 +162,7 @@ def test_huge_list_of_invalid_messages_is_rejected_quickly(item: bytes) -> None:
     body = b"[" + (item + b",") * 1_000_000 + item + b"]"
     begin = time.process_time()
     with pytest.raises(FrameError, match="invalid body for 'messages'"):
-        held.read(SEVERAL, body)
+        held.read(BATCH_PATH, body)
     assert time.process_time() - begin < 0.5, "one by one they take several seconds"
     assert not counters.fault_malformed
 

@@ -173,7 +173,7 @@ def test_max_connections_only_raises_the_limit_of_client_ports(
     async def main():
         settings = Settings(max_connections=setting)
         async with one_member(tmp_path, address, settings=settings) as store:
-            assert Admin(store, address="127.0.0.1:0")._listeners[0]._admission.most == limit
-            assert EtcdFront(store, "127.0.0.1:0")._listener._admission.most == limit
+            assert Admin(store, address="127.0.0.1:0")._listeners[0]._admission.limit == limit
+            assert EtcdFront(store, "127.0.0.1:0")._listener._admission.limit == limit
 
     asyncio.run(main())

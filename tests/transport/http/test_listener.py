@@ -224,7 +224,7 @@ def test_client_that_does_not_read_buffered_response_is_disconnected(
 
 @pytest.mark.usefixtures("each_loop")
 def test_full_listener_evicts_longest_idle_client(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "REST_SECONDS", 0.0)
+    monkeypatch.setattr(admission, "EVICTABLE_SECONDS", 0.0)
 
     async def main() -> None:
         async with (
@@ -249,7 +249,7 @@ def test_full_listener_evicts_longest_idle_client(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.usefixtures("each_loop")
 def test_full_listener_evicts_client_with_slow_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "REST_SECONDS", 0.0)
+    monkeypatch.setattr(admission, "EVICTABLE_SECONDS", 0.0)
 
     async def main() -> None:
         async with AsyncExitStack() as stack:
@@ -273,7 +273,7 @@ def test_full_listener_evicts_client_with_slow_request(monkeypatch: pytest.Monke
 def test_full_listener_keeps_active_clients_and_returns_503(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(admission, "LOOK_SECONDS", 0.0)
+    monkeypatch.setattr(admission, "SEARCH_PAUSE_SECONDS", 0.0)
 
     async def main() -> None:
         async with AsyncExitStack() as stack:
@@ -299,7 +299,7 @@ def test_full_listener_keeps_active_clients_and_returns_503(
                 assert "ulimit -n" in reported["detail"]
             for client in early:
                 assert "200 OK" in await asks(client), "it was at work all the time"
-            monkeypatch.setattr(admission, "REST_SECONDS", 0.0)
+            monkeypatch.setattr(admission, "EVICTABLE_SECONDS", 0.0)
             newest = await stack.enter_async_context(raw(held.address))
             assert "200 OK" in await asks(newest)
             assert await early[0].rest() == b"", "now it was idle longest"
@@ -353,7 +353,7 @@ def test_hundreds_of_clients_stay_connected(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_unread_request_is_detected_on_idle_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "REST_SECONDS", 0.0)
+    monkeypatch.setattr(admission, "EVICTABLE_SECONDS", 0.0)
 
     async def main() -> None:
         async with listening(echo, max_connections=2) as held, raw(held.address) as first:
@@ -361,11 +361,11 @@ def test_unread_request_is_detected_on_idle_connection(monkeypatch: pytest.Monke
             assert "200 OK" in await first.head()
             assert await first.reader.readexactly(6) == b"/hello"
             (connection,) = held.connections
-            assert connection.may_end
-            assert not connection.has_news
+            assert connection.may_close
+            assert not connection.has_input
             sent = first.writer.transport.get_extra_info("socket")
             os.write(sent.fileno(), GET)  # nothing reads it before the loop goes on
-            assert connection.has_news
+            assert connection.has_input
             assert "200 OK" in await first.head()
 
     run(main())

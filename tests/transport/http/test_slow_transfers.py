@@ -254,7 +254,7 @@ def test_listener_outlives_a_blocked_tls_connection_that_is_closed_twice(
 @pytest.mark.parametrize("sizes", [(4 * MIB,), (4 * MIB, 10), (10, 4 * MIB)])
 def test_member_allows_time_for_every_request_in_flight(stalls, sizes, monkeypatch):
     """A heartbeat that follows a large batch must not shorten its time."""
-    monkeypatch.setattr(outgoing, "written", lambda size: ("messages", bytes(size)))
+    monkeypatch.setattr(outgoing, "encode_request", lambda size: ("messages", bytes(size)))
     response = f"HTTP/1.1 204 No Content\r\n{CHECKSUM_HEADER}: {checksum('shop', b'')}\r\n\r\n"
 
     async def main():
@@ -272,7 +272,7 @@ def test_member_allows_time_for_every_request_in_flight(stalls, sizes, monkeypat
         await asyncio.sleep(
             outgoing.RESPONSE_SECONDS + 1 + sizes[-1] / outgoing.SLOWEST_BYTES_PER_SECOND
         )
-        assert (peer.break_off.call_count, peer.on_fault.call_count) == (stalls, 0)
+        assert (peer.abandon.call_count, peer.on_fault.call_count) == (stalls, 0)
 
     world = World(1)
     try:

@@ -115,7 +115,7 @@ def test_protocol_reply_is_returned_in_http_response() -> None:
 
 
 def test_one_way_message_gets_204_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(incoming, "ANSWER_SECONDS", 3600.0)
+    monkeypatch.setattr(incoming, "REPLY_SECONDS", 3600.0)
 
     async def main() -> None:
         async with answering() as b:
@@ -143,7 +143,7 @@ def test_late_reply_is_sent_as_separate_request() -> None:
 
 
 def test_pipelined_request_ends_wait_for_previous_reply(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(incoming, "ANSWER_SECONDS", 3600.0)
+    monkeypatch.setattr(incoming, "REPLY_SECONDS", 3600.0)
 
     async def main() -> None:
         async with answering() as b, raw(b.own.address) as client:

@@ -25,12 +25,12 @@ class FormError(AssertionError):
 
 def as_json() -> Form:
     """Return a round trip through the HTTP transport's format."""
-    from clusterconsensus.transport.http.bodies import Packer, Reader, written
+    from clusterconsensus.transport.http.bodies import Packer, Reader, encode_request
 
     packer, reader = Packer(), Reader(MAX_BYTES, Counters())
 
     def carry(content: bytes) -> bytes:
-        (delivery,) = reader.read(*written([packer.pack([content])]))
+        (delivery,) = reader.read(*encode_request([packer.pack([content])]))
         return delivery.data
 
     return carry

@@ -31,7 +31,7 @@ from clusterconsensus.transport.address import (
     reason_to_fail,
     within_file_limit,
 )
-from clusterconsensus.transport.asgi.admission import KEPT_PART, Admission
+from clusterconsensus.transport.asgi.admission import RESERVED_ONE_IN, Admission
 from clusterconsensus.transport.asgi.connection import HttpConnection
 from clusterconsensus.transport.certificate_files import Validity
 from clusterconsensus.transport.expiry import ExpiryTimer
@@ -142,7 +142,7 @@ class Listener:
         self._listening: str | None = None
         self._acceptors: list[Acceptor] = []
         self._handshakes: dict[asyncio.Task[None], None] = {}
-        self._sweep: asyncio.TimerHandle | None = None
+        self._tick_timer: asyncio.TimerHandle | None = None
 
     @property
     def connections(self) -> Collection[HttpConnection]:
@@ -181,7 +181,7 @@ class Listener:
         self._listening = self._admission.address = address
         on_accepted = partial(self._on_accepted, context)
         self._acceptors = [
-            Acceptor(bound, on_accepted, self._on_accept_error, self._batch) for bound in sockets
+            Acceptor(sock, on_accepted, self._on_accept_error, self._batch_size) for sock in sockets
         ]
         self._expiry.start()
         self._tick()
@@ -199,25 +199,25 @@ class Listener:
             acceptor.close()
         try:
             await asyncio.sleep(0)  # a handshake's task owns its socket only once it runs
-            await _cancelled(list(self._handshakes))
+            await _cancel_and_wait(list(self._handshakes))
             for connection in list(self.connections):
                 connection.shutdown()
-            await self._all_gone()
+            await self._wait_until_closed()
         finally:
             for handshake in self._handshakes:
                 handshake.cancel()
-            if self._sweep is not None:
-                self._sweep.cancel()
+            if self._tick_timer is not None:
+                self._tick_timer.cancel()
             for connection in list(self.connections):
                 connection.transport.abort()
-        await self._all_gone()
+        await self._wait_until_closed()
         if self._state.tasks:  # they have been notified of the disconnect
             await asyncio.wait(self._state.tasks, timeout=GRACE_SECONDS)
-            await _cancelled(list(self._state.tasks))
+            await _cancel_and_wait(list(self._state.tasks))
         await self._lifespan.shutdown()
         await asyncio.sleep(0)  # a connection closes its socket one loop iteration after it ends
 
-    async def _all_gone(self) -> None:
+    async def _wait_until_closed(self) -> None:
         """Wait until all connections have closed or the wait times out."""
         if self.connections:
             self._admission.emptied.clear()
@@ -227,9 +227,9 @@ class Listener:
 
     # -- connections
 
-    def _batch(self) -> int:
+    def _batch_size(self) -> int:
         """Return how many connections can be accepted at once without evicting each other."""
-        batch = min(ACCEPT_BATCH, self._max_connections // KEPT_PART)
+        batch = min(ACCEPT_BATCH, self._max_connections // RESERVED_ONE_IN)
         if self._tls is None:
             return batch
         return min(batch, MAX_HANDSHAKES // 2 - len(self._handshakes))
@@ -239,14 +239,14 @@ class Listener:
 
     def _on_accepted(self, context: ssl.SSLContext | None, accepted: socket.socket) -> None:
         if context is not None and len(self._handshakes) >= MAX_HANDSHAKES:
-            oldest = next((held for held in self._handshakes if not held.cancelling()), None)
+            oldest = next((each for each in self._handshakes if not each.cancelling()), None)
             if oldest is not None:
                 oldest.cancel()
-        task = asyncio.create_task(self._greet(accepted, context))
+        task = asyncio.create_task(self._handshake(accepted, context))
         self._handshakes[task] = None
         task.add_done_callback(self._handshakes.pop)
 
-    async def _greet(self, accepted: socket.socket, context: ssl.SSLContext | None) -> None:
+    async def _handshake(self, accepted: socket.socket, context: ssl.SSLContext | None) -> None:
         """Set up a connection on a socket. With TLS the client needs a valid certificate."""
         options: dict[str, Any] = {}
         if context is not None:
@@ -308,7 +308,7 @@ class Listener:
         for connection in list(self.connections):
             connection.expire(now)
         self._state.default_headers = [(b"date", formatdate(usegmt=True).encode())]
-        self._sweep = loop.call_later(TICK_SECONDS, self._tick)
+        self._tick_timer = loop.call_later(TICK_SECONDS, self._tick)
 
 
 class LineListener(Listener):
@@ -345,7 +345,7 @@ def listen_unix(address: str) -> socket.socket:
     return sock
 
 
-async def _cancelled(tasks: list[asyncio.Task[None]]) -> None:
+async def _cancel_and_wait(tasks: list[asyncio.Task[None]]) -> None:
     """Cancel tasks and wait until they have finished."""
     for task in tasks:
         task.cancel()

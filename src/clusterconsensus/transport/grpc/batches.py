@@ -38,7 +38,7 @@ _MESSAGE = pb.Letter.MESSAGE_FIELD_NUMBER
 _CONTENT = pb.Parcel.CONTENT_FIELD_NUMBER
 
 
-def _beginning(field: int, size: int) -> bytes:
+def _field_prefix(field: int, size: int) -> bytes:
     """Return the tag and varint length that precede a protocol buffer field of ``size`` bytes."""
     written = bytearray((field << 3 | 2,))
     while size > 0x7F:
@@ -82,15 +82,15 @@ class Packer:
         if body is not self._last[0]:
             self._last = (body, _serialize(body))
         message = self._last[1]
-        inner = head + _beginning(_MESSAGE, len(message))
-        return _beginning(_LETTERS, len(inner) + len(message)) + inner, message
+        inner = head + _field_prefix(_MESSAGE, len(message))
+        return _field_prefix(_LETTERS, len(inner) + len(message)) + inner, message
 
     def _head(self, cluster: str, header: bytes) -> bytes:
         try:
-            known = envelope.decode_header(header[2:])
+            decoded = envelope.decode_header(header[2:])
         except envelope.UNDECODABLE as error:
             raise EnvelopeError(f"invalid message header: {error}") from None
-        head = pb.Letter(cluster=cluster, header=header_to_proto(known)).SerializeToString()
+        head = pb.Letter(cluster=cluster, header=header_to_proto(decoded)).SerializeToString()
         if len(self._heads) >= MAX_KNOWN_HEADERS:
             self._heads.clear()
         self._heads[cluster, header] = head
@@ -118,14 +118,14 @@ def wrap_batch(content: bytes) -> bytes:
     """Wrap a serialized ``Content`` in a checksummed ``Parcel``."""
     return b"".join(
         (
-            _beginning(_CONTENT, len(content)),
+            _field_prefix(_CONTENT, len(content)),
             content,
             pb.Parcel(crc32=crc32(content)).SerializeToString(),
         )
     )
 
 
-async def received(stream: Stream) -> bytes | None:
+async def read_message(stream: Stream) -> bytes | None:
     """Return the next message of a stream, or None at its end."""
     data = await stream.read()
     return data if isinstance(data, bytes) else None
@@ -138,10 +138,10 @@ def unpack(data: bytes) -> pb.Content:
         FrameError: the data is malformed or fails its checksum.
     """
     try:
-        found = pb.Parcel.FromString(data)
-        if crc32(found.content) != found.crc32:
+        batch = pb.Parcel.FromString(data)
+        if crc32(batch.content) != batch.crc32:
             raise FrameError(Fault.CHECKSUM, f"a batch of {len(data)} bytes fails its checksum")
-        return pb.Content.FromString(found.content)
+        return pb.Content.FromString(batch.content)
     except DecodeError:
         raise FrameError(
             Fault.MALFORMED, f"{len(data)} bytes are not a valid Parcel message"
@@ -166,16 +166,16 @@ class Reader:
         self._limit = limit
         self._sources: dict[bytes, Source] = {}
 
-    def source(self, found: pb.Letter) -> Source:
+    def source(self, letter: pb.Letter) -> Source:
         """Return the sender of a ``Letter``.
 
         Raises:
             FrameError: the header is too long.
         """
-        key = found.header.SerializeToString()
+        key = letter.header.SerializeToString()
         source = self._sources.get(key)
         if source is None:
-            header = header_from_proto(found.header)
+            header = header_from_proto(letter.header)
             try:
                 packed = envelope.packed(header)
             except OverflowError:
@@ -188,14 +188,14 @@ class Reader:
             self._sources[key] = source
         return source
 
-    def message(self, source: Source, found: pb.Letter) -> bytes:
+    def message(self, source: Source, letter: pb.Letter) -> bytes:
         """Rebuild the exact bytes of the envelope from which a ``Letter`` was made.
 
         Raises:
             FrameError: the message is missing, invalid or too large.
         """
         try:
-            data = source.header + envelope.encode(message_from_proto(found.message))
+            data = source.header + envelope.encode(message_from_proto(letter.message))
         except ConversionError as error:
             raise FrameError(Fault.MALFORMED, str(error)) from None
         if len(data) > self._limit:

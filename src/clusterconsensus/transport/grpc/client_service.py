@@ -55,7 +55,7 @@ MAX_CHANGES = 250_000
 """Changes in one request; ``max_pending_changes`` is usually lower."""
 MAX_DETAIL_CHARACTERS = 1_000
 """The length limit of error details, because gRPC limits the size of metadata."""
-IN_TIME = 0.9
+DEADLINE_FRACTION = 0.9
 """The fraction of a client's deadline that the participant may use, so that its error arrives
 before the client times out.
 """
@@ -115,7 +115,7 @@ def _arguments(request: Message) -> dict[str, Any]:
     }
 
 
-def _json(text: str, what: str) -> Any:
+def _parse_json(text: str, what: str) -> Any:
     try:
         return msgspec.json.decode(text)
     except (msgspec.DecodeError, RecursionError) as error:
@@ -126,26 +126,26 @@ def _has_too_many(data: bytes) -> bool:
     """Detect more than ``MAX_CHANGES`` without the cost of parsing. The tag byte of a change never
     occurs in JSON, and at most three times in the change's length.
     """
-    before = pb.SubmitRequest.CHANGES_FIELD_NUMBER << 3 | 2
-    return data.count(before) > 4 * MAX_CHANGES
+    change_tag = pb.SubmitRequest.CHANGES_FIELD_NUMBER << 3 | 2
+    return data.count(change_tag) > 4 * MAX_CHANGES
 
 
-def _too_many() -> InvalidChangeError:
+def _too_many_error() -> InvalidChangeError:
     return InvalidChangeError(f"a submit must have at most {MAX_CHANGES} changes")
 
 
-def _submit(request: pb.SubmitRequest) -> dict[str, Any]:
+def _submit_arguments(request: pb.SubmitRequest) -> dict[str, Any]:
     if len(request.changes) > MAX_CHANGES:
-        raise _too_many()
+        raise _too_many_error()
     calls.demand_few("".join(request.changes).encode())
-    changes = [_json(text, f"change {at}") for at, text in enumerate(request.changes)]
+    changes = [_parse_json(text, f"change {at}") for at, text in enumerate(request.changes)]
     return _arguments(request) | {"changes": changes}
 
 
-def _read(request: pb.ReadRequest) -> dict[str, Any]:
+def _read_arguments(request: pb.ReadRequest) -> dict[str, Any]:
     fields = _arguments(request)
     calls.demand_few(request.question.encode())
-    fields["question"] = _json(request.question, "the question") if request.question else None
+    fields["question"] = _parse_json(request.question, "the question") if request.question else None
     if request.consistency not in pb.ReadRequest.Consistency.values():
         raise SettingsError(f"unknown consistency {request.consistency}")
     fields["consistency"] = pb.ReadRequest.Consistency.Name(request.consistency).lower()
@@ -162,7 +162,7 @@ class _EncodedResult(msgspec.Struct):
     error: calls.Failure | None = None
 
 
-def _results(text: bytes) -> pb.SubmitReply:
+def _submit_reply(text: bytes) -> pb.SubmitReply:
     return pb.SubmitReply(
         results=[
             pb.Result(failure=failure(result.error))
@@ -173,15 +173,15 @@ def _results(text: bytes) -> pb.SubmitReply:
     )
 
 
-def _status(text: bytes) -> pb.StatusReply:
-    answer = msgspec.json.decode(text)
+def _status_reply(text: bytes) -> pb.StatusReply:
+    status = msgspec.json.decode(text)
     return pb.StatusReply(
-        member=answer["member"],
-        role=answer["role"],
-        master=answer["master"],
-        members=[{"id": seat["id"], "address": seat["address"]} for seat in answer["members"]],
-        commit_sequence=answer["commit_sequence"],
-        applied_sequence=answer["applied_sequence"],
+        member=status["member"],
+        role=status["role"],
+        master=status["master"],
+        members=[{"id": each["id"], "address": each["address"]} for each in status["members"]],
+        commit_sequence=status["commit_sequence"],
+        applied_sequence=status["applied_sequence"],
         everything=text.decode(),
     )
 
@@ -197,7 +197,7 @@ class Method(NamedTuple):
 
 
 METHODS = {
-    "Submit": Method(pb.SubmitRequest, calls.Submit, _submit, _results),
+    "Submit": Method(pb.SubmitRequest, calls.Submit, _submit_arguments, _submit_reply),
     "OpenSession": Method(
         pb.OpenSessionRequest,
         calls.OpenSession,
@@ -205,9 +205,9 @@ METHODS = {
     ),
     "CloseSession": Method(pb.CloseSessionRequest, calls.CloseSession),
     "Read": Method(
-        pb.ReadRequest, calls.Read, _read, lambda answer: pb.ReadReply(answer=answer.decode())
+        pb.ReadRequest, calls.Read, _read_arguments, lambda text: pb.ReadReply(answer=text.decode())
     ),
-    "Status": Method(pb.StatusRequest, calls.Status, reply=_status),
+    "Status": Method(pb.StatusRequest, calls.Status, reply=_status_reply),
     "Ping": Method(
         pb.PingRequest, calls.Ping, reply=lambda seconds: pb.PingReply(seconds=float(seconds))
     ),
@@ -240,28 +240,28 @@ class ClientService:
     def __init__(self, client_handlers: Mapping[str, ClientHandler], tls: Tls | None) -> None:
         self._handlers = client_handlers
         self._tls = tls
-        self._open = 0
+        self._open_calls = 0
         self.unread = UnreadResponses()
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Return the handler to register with a gRPC server."""
         handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
-            name: unary.handler(self._serving(method)) for name, method in METHODS.items()
+            name: unary.handler(self._handler_for(method)) for name, method in METHODS.items()
         }
         return grpc.method_handlers_generic_handler("clusterconsensus.clients.v1.Clients", handlers)
 
-    def _serving(self, method: Method) -> Callable[[Context], Any]:
+    def _handler_for(self, method: Method) -> Callable[[Context], Any]:
         async def serve(context: Context) -> bytes:
-            if self._open >= MAX_CALLS:
+            if self._open_calls >= MAX_CALLS:
                 await _fail(
                     context,
                     OverloadedError(f"the limit of {MAX_CALLS} open client calls is reached"),
                 )
-            self._open += 1
+            self._open_calls += 1
             try:
                 return await self._serve(method, context)
             finally:
-                self._open -= 1
+                self._open_calls -= 1
 
         return serve
 
@@ -280,7 +280,7 @@ class ClientService:
             await _fail(context, DeniedError(f"the certificate lacks the permission '{needed}'"))
         data = await unary.request_of(context)
         if _has_too_many(data):
-            await _fail(context, _too_many())
+            await _fail(context, _too_many_error())
         try:
             request: Any = method.request.FromString(data)
         except DecodeError:
@@ -297,7 +297,7 @@ class ClientService:
             check_cluster_id(responder, str(metadata.get(CLUSTER_ID_HEADER.lower(), "")))
             if method.call is calls.Submit:
                 self.unread.admit_submit(context.peer(), bool(request.session))
-            call = method.call(timeout_seconds=_seconds(context), **method.arguments(request))
+            call = method.call(timeout_seconds=_time_budget(context), **method.arguments(request))
             body = await responder.respond(call, caller)
             is_read = method.call is calls.Read or body.is_read_only
             text = await self.unread.gather(body.content, context.peer(), is_read)
@@ -319,7 +319,7 @@ async def _fail(
     await context.abort(code or status_of(error), detail, ((FAILURE, reported),))
 
 
-def _seconds(context: Context) -> float | None:
+def _time_budget(context: Context) -> float | None:
     """Return the time that the member may use, or None if the client set no deadline."""
     left: float | None = context.time_remaining()
-    return None if left is None else max(left * IN_TIME, 0.001)
+    return None if left is None else max(left * DEADLINE_FRACTION, 0.001)

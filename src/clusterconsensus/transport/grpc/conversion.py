@@ -25,11 +25,11 @@ class ConversionError(ValueError):
     """A protocol buffer does not hold a valid protocol message."""
 
 
-def _same(value: Any) -> Any:
+def _unchanged(value: Any) -> Any:
     return value
 
 
-class _Shape:
+class _Converter:
     """A two-way converter between a struct type and its protocol buffer."""
 
     def __init__(self, struct: type[msgspec.Struct], proto: Descriptor) -> None:
@@ -52,7 +52,7 @@ class _Shape:
             if field.default in (NO_BUILD, NOTHING_ACKNOWLEDGED):
                 self._omitted.append((field.name, field.default))
 
-    def outward(self, value: Any) -> dict[str, Any]:
+    def to_proto(self, value: Any) -> dict[str, Any]:
         """Convert a struct to nested dicts, which is faster than building each submessage."""
         omitted = [name for name, default in self._omitted if getattr(value, name) == default]
         return {
@@ -61,7 +61,7 @@ class _Shape:
             if name not in omitted
         }
 
-    def inward(self, proto: Any) -> Any:
+    def from_proto(self, proto: Any) -> Any:
         """Convert a protocol buffer to the struct."""
         values = [convert(getattr(proto, name)) for name, _, convert in self._fields]
         for index, name, default in self._defaults:
@@ -74,20 +74,20 @@ def _conversions(kind: msgspec.inspect.Type, proto: Descriptor | None) -> tuple[
     """Return the functions that convert a field of this type to and from a protocol buffer."""
     if isinstance(kind, msgspec.inspect.StructType):
         assert proto is not None
-        shape = _Shape(kind.cls, proto)
-        return shape.outward, shape.inward
+        converter = _Converter(kind.cls, proto)
+        return converter.to_proto, converter.from_proto
     if isinstance(kind, msgspec.inspect.VarTupleType):
-        outward, inward = _conversions(kind.item_type, proto)
+        to_proto, from_proto = _conversions(kind.item_type, proto)
         return (
-            lambda values: [outward(value) for value in values],
-            lambda values: tuple([inward(value) for value in values]),
+            lambda values: [to_proto(value) for value in values],
+            lambda values: tuple([from_proto(value) for value in values]),
         )
     if isinstance(kind, msgspec.inspect.UnionType):  # an outcome: bytes or None
         return (
             lambda value: {"value": value},
             lambda outcome: outcome.value if outcome.HasField("value") else None,
         )
-    return _same, kind.cls if isinstance(kind, msgspec.inspect.EnumType) else _same
+    return _unchanged, kind.cls if isinstance(kind, msgspec.inspect.EnumType) else _unchanged
 
 
 def _field_of(kind: type) -> str:
@@ -95,26 +95,26 @@ def _field_of(kind: type) -> str:
     return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", kind.__name__).lower()
 
 
-def _shape_of(kind: type[msgspec.Struct]) -> _Shape:
+def _converter_of(kind: type[msgspec.Struct]) -> _Converter:
     proto = getattr(pb, kind.__name__, None)
     if proto is None:
         raise TypeError(f"members.proto has no message {kind.__name__}")
-    return _Shape(kind, proto.DESCRIPTOR)
+    return _Converter(kind, proto.DESCRIPTOR)
 
 
-_HEADER = _shape_of(Header)
-_BY_KIND = {kind: (_field_of(kind), _shape_of(kind)) for kind in get_args(Message)}
+_HEADER = _converter_of(Header)
+_BY_KIND = {kind: (_field_of(kind), _converter_of(kind)) for kind in get_args(Message)}
 _BY_FIELD = dict(_BY_KIND.values())
 
 
 def header_to_proto(header: Header) -> pb.Header:
     """Convert a header to a protocol buffer."""
-    return pb.Header(**_HEADER.outward(header))
+    return pb.Header(**_HEADER.to_proto(header))
 
 
 def header_from_proto(proto: pb.Header) -> Header:
     """Convert a protocol buffer to a header."""
-    header: Header = _HEADER.inward(proto)
+    header: Header = _HEADER.from_proto(proto)
     return header
 
 
@@ -124,8 +124,8 @@ def message_to_proto(message: Message) -> pb.Message:
     Raises:
         ValueError: a number is out of range.
     """
-    field, shape = _BY_KIND[type(message)]
-    return pb.Message(**{field: shape.outward(message)})
+    field, converter = _BY_KIND[type(message)]
+    return pb.Message(**{field: converter.to_proto(message)})
 
 
 def message_from_proto(proto: pb.Message) -> Message:
@@ -138,7 +138,7 @@ def message_from_proto(proto: pb.Message) -> Message:
     if field is None:
         raise ConversionError("the Letter holds no message that this version knows")
     try:
-        message: Message = _BY_FIELD[field].inward(getattr(proto, field))
+        message: Message = _BY_FIELD[field].from_proto(getattr(proto, field))
     except ValueError as error:
         raise ConversionError(f"{field}: {error}") from None
     return message

@@ -45,7 +45,7 @@ def _first_period(pem: bytes) -> Validity | None:
 class Identity(NamedTuple):
     """The result of authenticating a caller as a member."""
 
-    is_right: bool
+    is_accepted: bool
     proven_id: str | None
     """The member id that was checked against the certificate, or None without TLS."""
 

@@ -23,20 +23,20 @@ from clusterconsensus.consensus.types import Member
 from clusterconsensus.transport.endpoint import Attachment, Endpoint
 from clusterconsensus.transport.frames import Fault, FrameError
 from clusterconsensus.transport.grpc import members_pb2 as pb
-from clusterconsensus.transport.grpc.batches import Reader, Source, received, unpack
+from clusterconsensus.transport.grpc.batches import Reader, Source, read_message, unpack
 from clusterconsensus.transport.grpc.credentials import Context, Identity, demand_member, identify
 from clusterconsensus.transport.grpc.probe import is_gone
 from clusterconsensus.util.tracebacks import WithoutTraceback
 
 HANDSHAKE_SECONDS = 3.0
 """The time within which a call must send a valid hello."""
-RETURN_SECONDS = 5.0
+REMEMBER_SECONDS = 5.0
 """How long a failed call's run number is remembered, to detect that its member restarted."""
 MAX_CALLS = 1024
 """The maximum number of open calls from members."""
 MAX_CLUSTERS = 1024
 """The maximum number of clusters per call."""
-MAX_UNSAID = 2 * MAX_CLUSTERS
+MAX_UNSENT_NOTICES = 2 * MAX_CLUSTERS
 """The maximum number of unsent notices. If a peer lets more accumulate, its call is ended."""
 
 NOT_HERE = "the cluster is not attached here"
@@ -52,7 +52,7 @@ class PeerChannel:
         self.member = member
         self.attachment: Attachment | None = None
         """None while the cluster is not attached here, and always for an impostor."""
-        self.is_impostor = not identity.is_right
+        self.is_impostor = not identity.is_accepted
         """Whether the caller's certificate was not issued to this member."""
         self.sender = identity.proven_id
 
@@ -63,7 +63,7 @@ class IncomingCalls:
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
         self.calls: dict[IncomingCall, None] = {}
-        self.holders: dict[tuple[str, str], IncomingCall] = {}
+        self.current_calls: dict[tuple[str, str], IncomingCall] = {}
         """The current call of each remote member, by cluster and member id."""
         self.is_stopped = False
         self._probes: set[asyncio.Task[None]] = set()
@@ -113,7 +113,7 @@ class IncomingCalls:
     def probe_members(self, call: IncomingCall, channels: list[PeerChannel]) -> None:
         """Probe the members of a failed call in the background, and report those that are down.
 
-        The others are remembered for ``RETURN_SECONDS``, to detect a restart when they reconnect.
+        The others are remembered for ``REMEMBER_SECONDS``, to detect a restart when they reconnect.
         """
         task = self.endpoint.loop.create_task(self._probe_members(call, channels))
         self._probes.add(task)
@@ -129,15 +129,15 @@ class IncomingCalls:
         for channel in channels:
             if channel.member.address in gone:
                 self.left(call, channel, is_down=True)
-        await asyncio.sleep(RETURN_SECONDS)
+        await asyncio.sleep(REMEMBER_SECONDS)
         for channel in channels:
             self.left(call, channel, is_down=False)
 
     def left(self, call: IncomingCall, channel: PeerChannel, *, is_down: bool) -> None:
         """Unregister a member if this is its current call, and report it if ``is_down`` is set."""
         key = (channel.cluster, channel.member.id)
-        if self.holders.get(key) is call:
-            del self.holders[key]
+        if self.current_calls.get(key) is call:
+            del self.current_calls[key]
             if is_down and channel.attachment is not None:
                 channel.attachment.disconnected(channel.member)
 
@@ -166,7 +166,7 @@ class IncomingCall:
         """Receive batches until the call ends."""
         code, reason = grpc.StatusCode.OK, ""
         try:
-            await self._take_all()
+            await self._receive_batches()
         except asyncio.CancelledError:
             if not self._is_dropped:
                 raise
@@ -184,23 +184,23 @@ class IncomingCall:
         if reason:
             await self._context.abort(code, reason)
 
-    async def _take_all(self) -> None:
+    async def _receive_batches(self) -> None:
         async with asyncio.timeout(HANDSHAKE_SECONDS):
-            data = await received(self._context)
+            data = await read_message(self._context)
         if data is None:
             return
-        self._greeted(unpack(data))
-        while (data := await received(self._context)) is not None:
+        self._on_hello(unpack(data))
+        while (data := await read_message(self._context)) is not None:
             content = unpack(data)
             if content.HasField("hello"):
                 raise FrameError(Fault.MALFORMED, "received a second hello")
-            self._take(content)
+            self._on_batch(content)
 
     def _on_fault(self, error: FrameError, consequence: str) -> None:
         self._counters.fault(error.fault)
         self._endpoint.log.warn(self.host, error.fault.value, f"{consequence}: {error.detail}")
 
-    def _greeted(self, content: pb.Content) -> None:
+    def _on_hello(self, content: pb.Content) -> None:
         if not content.HasField("hello"):
             raise FrameError(Fault.MALFORMED, "the first batch has no hello")
         self.run = content.hello.run
@@ -208,27 +208,27 @@ class IncomingCall:
         endpoint = self._endpoint
         welcome = pb.Welcome(address=endpoint.address, run=endpoint.run)
         self._notify(pb.Notice(welcome=welcome))
-        self._take(content)
+        self._on_batch(content)
 
     # Receiving
 
-    def _take(self, content: pb.Content) -> None:
+    def _on_batch(self, content: pb.Content) -> None:
         """Deliver a batch's messages, grouped by cluster, and handle its control fields."""
         batches: dict[str, list[bytes]] = {}
-        for found in content.letters:
+        for letter in content.letters:
             try:
-                source = self._reader.source(found)
-                channel = self._channels.get(found.cluster)
+                source = self._reader.source(letter)
+                channel = self._channels.get(letter.cluster)
                 if channel is None or channel.member != source.member:
-                    channel = self._open_channel(found.cluster, source)
+                    channel = self._open_channel(letter.cluster, source)
                 if channel.attachment is None:
                     self._counters.dropped_not_attached += 1
                     continue
-                message = self._reader.message(source, found)
+                message = self._reader.message(source, letter)
             except FrameError as error:
                 self._on_fault(error, "message dropped")
                 continue
-            batches.setdefault(found.cluster, []).append(message)
+            batches.setdefault(letter.cluster, []).append(message)
         for cluster, messages in batches.items():
             attachment = self._channels[cluster].attachment
             if attachment is not None:
@@ -272,11 +272,11 @@ class IncomingCall:
         accepting = pb.Accepting(cluster=channel.cluster, member=attachment.member.id)
         self._notify(pb.Notice(accepting=accepting))
         key = (channel.cluster, channel.member.id)
-        earlier = self._calls.holders.get(key)
-        is_another = earlier is not None and earlier.run != self.run
-        if not is_another or earlier not in self._calls.calls:
-            self._calls.holders[key] = self
-            if is_another:
+        earlier = self._calls.current_calls.get(key)
+        is_other_run = earlier is not None and earlier.run != self.run
+        if not is_other_run or earlier not in self._calls.calls:
+            self._calls.current_calls[key] = self
+            if is_other_run:
                 attachment.disconnected(channel.member)  # it was restarted
         # Otherwise the caller was started with the id of a member that is still running.
         self._endpoint.on_contact(channel.member.address)
@@ -292,7 +292,7 @@ class IncomingCall:
         channel = self._channels.get(attachment.cluster)
         if channel is not None and channel.attachment is attachment:
             channel.attachment = None
-            self._calls.holders.pop((channel.cluster, channel.member.id), None)
+            self._calls.current_calls.pop((channel.cluster, channel.member.id), None)
             self._refuse(channel, NOT_HERE)
 
     # Sending notices and closing
@@ -304,7 +304,7 @@ class IncomingCall:
     def _notify(self, notice: pb.Notice) -> None:
         """Queue a notice to the caller. Notices are sent in order."""
         self._notices.append(notice)
-        if len(self._notices) > MAX_UNSAID:
+        if len(self._notices) > MAX_UNSENT_NOTICES:
             self.drop()
         elif self._writer is None or self._writer.done():
             self._writer = self._endpoint.loop.create_task(self._write_notices())

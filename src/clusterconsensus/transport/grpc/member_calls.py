@@ -28,12 +28,12 @@ from clusterconsensus.transport.grpc.batches import Reader
 from clusterconsensus.transport.grpc.conversion import header_to_proto, message_to_proto
 from clusterconsensus.transport.grpc.credentials import Context, demand_member, identify
 
-ANSWER_SECONDS = 10.0
+REPLY_SECONDS = 10.0
 """The maximum time that a call waits for its reply."""
 MAX_CALLS = 1_024
 """The maximum number of calls waiting for a reply."""
 
-Fits: TypeAlias = Callable[[Any, Any], bool]
+ReplyMatcher: TypeAlias = Callable[[Any, Any], bool]
 
 
 class Kind(NamedTuple):
@@ -41,12 +41,12 @@ class Kind(NamedTuple):
 
     request: type[Any]
     replies: tuple[type[Any], ...]
-    fits: Fits
+    matches: ReplyMatcher
     """Returns whether a reply belongs to a request."""
     is_allowed: Callable[[Any], bool] = lambda _: True
 
 
-def _same(name: str) -> Fits:
+def _match_by(name: str) -> ReplyMatcher:
     return lambda request, reply: getattr(request, name) == getattr(reply, name)
 
 
@@ -62,23 +62,23 @@ def _is_final_reply(accept: messages.Accept, reply: messages.Accepted | messages
 
 
 KINDS = {
-    "Prepare": Kind(messages.Prepare, (messages.Promise,), _same("ballot")),
+    "Prepare": Kind(messages.Prepare, (messages.Promise,), _match_by("ballot")),
     "Accept": Kind(
         messages.Accept,
         (messages.Accepted, messages.Reject),
         _is_final_reply,
     ),
-    "AddMember": Kind(messages.AddMember, (messages.MembershipReply,), _same("nonce")),
+    "AddMember": Kind(messages.AddMember, (messages.MembershipReply,), _match_by("nonce")),
     "RemoveMember": Kind(
         messages.ChangeMember,
         (messages.MembershipReply,),
-        _same("nonce"),
+        _match_by("nonce"),
         lambda request: request.action is Action.REMOVE,
     ),
     "StartParticipation": Kind(
-        messages.StartParticipation, (messages.SnapshotAck,), _same("snapshot")
+        messages.StartParticipation, (messages.SnapshotAck,), _match_by("snapshot")
     ),
-    "Submit": Kind(messages.Submit, (messages.SubmitReply,), _same("attempt")),
+    "Submit": Kind(messages.Submit, (messages.SubmitReply,), _match_by("attempt")),
 }
 
 
@@ -93,7 +93,7 @@ class PendingCall(NamedTuple):
         """Return whether ``message`` is the reply to this call."""
         if self.reply.done() or not isinstance(message, self.kind.replies):
             return False
-        return self.kind.fits(self.message, message)
+        return self.kind.matches(self.message, message)
 
 
 class MemberCalls:
@@ -107,9 +107,9 @@ class MemberCalls:
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
         """Return the gRPC handlers by method name."""
-        return {name: unary.handler(self._serving(kind)) for name, kind in KINDS.items()}
+        return {name: unary.handler(self._handler_for(kind)) for name, kind in KINDS.items()}
 
-    def _serving(self, kind: Kind) -> Callable[[Context], Any]:
+    def _handler_for(self, kind: Kind) -> Callable[[Context], Any]:
         async def serve(context: Context) -> bytes:
             await demand_member(self._endpoint.tls, context)
             data = await unary.request_of(context)
@@ -129,7 +129,7 @@ class MemberCalls:
                 reason = f"the cluster {letter.cluster!r} is not here"
                 await context.abort(grpc.StatusCode.NOT_FOUND, reason)
             identity = identify(self._endpoint.tls, context, source.member.id)
-            if not identity.is_right:
+            if not identity.is_accepted:
                 reason = f"the certificate was not issued to member {source.member.id!r}"
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason)
             if self._count >= MAX_CALLS:
@@ -138,18 +138,18 @@ class MemberCalls:
             reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
             request = PendingCall(kind, message, reply)
             try:
-                async with asyncio.timeout(ANSWER_SECONDS):
-                    with self._waits(letter.cluster, source.member.id, request):
+                async with asyncio.timeout(REPLY_SECONDS):
+                    with self._register(letter.cluster, source.member.id, request):
                         attachment.receive([content], identity.proven_id)
-                        return _repacked(letter.cluster, await reply)
+                        return _encode_reply(letter.cluster, await reply)
             except TimeoutError:
-                reason = f"timed out: no reply within {ANSWER_SECONDS} s"
+                reason = f"timed out: no reply within {REPLY_SECONDS} s"
                 await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, reason)
 
         return serve
 
     @contextmanager
-    def _waits(self, cluster: str, member_id: str, request: PendingCall) -> Iterator[None]:
+    def _register(self, cluster: str, member_id: str, request: PendingCall) -> Iterator[None]:
         waiting = self._waiting.setdefault((cluster, member_id), [])
         waiting.append(request)
         self._count += 1
@@ -161,7 +161,7 @@ class MemberCalls:
             if not waiting:
                 self._waiting.pop((cluster, member_id), None)
 
-    def takes(self, cluster: str, to: str, parts: Sequence[bytes]) -> bool:
+    def try_reply(self, cluster: str, to: str, parts: Sequence[bytes]) -> bool:
         """If an outgoing message is the reply to a pending call, complete it and return True."""
         waiting = self._waiting.get((cluster, to))
         if not waiting:
@@ -178,7 +178,7 @@ class MemberCalls:
         return False
 
 
-def _repacked(cluster: str, content: bytes) -> bytes:
+def _encode_reply(cluster: str, content: bytes) -> bytes:
     header, message = envelope.opened(content)
     return pb.Letter(
         cluster=cluster, header=header_to_proto(header), message=message_to_proto(message)

@@ -22,21 +22,21 @@ from typing import TypeAlias
 import grpc
 from google.protobuf.message import DecodeError
 
-from clusterconsensus.transport.address import UNHEARD_SECONDS
+from clusterconsensus.transport.address import UNACKED_SECONDS
 from clusterconsensus.transport.endpoint import logger
 from clusterconsensus.transport.frames import Fault
 from clusterconsensus.transport.grpc import members_pb2 as pb
-from clusterconsensus.transport.grpc.batches import received, wrap_batch
+from clusterconsensus.transport.grpc.batches import read_message, wrap_batch
 from clusterconsensus.transport.grpc.credentials import channel_credentials
-from clusterconsensus.transport.grpc.probe import Found
+from clusterconsensus.transport.grpc.probe import ProbeResult
 from clusterconsensus.transport.peer import Channel, Connection, Peer
 from clusterconsensus.transport.sockets import KEEPALIVE_SECONDS
 
 GREETING_SECONDS = 2.0
 """The time within which a peer must respond to the hello."""
-ASK_SECONDS = 1.0
+PING_SECONDS = 1.0
 """The interval between pings to a peer while messages are being sent."""
-ANSWER_SECONDS = 5.0
+PONG_SECONDS = 5.0
 """The time within which a peer must respond to a ping; otherwise the call is reopened."""
 SLOWEST_BYTES_PER_SECOND = 256 * 1024
 """The assumed minimum bandwidth, used to extend that time if the ping ends a large batch."""
@@ -50,10 +50,10 @@ OPTIONS = (
     ("grpc.max_send_message_length", -1),  # the send queue enforces the limit
     # gRPC sets TCP_USER_TIMEOUT only together with pings. Every server accepts one a day.
     ("grpc.keepalive_time_ms", 24 * 3600 * 1000),
-    ("grpc.keepalive_timeout_ms", int(UNHEARD_SECONDS * 1000)),
+    ("grpc.keepalive_timeout_ms", int(UNACKED_SECONDS * 1000)),
 )
 EMPTY_BATCH = wrap_batch(b"")
-ASK = pb.Content(ask=True).SerializeToString()
+PING = pb.Content(ask=True).SerializeToString()
 ENDED = (grpc.RpcError, asyncio.InvalidStateError)
 """The errors that reads and writes raise after a call has ended. Its status has the reason."""
 LOST = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.INTERNAL)
@@ -61,27 +61,27 @@ LOST = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.
 StreamStreamCall: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
 
 
-class FailedError(Exception):
+class CallEndedError(Exception):
     """A call has ended; the arguments are those of ``Peer.failed``."""
 
     def __init__(
-        self, detail: str, *, is_down: bool, is_usual: bool = False, is_in_doubt: bool = False
+        self, detail: str, *, is_down: bool, is_routine: bool = False, must_redial: bool = False
     ) -> None:
         super().__init__(detail)
         self.is_down = is_down
-        self.is_usual = is_usual
-        self.is_in_doubt = is_in_doubt
+        self.is_routine = is_routine
+        self.must_redial = must_redial
 
 
 class OutgoingCall(Connection):
     """An outgoing streaming call, which sends message batches and receives notices.
 
     Arguments:
-        found: The result of probing the peer's address.
+        probed: The result of probing the peer's address.
     """
 
-    def __init__(self, peer: Peer, found: Found) -> None:
-        self.names = found.names
+    def __init__(self, peer: Peer, probed: ProbeResult) -> None:
+        self.names = probed.names
         self._peer = peer
         self._endpoint = peer.endpoint
         self._loop = peer.endpoint.loop
@@ -95,7 +95,7 @@ class OutgoingCall(Connection):
         """The id of the member that has accepted each cluster's messages on this call."""
         self._deadline = asyncio.timeout(None)
         """The deadline for the outstanding hello or ping."""
-        self._task = self._loop.create_task(self._run(found), name=f"send to {peer.address}")
+        self._task = self._loop.create_task(self._run(probed), name=f"send to {peer.address}")
         self._task.add_done_callback(self._on_ended)
 
     def _on_ended(self, _: object) -> None:
@@ -133,10 +133,10 @@ class OutgoingCall(Connection):
 
     # Sending
 
-    async def _run(self, found: Found) -> None:
+    async def _run(self, probed: ProbeResult) -> None:
         """Run the call until it ends, and report any failure to the ``Peer``."""
         try:
-            async with self._channel(found) as channel:
+            async with self._channel(probed) as channel:
                 call: StreamStreamCall = channel.stream_stream(EXCHANGE)()
                 listening = self._loop.create_task(self._listen(call))
                 listening.add_done_callback(lambda _: self._wakeup.set())
@@ -146,35 +146,35 @@ class OutgoingCall(Connection):
                     call.cancel()
                     listening.cancel()
                     await asyncio.wait([listening])
-        except FailedError as error:
+        except CallEndedError as error:
             self._peer.failed(
                 self,
                 str(error),
                 is_down=error.is_down,
-                is_usual=error.is_usual,
-                is_in_doubt=error.is_in_doubt,
+                is_routine=error.is_routine,
+                must_redial=error.must_redial,
             )
         except Exception as error:  # a bug must not prevent reconnecting
             logger.exception("the call to %s failed with an internal error", self._peer.address)
             self._peer.failed(self, f"internal error: {error!r}", is_down=False)
 
-    def _channel(self, found: Found) -> grpc.aio.Channel:
+    def _channel(self, probed: ProbeResult) -> grpc.aio.Channel:
         """Create a gRPC channel to the probed address. It connects on first use."""
         tls = self._endpoint.tls
         if tls is None:
-            return grpc.aio.insecure_channel(found.target, OPTIONS)
+            return grpc.aio.insecure_channel(probed.target, OPTIONS)
         # With TLS, all channels of a peer lead to the same member. gRPC verifies this name again on
         # its own connection.
         member = next(iter(self._peer.channels.values())).member
-        name = tls.name_shown(found.names, member.id) or tls.name_of(member.id)
+        name = tls.name_shown(probed.names, member.id) or tls.name_of(member.id)
         options = (*OPTIONS, ("grpc.ssl_target_name_override", name))
-        return grpc.aio.secure_channel(found.target, channel_credentials(tls), options)
+        return grpc.aio.secure_channel(probed.target, channel_credentials(tls), options)
 
     async def _send_loop(self, call: StreamStreamCall, listening: asyncio.Task[None]) -> None:
         """Perform the handshake, then send queued messages until either side ends the call.
 
         Raises:
-            FailedError: the peer ended the call or timed out.
+            CallEndedError: the peer ended the call or timed out.
         """
         peer = self._peer
         hello = pb.Hello(address=self._endpoint.address, run=self._endpoint.run)
@@ -187,12 +187,12 @@ class OutgoingCall(Connection):
                             await call.write(wrap_batch(self._next_content()))
                             self._counters.writes += 1
                         elif self._is_ready and peer.is_finishing:
-                            await call.write(wrap_batch(self._farewell()))
+                            await call.write(wrap_batch(self._detach_notice()))
                             await call.done_writing()
                             break
                         elif self._is_ready and self._is_keepalive_due:
                             self._is_keepalive_due = False
-                            async with asyncio.timeout(UNHEARD_SECONDS):  # the window may be full
+                            async with asyncio.timeout(UNACKED_SECONDS):  # the window may be full
                                 await call.write(EMPTY_BATCH)
                         else:
                             self._wakeup.clear()
@@ -200,11 +200,11 @@ class OutgoingCall(Connection):
                 await listening
         except TimeoutError:
             self._counters.handshake_timeouts += not self._is_ready
-            raise FailedError("timed out waiting for a response", is_down=False) from None
+            raise CallEndedError("timed out waiting for a response", is_down=False) from None
         if not peer.is_finishing:
-            raise await self._end_of(call)
+            raise await self._final_error(call)
 
-    def _farewell(self) -> bytes:
+    def _detach_notice(self) -> bytes:
         clusters = {channel.attachment.cluster for channel in self._peer.channels.values()}
         return pb.Content(left=clusters).SerializeToString()
 
@@ -213,12 +213,12 @@ class OutgoingCall(Connection):
         content = self._peer.queue.take()
         now = self._loop.time()
         if self._deadline.when() is None and now >= self._next_ping:
-            self._next_ping = now + ASK_SECONDS
-            self._wait_until(now + ANSWER_SECONDS + len(content) / SLOWEST_BYTES_PER_SECOND)
-            content += ASK
+            self._next_ping = now + PING_SECONDS
+            self._set_deadline(now + PONG_SECONDS + len(content) / SLOWEST_BYTES_PER_SECOND)
+            content += PING
         return content
 
-    def _wait_until(self, when: float | None) -> None:
+    def _set_deadline(self, when: float | None) -> None:
         with suppress(RuntimeError):  # the call is ending
             self._deadline.reschedule(when)
 
@@ -228,22 +228,22 @@ class OutgoingCall(Connection):
         """Handle notices until the call ends.
 
         Raises:
-            FailedError: a notice is malformed.
+            CallEndedError: a notice is malformed.
         """
         with suppress(*ENDED):
-            while (data := await received(call)) is not None:
+            while (data := await read_message(call)) is not None:
                 try:
                     self._on_notice(pb.Notice.FromString(data))
                 except DecodeError:
                     self._counters.fault(Fault.MALFORMED)
-                    raise FailedError("sent a malformed notice", is_down=False) from None
+                    raise CallEndedError("sent a malformed notice", is_down=False) from None
 
     def _on_notice(self, notice: pb.Notice) -> None:
         match notice.WhichOneof("kind"):
             case "welcome":
-                self._welcomed(notice.welcome.run)
+                self._on_welcome(notice.welcome.run)
             case "heard":
-                self._wait_until(None)
+                self._set_deadline(None)
             case "refusing":
                 for channel in self._channels_of(notice.refusing.cluster):
                     self._members.pop(notice.refusing.cluster, None)
@@ -253,29 +253,29 @@ class OutgoingCall(Connection):
                     self._members[notice.accepting.cluster] = notice.accepting.member
                     channel.on_accepted(notice.accepting.member)
 
-    def _welcomed(self, run: int) -> None:
-        self._wait_until(None)
-        self._peer.welcomed(self)
+    def _on_welcome(self, run: int) -> None:
+        self._set_deadline(None)
+        self._peer.activate(self)
         self._wakeup.set()
         earlier, self._peer.run = self._peer.run, run
         if earlier not in (None, run):
-            self._peer.report_gone()
+            self._peer.report_down()
 
     def _channels_of(self, cluster: str) -> list[Channel]:
         channels = self._peer.channels.values()
         return [channel for channel in channels if channel.attachment.cluster == cluster]
 
-    async def _end_of(self, call: StreamStreamCall) -> FailedError:
+    async def _final_error(self, call: StreamStreamCall) -> CallEndedError:
         """Return the error that describes why the peer or the network ended a call."""
         code, detail = await call.code(), await call.details()
         self._counters.connections_lost += self._is_ready
         if code is grpc.StatusCode.OK:
-            return FailedError("the call was closed by the peer", is_down=True, is_usual=True)
+            return CallEndedError("the call was closed by the peer", is_down=True, is_routine=True)
         if code not in LOST:
-            return FailedError(f"refused the call: {code.name}, {detail[:200]!r}", is_down=True)
+            return CallEndedError(f"refused the call: {code.name}, {detail[:200]!r}", is_down=True)
         # A failure before the welcome suggests that another program has the port, unless the probe
         # authenticated the peer.
-        is_another = not self._is_ready and self._endpoint.tls is None
-        return FailedError(
-            f"the call failed: {detail[:200]!r}", is_down=is_another, is_in_doubt=self._is_ready
+        is_foreign = not self._is_ready and self._endpoint.tls is None
+        return CallEndedError(
+            f"the call failed: {detail[:200]!r}", is_down=is_foreign, must_redial=self._is_ready
         )

@@ -22,11 +22,11 @@ from clusterconsensus.transport.tls import names_in
 
 PROBE_SECONDS = 2.0
 """How long a probe waits for a name's first lookup, and for the TLS handshake."""
-DOUBT_SECONDS = (0.0, 0.02, 0.1, 0.5)
+RETRY_DELAYS_SECONDS = (0.0, 0.02, 0.1, 0.5)
 """The delays before successive probes of a process that may have exited."""
 
 
-class Found(NamedTuple):
+class ProbeResult(NamedTuple):
     """The result of a successful probe."""
 
     target: str
@@ -37,7 +37,7 @@ class Found(NamedTuple):
 
 async def probe(
     loop: asyncio.AbstractEventLoop, address: str, context: ssl.SSLContext | None = None
-) -> Found:
+) -> ProbeResult:
     """Connect to an address, and return the resolved target and the names in its certificate.
 
     Arguments:
@@ -54,12 +54,12 @@ async def probe(
             host, port = sock.getpeername()[:2]
             target = f"{'ipv6' if ':' in host else 'ipv4'}:{format_address(host, port)}"
             if context is None:
-                return Found(target, frozenset())
+                return ProbeResult(target, frozenset())
             transport = await open_transport(
                 loop.create_connection, asyncio.Protocol(), sock, ssl=context, server_hostname=""
             )
             try:
-                return Found(target, names_in(transport.get_extra_info("peercert")))
+                return ProbeResult(target, names_in(transport.get_extra_info("peercert")))
             finally:
                 transport.abort()
 
@@ -69,7 +69,7 @@ async def is_gone(loop: asyncio.AbstractEventLoop, address: str) -> bool:
 
     A dying process closes its sockets one by one, so a successful probe is repeated a few times.
     """
-    for seconds in DOUBT_SECONDS:
+    for seconds in RETRY_DELAYS_SECONDS:
         await asyncio.sleep(seconds)
         try:
             await probe(loop, address)

@@ -69,7 +69,8 @@ class GrpcTransport(ConnectionManager):
 
         A reply to a pending unary call becomes its response; other messages use the stream.
         """
-        if self._listener is not None and self._listener.member_calls.takes(cluster, to.id, parts):
+        listener = self._listener
+        if listener is not None and listener.member_calls.try_reply(cluster, to.id, parts):
             return
         size = sum(map(len, parts))
         channel = self._channel(cluster, to, size)
@@ -92,5 +93,5 @@ class GrpcTransport(ConnectionManager):
         return to.address if self._tls is None else f"{to.id}@{to.address}"
 
     async def _connect(self, peer: Peer) -> None:
-        found = await probe(peer.endpoint.loop, peer.address, peer.endpoint.dialing)
-        peer.reached(OutgoingCall(peer, found))
+        probed = await probe(peer.endpoint.loop, peer.address, peer.endpoint.dialing)
+        peer.register(OutgoingCall(peer, probed))

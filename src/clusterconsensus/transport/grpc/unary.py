@@ -12,7 +12,7 @@ from typing import Any
 
 import grpc
 
-from clusterconsensus.transport.grpc.batches import received
+from clusterconsensus.transport.grpc.batches import read_message
 from clusterconsensus.transport.grpc.credentials import Context
 from clusterconsensus.util.tracebacks import WithoutTraceback
 
@@ -23,18 +23,18 @@ ARRIVAL_SECONDS = 60.0
 def handler(serve: Callable[[Context], Awaitable[bytes]]) -> grpc.RpcMethodHandler[Any, Any]:
     """Return a gRPC handler for ``serve``, which must read its request with ``request_of``."""
 
-    async def called(_: object, context: Context) -> bytes:
+    async def handle(_: object, context: Context) -> bytes:
         with WithoutTraceback(grpc.aio.AbortError):
             return await serve(context)
 
-    return grpc.stream_unary_rpc_method_handler(called)
+    return grpc.stream_unary_rpc_method_handler(handle)
 
 
 async def request_of(context: Context) -> bytes:
     """Read a call's request. Abort the call if the request is missing or times out."""
     try:
         async with asyncio.timeout(ARRIVAL_SECONDS):
-            data = await received(context)
+            data = await read_message(context)
     except TimeoutError:
         reason = f"the request did not arrive within {ARRIVAL_SECONDS:g} s"
         await context.abort(grpc.StatusCode.UNAVAILABLE, reason)

@@ -26,10 +26,10 @@ from clusterconsensus.transport.frames import Fault, FrameError
 from clusterconsensus.transport.http.json_messages import (
     JSON_FORMS,
     KINDS,
-    WORDS,
+    TYPE_NAMES,
+    from_json_form,
     json_form_of,
-    named,
-    original,
+    to_json_form,
 )
 from clusterconsensus.transport.send_queue import WRITE_BYTES
 from clusterconsensus.transport.tls import Tls
@@ -42,7 +42,7 @@ MEMBER_HEADER = b"clusterconsensus-member"
 """In a response: the URL-encoded id of the member, which shows the sender whom it has reached."""
 NO_CHECKSUM = "none"
 
-SEVERAL = "messages"
+BATCH_PATH = "messages"
 """The last path segment for a list of messages. A single message uses its ``type`` instead."""
 
 MAX_KNOWN_HEADERS = 1_024
@@ -70,7 +70,7 @@ class JsonEnvelope(msgspec.Struct, Generic[T], kw_only=True):
     message: T
 
 
-class _Any(msgspec.Struct):
+class _AnyObject(msgspec.Struct):
     """A struct that matches any JSON object, and thus an envelope of any version."""
 
 
@@ -78,23 +78,23 @@ class Delivery(NamedTuple):
     """A received message: its claimed sender, its type name and its envelope bytes."""
 
     source: Member
-    word: str
+    type_name: str
     data: bytes
 
 
 _read_all = msgspec.json.Decoder(list[JsonEnvelope[JSON_FORMS]]).decode
 _read_any = msgspec.json.Decoder(JsonEnvelope[JSON_FORMS]).decode
 _read_one = {
-    WORDS[kind]: msgspec.json.Decoder(JsonEnvelope[json_form_of(kind)]).decode  # type: ignore[misc]
+    TYPE_NAMES[kind]: msgspec.json.Decoder(JsonEnvelope[json_form_of(kind)]).decode  # type: ignore[misc]
     for kind in KINDS
 }
 """Decoders by type name, so that a single message can omit its ``type`` field."""
 _split = msgspec.json.Decoder(list[msgspec.Raw]).decode
-_look_through = msgspec.json.Decoder(list[_Any]).decode
+_check_objects = msgspec.json.Decoder(list[_AnyObject]).decode
 _UNREADABLE = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
 
 
-def _apart(body: bytes) -> list[msgspec.Raw]:
+def _split_envelopes(body: bytes) -> list[msgspec.Raw]:
     """Split a JSON list into raw envelopes, so that they can be decoded individually.
 
     The list may have millions of items, so this stops at the first that is not an object.
@@ -106,7 +106,7 @@ def _apart(body: bytes) -> list[msgspec.Raw]:
         raise ValueError(
             f"a message is invalid, and the body exceeds the limit of {MAX_OBJECTS} objects"
         )
-    _look_through(body)
+    _check_objects(body)
     return _split(body)
 
 
@@ -133,7 +133,7 @@ class Packer:
         Raises:
             EnvelopeError: the bytes are not a valid envelope.
         """
-        head, body = _halves(parts)
+        head, body = _split_header(parts)
         prefix = self._headers.get(head)
         if prefix is None:
             prefix = self._header(head)
@@ -141,10 +141,10 @@ class Packer:
             try:
                 message = envelope.decode_message(body)
                 # Copy: msgspec may overallocate by a factor of two, and this may stay queued.
-                text = bytes(memoryview(msgspec.json.encode(named(message))))
+                text = bytes(memoryview(msgspec.json.encode(to_json_form(message))))
             except _UNREADABLE as error:
                 raise EnvelopeError(f"{len(body)} bytes are not a valid message: {error}") from None
-            self._last = (body, WORDS[type(message)].encode(), text)
+            self._last = (body, TYPE_NAMES[type(message)].encode(), text)
         return self._last[1], prefix, self._last[2]
 
     def _header(self, head: bytes) -> bytes:
@@ -160,7 +160,7 @@ class Packer:
         return prefix
 
 
-def _halves(parts: Sequence[bytes]) -> tuple[bytes, bytes]:
+def _split_header(parts: Sequence[bytes]) -> tuple[bytes, bytes]:
     """Split an envelope into its length-prefixed header and its message."""
     if len(parts) == 2 and len(parts[0]) == 2 + int.from_bytes(parts[0][:2], "big"):
         return parts[0], parts[1]
@@ -169,20 +169,20 @@ def _halves(parts: Sequence[bytes]) -> tuple[bytes, bytes]:
     return joined[:size], joined[size:]
 
 
-def written(messages: Sequence[PackedMessage]) -> tuple[str, bytes]:
+def encode_request(messages: Sequence[PackedMessage]) -> tuple[str, bytes]:
     """Return the last path segment and the body of a request with these messages."""
     if len(messages) == 1:
-        word, prefix, text = messages[0]
-        return word.decode(), b"".join((prefix, text, b"}"))
-    return SEVERAL, listed(messages)
+        type_name, prefix, text = messages[0]
+        return type_name.decode(), b"".join((prefix, text, b"}"))
+    return BATCH_PATH, encode_list(messages)
 
 
-def listed(messages: Sequence[PackedMessage]) -> bytes:
+def encode_list(messages: Sequence[PackedMessage]) -> bytes:
     """Join encoded messages into a JSON list."""
     return b"[%s]" % b",".join(b"%s%s}" % (prefix, text) for _, prefix, text in messages)
 
 
-def impostor(
+def find_impostor(
     deliveries: Iterable[Delivery], tls: Tls | None, names: frozenset[str]
 ) -> Member | None:
     """Return a claimed sender that the certificate ``names`` do not authenticate, if any."""
@@ -217,32 +217,32 @@ class Reader:
         self._counters = counters
         self._heads: dict[Header, bytes] = {}
 
-    def read(self, word: str, body: bytes) -> list[Delivery]:
+    def read(self, type_name: str, body: bytes) -> list[Delivery]:
         """Decode the messages in a body.
 
         A message in a list that is too large or from a newer version is dropped individually.
 
         Arguments:
-            word: The last segment of the request path.
+            type_name: The last segment of the request path.
 
         Raises:
             FrameError: the body is malformed.
         """
         envelopes: list[JsonEnvelope[Any]]
         try:
-            if word in _read_one:
-                envelopes = [_read_one[word](body)]
+            if type_name in _read_one:
+                envelopes = [_read_one[type_name](body)]
             else:
                 try:
                     envelopes = _read_all(body)
                 except _UNREADABLE:
-                    envelopes = list(self._readable(_apart(body)))
+                    envelopes = list(self._readable(_split_envelopes(body)))
         except _UNREADABLE as error:
-            raise FrameError(Fault.MALFORMED, f"invalid body for {word!r}: {error}") from None
+            raise FrameError(Fault.MALFORMED, f"invalid body for {type_name!r}: {error}") from None
         found = []
-        for one in envelopes:
+        for item in envelopes:
             try:
-                found.append(self._delivery(one))
+                found.append(self._delivery(item))
             except _UNREADABLE:
                 self._counters.fault(Fault.MALFORMED)
         return found
@@ -254,15 +254,15 @@ class Reader:
             except _UNREADABLE:
                 self._counters.fault(Fault.MALFORMED)
 
-    def _delivery(self, one: JsonEnvelope[Any]) -> Delivery:
+    def _delivery(self, item: JsonEnvelope[Any]) -> Delivery:
         header = Header(
-            one.version,
-            one.cluster_id,
-            one.source_id,
-            one.source_disk,
-            one.source_address,
-            one.to_id,
-            one.to_disk,
+            item.version,
+            item.cluster_id,
+            item.source_id,
+            item.source_disk,
+            item.source_address,
+            item.to_id,
+            item.to_disk,
         )
         head = self._heads.get(header)
         if head is None:
@@ -270,8 +270,9 @@ class Reader:
             if len(self._heads) >= MAX_KNOWN_HEADERS:
                 self._heads.clear()
             self._heads[header] = head
-        message = original(one.message)
+        message = from_json_form(item.message)
         data = head + envelope.encode(message)
         if len(data) > self._limit:
             raise ValueError(f"a message of {len(data)} bytes is above the limit {self._limit}")
-        return Delivery(Member(one.source_id, one.source_address), WORDS[type(message)], data)
+        source = Member(item.source_id, item.source_address)
+        return Delivery(source, TYPE_NAMES[type(message)], data)

@@ -30,7 +30,7 @@ SHOWN_BYTES = 1024
 
 KINDS: tuple[type[Any], ...] = get_args(Message)
 
-WORDS: dict[type[Any], str] = {kind: kind.__name__.lower() for kind in KINDS} | {
+TYPE_NAMES: dict[type[Any], str] = {kind: kind.__name__.lower() for kind in KINDS} | {
     messages.StartParticipation: "start",
     messages.Submit: "submitrequest",
     messages.AddMember: "addmemberrequest",
@@ -47,7 +47,7 @@ class ShownRequest(msgspec.Struct):
     batch: list[Any] | UnsetType = UNSET
 
 
-_ENTRY_HOLDS: dict[int, tuple[str, Any]] = {
+_ENTRY_PAYLOADS: dict[int, tuple[str, Any]] = {
     EntryKind.CHANGES: ("changes", list[Group]),
     EntryKind.CONFIG: ("configuration", Configuration),
     EntryKind.SESSION: ("session", SessionOrder),
@@ -56,7 +56,7 @@ _ENTRY_HOLDS: dict[int, tuple[str, Any]] = {
 
 _forms: dict[type[Any], type[Any]] = {}
 _originals: dict[type[Any], type[Any]] = {}
-_worded: dict[type[Any], dict[str, type[IntEnum]]] = {Entry: {"kind": EntryKind}}
+_enum_fields: dict[type[Any], dict[str, type[IntEnum]]] = {Entry: {"kind": EntryKind}}
 """By struct: the enum fields that the JSON form shows by name."""
 
 
@@ -81,28 +81,28 @@ def _make_form(kind: type[msgspec.Struct]) -> type[msgspec.Struct]:
     fields: list[Any] = []
     for field in msgspec.structs.fields(kind):
         if isinstance(field.type, type) and issubclass(field.type, IntEnum):
-            _worded.setdefault(kind, {})[field.name] = field.type
+            _enum_fields.setdefault(kind, {})[field.name] = field.type
         wanted = json_form_of(field.type)
-        if field.name in _worded.get(kind, ()):
-            wanted = int | Literal[tuple(_worded[kind][field.name].__members__)]
-        default = msgspec.field() if field.required else _same_default(field.default)
+        if field.name in _enum_fields.get(kind, ()):
+            wanted = int | Literal[tuple(_enum_fields[kind][field.name].__members__)]
+        default = msgspec.field() if field.required else _form_default(field.default)
         fields.append((field.name, wanted, default))
     if kind is Entry:
         fields = [field for field in fields if field[0] != "payload"]
         fields.append(("payload", bytes | UnsetType, UNSET))
         fields.extend(
             (name, json_form_of(payload_type) | UnsetType, UNSET)
-            for name, payload_type in _ENTRY_HOLDS.values()
+            for name, payload_type in _ENTRY_PAYLOADS.values()
         )
     if kind is Group:
         fields = [field for field in fields if field[0] != "body"]
         fields.append(("body", bytes | UnsetType, UNSET))
         fields.append(("requests", list[ShownRequest] | UnsetType, UNSET))
-    tag = WORDS.get(kind) or (kind.__name__.lower() if kind in get_args(SessionOrder) else None)
+    tag = TYPE_NAMES.get(kind, kind.__name__.lower() if kind in get_args(SessionOrder) else None)
     return msgspec.defstruct(kind.__name__, fields, tag=tag, kw_only=True)
 
 
-def _same_default(value: Any) -> Any:
+def _form_default(value: Any) -> Any:
     if isinstance(value, msgspec.Struct):
         return msgspec.field(default_factory=lambda: _convert(value, json_form_of(type(value))))
     return value
@@ -138,7 +138,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_any = msgspec.msgpack.Decoder().decode
 _decode_requests = msgspec.msgpack.Decoder(list[Request]).decode
 _decode_payload = {
-    kind: msgspec.msgpack.Decoder(held).decode for kind, (_, held) in _ENTRY_HOLDS.items()
+    kind: msgspec.msgpack.Decoder(content).decode for kind, (_, content) in _ENTRY_PAYLOADS.items()
 }
 _UNDECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
@@ -146,53 +146,53 @@ JSON_FORMS: Any = Union[tuple(_message_forms.values())]  # noqa: UP007
 """The union of the JSON forms of all messages."""
 
 
-def named(message: Message) -> Any:
+def to_json_form(message: Message) -> Any:
     """Convert a protocol message to its JSON form."""
     kind = type(message)
     form = _convert(message, _message_forms[kind])
-    for field, words in _worded.get(kind, {}).items():
-        setattr(form, field, words(getattr(message, field)).name)
+    for field, enum_type in _enum_fields.get(kind, {}).items():
+        setattr(form, field, enum_type(getattr(message, field)).name)
     for entry in getattr(form, _entries_in[kind]) if kind in _entries_in else ():
-        _show_entry(entry)
+        _expand_entry(entry)
     if kind is messages.Submit:
-        _show_group(form.group)
+        _expand_group(form.group)
     if getattr(message, "acknowledged", None) == messages.NOTHING_ACKNOWLEDGED:
         form.acknowledged = UNSET
     return form
 
 
-def original(form: Any) -> Message:
+def from_json_form(form: Any) -> Message:
     """Convert a JSON form back to the protocol message.
 
     Raises:
         ValueError: the value is not a valid message.
     """
     kind = _originals[type(form)]
-    for field, words in _worded.get(kind, {}).items():
-        _unword(form, field, words)
+    for field, enum_type in _enum_fields.get(kind, {}).items():
+        _parse_enum(form, field, enum_type)
     for entry in getattr(form, _entries_in[kind]) if kind in _entries_in else ():
-        _hide_entry(entry)
+        _collapse_entry(entry)
     if kind is messages.Submit:
-        _hide_group(form.group)
+        _collapse_group(form.group)
     found: Message = _convert(form, kind)
     return found
 
 
-def _unword(form: Any, field: str, words: type[IntEnum]) -> None:
+def _parse_enum(form: Any, field: str, enum_type: type[IntEnum]) -> None:
     value = getattr(form, field)
     if isinstance(value, str):
-        setattr(form, field, int(words[value]))
+        setattr(form, field, int(enum_type[value]))
 
 
-def _show_entry(entry: Any) -> None:
+def _expand_entry(entry: Any) -> None:
     """Replace an entry's payload with its decoded content, if that is lossless."""
     kind, payload = entry.kind, entry.payload
     if kind in tuple(EntryKind):
         entry.kind = EntryKind(kind).name
     if not payload:
         entry.payload = UNSET
-    elif kind in _ENTRY_HOLDS and len(payload) <= SHOWN_BYTES:
-        name, payload_type = _ENTRY_HOLDS[kind]
+    elif kind in _ENTRY_PAYLOADS and len(payload) <= SHOWN_BYTES:
+        name, payload_type = _ENTRY_PAYLOADS[kind]
         try:
             content = _decode_payload[kind](payload)
         except _UNDECODABLE:
@@ -201,28 +201,28 @@ def _show_entry(entry: Any) -> None:
             shown = _to_form(content)
             if payload_type == list[Group]:
                 for group in shown:
-                    _show_group(group)
+                    _expand_group(group)
             setattr(entry, name, shown)
             entry.payload = UNSET
 
 
-def _hide_entry(entry: Any) -> None:
+def _collapse_entry(entry: Any) -> None:
     """Rebuild an entry's payload bytes from its decoded content."""
-    _unword(entry, "kind", EntryKind)
+    _parse_enum(entry, "kind", EntryKind)
     if entry.payload is not UNSET:
         return
     entry.payload = b""
-    if entry.kind in _ENTRY_HOLDS:
-        name, payload_type = _ENTRY_HOLDS[entry.kind]
+    if entry.kind in _ENTRY_PAYLOADS:
+        name, payload_type = _ENTRY_PAYLOADS[entry.kind]
         shown = getattr(entry, name)
         if shown is not UNSET:
             if payload_type == list[Group]:
                 for group in shown:
-                    _hide_group(group)
+                    _collapse_group(group)
             entry.payload = _encode(_from_form(shown))
 
 
-def _show_group(group: Any) -> None:
+def _expand_group(group: Any) -> None:
     """Replace a group's body with its decoded changes, if they convert to JSON losslessly."""
     if len(group.body) > SHOWN_BYTES:
         return
@@ -233,8 +233,8 @@ def _show_group(group: Any) -> None:
             else ShownRequest(change=_decode_any(request))
             for request in _decode_requests(group.body)
         ]
-        again = msgspec.json.decode(msgspec.json.encode(shown), type=list[ShownRequest])
-        if _body(again) != group.body:
+        decoded = msgspec.json.decode(msgspec.json.encode(shown), type=list[ShownRequest])
+        if _encode_body(decoded) != group.body:
             return
     except (*_UNDECODABLE, TypeError, ValueError):
         return
@@ -242,13 +242,13 @@ def _show_group(group: Any) -> None:
     group.body = UNSET
 
 
-def _hide_group(group: Any) -> None:
+def _collapse_group(group: Any) -> None:
     """Rebuild a group's body bytes from its decoded changes."""
     if group.body is UNSET:
-        group.body = b"" if group.requests is UNSET else _body(group.requests)
+        group.body = b"" if group.requests is UNSET else _encode_body(group.requests)
 
 
-def _body(requests: list[ShownRequest]) -> bytes:
+def _encode_body(requests: list[ShownRequest]) -> bytes:
     return _encode(
         [
             _encode(request.change)

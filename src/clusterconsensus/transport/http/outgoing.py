@@ -24,16 +24,16 @@ from urllib.parse import unquote
 from clusterconsensus.transport.extras import needs_extra
 from clusterconsensus.transport.frames import Fault, FrameError
 from clusterconsensus.transport.http.bodies import (
+    BATCH_PATH,
     CHECKSUM_HEADER,
     MEMBER_HEADER,
-    SEVERAL,
     PackedMessage,
     Reader,
     checksum,
     deliver,
-    impostor,
+    encode_request,
+    find_impostor,
     max_body_bytes,
-    written,
 )
 from clusterconsensus.transport.paths import path_of
 from clusterconsensus.transport.peer import STABLE_SECONDS, Channel, Peer, SocketConnection
@@ -49,7 +49,7 @@ RESPONSE_SECONDS = 5.0
 SLOWEST_BYTES_PER_SECOND = 256 * 1024
 """The assumed minimum bandwidth, used to extend the timeout of large requests."""
 MAX_HEAD_BYTES = 16 * 1024
-MAX_ASKED = 2
+MAX_IN_FLIGHT = 2
 """The maximum number of requests in flight."""
 
 
@@ -96,12 +96,12 @@ class OutgoingConnection(SocketConnection, asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
         self.names = names_in(transport.get_extra_info("peercert"))
         # The first request is the handshake. Send an empty one if nothing is queued.
-        if self._peer.reached(self) and not self._send_next():
-            leading = (item for item in self._peer.channels.values() if self._leads_to(item))
-            self._send_request(next(leading), ())
+        if self._peer.register(self) and not self._send_next():
+            trusted = (item for item in self._peer.channels.values() if self._is_trusted(item))
+            self._send_request(next(trusted), ())
 
-    def _leads_to(self, channel: Channel) -> bool:
-        return self._peer.leads_to(self, channel)
+    def _is_trusted(self, channel: Channel) -> bool:
+        return self._peer.is_trusted(self, channel)
 
     # Sending requests
 
@@ -122,7 +122,7 @@ class OutgoingConnection(SocketConnection, asyncio.Protocol):
         self._is_scheduled = False
         if not self._is_ready:
             return
-        while len(self._in_flight) < MAX_ASKED and self._send_next():
+        while len(self._in_flight) < MAX_IN_FLIGHT and self._send_next():
             pass
         if not self._peer.queue:
             self._closed.clear()
@@ -132,9 +132,9 @@ class OutgoingConnection(SocketConnection, asyncio.Protocol):
     def _send_next(self) -> bool:
         """Send one channel's queued messages as a request. Return False if there are none."""
         while self._peer.queue:
-            number, frames = self._peer.queue.take_turn()
+            number, frames = self._peer.queue.take_from_next_channel()
             channel = self._peer.channels.get(number) or self._closed.pop(number, None)
-            if channel is not None and self._leads_to(channel):
+            if channel is not None and self._is_trusted(channel):
                 self._send_request(channel, cast(list[PackedMessage], frames))
                 return True
             self._endpoint.counters.dropped_refused += len(frames)
@@ -142,9 +142,9 @@ class OutgoingConnection(SocketConnection, asyncio.Protocol):
 
     def _send_request(self, channel: Channel, messages: Sequence[PackedMessage]) -> None:
         cluster = channel.attachment.cluster
-        word, body = written(messages)
+        type_name, body = encode_request(messages)
         head = (
-            f"POST {path_of(cluster, word)} HTTP/1.1\r\n"
+            f"POST {path_of(cluster, type_name)} HTTP/1.1\r\n"
             f"Host: {self._peer.address}\r\n"
             "Content-Type: application/json\r\n"
             f"Content-Length: {len(body)}\r\n"
@@ -153,9 +153,9 @@ class OutgoingConnection(SocketConnection, asyncio.Protocol):
         self.transport.write(head.encode() + body)
         self._endpoint.counters.writes += 1
         self._in_flight.append((channel, len(body)))
-        self._wait()
+        self._restart_timeout()
 
-    def _wait(self) -> None:
+    def _restart_timeout(self) -> None:
         """Restart the response timeout, allowing time to transmit all requests in flight."""
         self.stop_timer()
         size = sum(size for _, size in self._in_flight)
@@ -164,7 +164,7 @@ class OutgoingConnection(SocketConnection, asyncio.Protocol):
 
     def _response_timeout(self) -> None:
         self._endpoint.counters.handshake_timeouts += not self._is_ready
-        self._peer.break_off(self, "timed out waiting for a response", is_down=False)
+        self._peer.abandon(self, "timed out waiting for a response", is_down=False)
 
     # Receiving responses
 
@@ -213,11 +213,11 @@ class OutgoingConnection(SocketConnection, asyncio.Protocol):
             return
         self.stop_timer()
         if response.is_last:
-            self._peer.parted(self, STABLE_SECONDS)
+            self._peer.on_graceful_close(self, STABLE_SECONDS)
             self.transport.abort()
             return
         if self._in_flight:
-            self._wait()
+            self._restart_timeout()
         self._flush()
 
     def _read(self, response: Response, channel: Channel) -> None:
@@ -229,13 +229,13 @@ class OutgoingConnection(SocketConnection, asyncio.Protocol):
         if response.checksum.decode("latin-1") != checksum(channel.attachment.cluster, body):
             raise FrameError(Fault.CHECKSUM, "a response fails its checksum")
         if not self._is_ready:
-            peer.welcomed(self)
+            peer.activate(self)
         if response.status in (HTTPStatus.OK, HTTPStatus.NO_CONTENT):
             channel.on_accepted(response.member_id)
             if body:
-                answers = self._reader.read(SEVERAL, body)
-                if impostor(answers, endpoint.tls, self.names) is None:
-                    deliver(channel.attachment, answers, proven=endpoint.tls is not None)
+                replies = self._reader.read(BATCH_PATH, body)
+                if find_impostor(replies, endpoint.tls, self.names) is None:
+                    deliver(channel.attachment, replies, proven=endpoint.tls is not None)
                 else:
                     endpoint.counters.wrong_certificates += 1
             return
@@ -262,7 +262,7 @@ class OutgoingConnection(SocketConnection, asyncio.Protocol):
             self._endpoint.counters.connections_lost += 1
             if self._in_flight or peer.ready_seconds < STABLE_SECONDS:
                 detail = f"the connection has ended: {exc or 'closed by the peer'}"
-                peer.failed(self, detail, is_down=False, is_usual=True, is_in_doubt=True)
+                peer.failed(self, detail, is_down=False, is_routine=True, must_redial=True)
             else:
-                peer.parted(self, 0.0)  # servers may close idle connections
+                peer.on_graceful_close(self, 0.0)  # servers may close idle connections
         peer.lost(self, exc)

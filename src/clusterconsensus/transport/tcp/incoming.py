@@ -88,7 +88,7 @@ class TcpServer:
         self.holders: dict[tuple[str, str], dict[IncomingConnection, None]] = {}
         """The connections of each remote member, by cluster and member id."""
         self._hosts: dict[str, int] = {}
-        self._most = within_file_limit(MAX_CONNECTIONS)
+        self._max_connections = within_file_limit(MAX_CONNECTIONS)
         self.stopped = False
         self._acceptors: list[Acceptor] = []
         self._opening: set[asyncio.Task[None]] = set()
@@ -103,11 +103,11 @@ class TcpServer:
         address, loop = self.endpoint.address, self.endpoint.loop
         sockets = await listen(loop, address, BACKLOG)
         self._acceptors = [
-            Acceptor(sock, self._on_accepted, self._on_error, self._batch) for sock in sockets
+            Acceptor(sock, self._on_accepted, self._on_error, self._batch_size) for sock in sockets
         ]
         return format_address(parse_address(address)[0], sockets[0].getsockname()[1])
 
-    def _batch(self) -> int:
+    def _batch_size(self) -> int:
         return ACCEPT_BATCH - (0 if self.endpoint.accepting is None else len(self.unidentified))
 
     def _on_accepted(self, sock: socket.socket) -> None:
@@ -144,13 +144,13 @@ class TcpServer:
     def admit(self, connection: IncomingConnection) -> str | None:
         """Register a new connection. Return the reason if it exceeds a limit, otherwise None."""
         self.endpoint.counters.accepted += 1
-        here = self._hosts.get(connection.host, 0)
-        self._hosts[connection.host] = here + 1
-        crowded = len(self.connections)
+        from_host = self._hosts.get(connection.host, 0)
+        self._hosts[connection.host] = from_host + 1
+        total = len(self.connections)
         self.connections[connection] = None
-        if crowded >= self._most:
-            return f"the limit of {self._most} connections is reached"
-        if here >= MAX_CONNECTIONS_PER_HOST:
+        if total >= self._max_connections:
+            return f"the limit of {self._max_connections} connections is reached"
+        if from_host >= MAX_CONNECTIONS_PER_HOST:
             return f"the limit of {MAX_CONNECTIONS_PER_HOST} connections from this host is reached"
         if len(self.unidentified) >= MAX_UNIDENTIFIED:
             oldest = next(iter(self.unidentified))
@@ -160,13 +160,13 @@ class TcpServer:
         self.unidentified[connection] = None
         return None
 
-    def gone(self, connection: IncomingConnection) -> None:
+    def unregister(self, connection: IncomingConnection) -> None:
         """Unregister a closed connection."""
         self.connections.pop(connection, None)
         self.unidentified.pop(connection, None)
-        here = self._hosts[connection.host] - 1
-        if here:
-            self._hosts[connection.host] = here
+        from_host = self._hosts[connection.host] - 1
+        if from_host:
+            self._hosts[connection.host] = from_host
         else:
             del self._hosts[connection.host]
         if not self.connections and self._emptied is not None and not self._emptied.done():
@@ -261,7 +261,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
 
     def _admit(self) -> str | None:
         """Register the connection and start the hello timer. Return why it is rejected, or None."""
-        self._timer = self._endpoint.loop.call_later(HANDSHAKE_SECONDS, self._timeout)
+        self._timer = self._endpoint.loop.call_later(HANDSHAKE_SECONDS, self._on_hello_timeout)
         reason = self._server.admit(self)
         if reason is not None:
             self._counters.turned_away += 1
@@ -292,17 +292,17 @@ class IncomingConnection(asyncio.BufferedProtocol):
             self.transport.pause_reading()
             self._endpoint.loop.call_soon(self._resume_reading)
         try:
-            self._take(self._parser.advance(nbytes), None)
+            self._on_frames(self._parser.advance(nbytes), None)
         except TlsProbeError:
             self.drop()
         except FrameError as error:
-            self._take(error.frames, error)
+            self._on_frames(error.frames, error)
 
     def _resume_reading(self) -> None:
         if not self.transport.is_closing():
             self.transport.resume_reading()
 
-    def _take(self, frames: list[Frame], fault: FrameError | None) -> None:
+    def _on_frames(self, frames: list[Frame], fault: FrameError | None) -> None:
         """Process frames in order: deliver messages in batches, and handle control messages."""
         batches: dict[int, list[bytes]] = {}
         try:
@@ -346,7 +346,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
         if isinstance(message, Hello):
             if self.run is not None:
                 raise FrameError(Fault.MALFORMED, "received a second hello")
-            self._greeted(message)
+            self._on_hello(message)
         elif self.run is None:
             raise FrameError(Fault.MALFORMED, "the first message is not a hello")
         elif isinstance(message, Open):
@@ -354,11 +354,11 @@ class IncomingConnection(asyncio.BufferedProtocol):
         elif isinstance(message, Close):
             channel = self._channels.pop(message.channel, None)
             if channel is not None:
-                self._left(channel)
+                self._on_channel_closed(channel)
         else:
             raise FrameError(Fault.MALFORMED, f"received an unexpected {type(message).__name__}")
 
-    def _greeted(self, hello: Hello) -> None:
+    def _on_hello(self, hello: Hello) -> None:
         self.run = hello.run
         tls = self._endpoint.tls
         if tls is not None and tls.name_shown(self._names, "") is None:
@@ -372,7 +372,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
             self._timer.cancel()
             self._timer = None
         if tls is not None:
-            self._timer = self._endpoint.loop.call_later(LONGEST_CONNECTION_SECONDS, self._too_old)
+            self._timer = self._endpoint.loop.call_later(LONGEST_CONNECTION_SECONDS, self._expire)
         self._server.unidentified.pop(self, None)
         self._counters.greeted += 1
         self._parser.limit = self._endpoint.settings.max_message_bytes
@@ -428,7 +428,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
         holders[self] = None
         self._endpoint.on_contact(channel.member.address)
 
-    def _left(self, channel: IncomingChannel) -> None:
+    def _on_channel_closed(self, channel: IncomingChannel) -> None:
         """Unregister a channel, and report a disconnect if its member has no other connection."""
         if self._unregister(channel) and channel.attachment is not None:
             channel.attachment.disconnected(channel.member)
@@ -450,8 +450,8 @@ class IncomingConnection(asyncio.BufferedProtocol):
         if self._dropped:
             return
         for channel in self._channels.values():
-            is_here = channel.attachment is not None or channel.is_impostor
-            if channel.cluster == attachment.cluster and not is_here:
+            is_decided = channel.attachment is not None or channel.is_impostor
+            if channel.cluster == attachment.cluster and not is_decided:
                 self._accept_channel(channel, attachment)
 
     def detached(self, attachment: Attachment) -> None:
@@ -496,7 +496,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
         self._endpoint.log.warn(self.host, error.fault.value, f"connection closed: {error.detail}")
         self._refuse(error.detail)
 
-    def _timeout(self) -> None:
+    def _on_hello_timeout(self) -> None:
         self._timer = None
         if not self._dropped:
             self._counters.handshake_timeouts += 1
@@ -507,7 +507,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
             )
         self.drop()
 
-    def _too_old(self) -> None:
+    def _expire(self) -> None:
         self._timer = None
         self._endpoint.log.warn(
             self.host, "old", "connection closed: the peer did not renew it before its maximum age"
@@ -543,7 +543,7 @@ class IncomingConnection(asyncio.BufferedProtocol):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._server.gone(self)
+        self._server.unregister(self)
         if self._handshaking is None:
             disown(self.transport)
         silent = exc is not None and not isinstance(exc, ConnectionError)
@@ -553,4 +553,4 @@ class IncomingConnection(asyncio.BufferedProtocol):
                 # A keepalive timeout or network error does not prove that the process is down.
                 self._unregister(channel)
             else:
-                self._left(channel)
+                self._on_channel_closed(channel)

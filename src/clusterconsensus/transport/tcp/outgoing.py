@@ -62,10 +62,10 @@ class OutgoingConnection(SocketConnection, asyncio.BufferedProtocol):
         self.write = self.transport.write  # type: ignore[method-assign]  # saves a call
         self.names = names_in(transport.get_extra_info("peercert"))
         self.transport.set_write_buffer_limits(high=HIGH_WATER_BYTES, low=LOW_WATER_BYTES)
-        if self._peer.reached(self):
-            self._greet()
+        if self._peer.register(self):
+            self._send_hello()
 
-    def _greet(self) -> None:
+    def _send_hello(self) -> None:
         """Send the hello and announce the channels.
 
         Messages wait for the welcome, so that a refusal loses none. This costs one round trip per
@@ -77,13 +77,13 @@ class OutgoingConnection(SocketConnection, asyncio.BufferedProtocol):
         opens = [self._announcement(channel) for channel in peer.channels.values()]
         self.write(b"".join((preamble(), hello, *opens)))
         if not all(opens) and peer.connection is None:
-            reached = [item.number for item in peer.channels.values() if peer.leads_to(self, item)]
-            self._endpoint.counters.dropped_refused += peer.queue.keep(reached)
+            kept = [item.number for item in peer.channels.values() if peer.is_trusted(self, item)]
+            self._endpoint.counters.dropped_refused += peer.queue.keep(kept)
 
     def _greeting_timeout(self) -> None:
         self._endpoint.counters.handshake_timeouts += 1
         detail = f"handshake timed out: no response to the hello within {GREETING_SECONDS} s"
-        self._peer.break_off(self, detail, is_down=False)
+        self._peer.abandon(self, detail, is_down=False)
 
     # Sending
 
@@ -95,7 +95,7 @@ class OutgoingConnection(SocketConnection, asyncio.BufferedProtocol):
 
         If the peer's certificate does not match the member, block the channel and return ``b""``.
         """
-        if not self._peer.leads_to(self, channel):
+        if not self._peer.is_trusted(self, channel):
             self._endpoint.counters.wrong_certificates += 1
             self._endpoint.log.warn(
                 self._peer.address,
@@ -164,19 +164,19 @@ class OutgoingConnection(SocketConnection, asyncio.BufferedProtocol):
         match message:
             case Welcome() if not self._is_ready:
                 self.stop_timer()
-                peer.welcomed(self)
+                peer.activate(self)
                 if self._endpoint.tls is not None:
                     lifetime = CONNECTION_SECONDS * self._endpoint.random.uniform(0.8, 0.9)
-                    self.timer = self._loop.call_later(lifetime, self._grown_old)
+                    self.timer = self._loop.call_later(lifetime, self._on_renewal_due)
             case Refused(channel=0, reason=reason):
                 self._endpoint.counters.refusals_received += 1
-                peer.break_off(self, f"refused the connection: {reason[:200]!r}", is_down=True)
+                peer.abandon(self, f"refused the connection: {reason[:200]!r}", is_down=True)
             case Refused(channel=number, reason=reason):
                 if (channel := peer.channels.get(number)) is not None:
                     peer.refused(channel, reason)
             case Accepted(channel=number, id=member_id):
                 channel = peer.channels.get(number)
-                if channel is not None and peer.leads_to(self, channel):
+                if channel is not None and peer.is_trusted(self, channel):
                     channel.on_accepted(member_id)
             case _:
                 raise FrameError(
@@ -185,12 +185,12 @@ class OutgoingConnection(SocketConnection, asyncio.BufferedProtocol):
 
     # Closing
 
-    def _grown_old(self) -> None:
+    def _on_renewal_due(self) -> None:
         if self._peer.ready_seconds > LONGEST_CONNECTION_SECONDS:
             detail = "the connection reached its maximum age, and renewing it failed"
-            self._peer.break_off(self, detail, is_down=False)
+            self._peer.abandon(self, detail, is_down=False)
             return
-        self.timer = self._loop.call_later(CONNECTION_SECONDS / 10, self._grown_old)
+        self.timer = self._loop.call_later(CONNECTION_SECONDS / 10, self._on_renewal_due)
         self._peer.renew()
 
     def retire(self) -> None:
