@@ -18,7 +18,8 @@ def any_collection(kinds: Iterable[Any]) -> bool:
 
 def plain_annotation(annotation: Any) -> Any:
     """Return ``list[int]`` for ``deque[int]`` and so on, and any other annotation unchanged."""
-    kind, arguments = get_origin(annotation) or annotation, get_args(annotation)
+    kind = get_origin(annotation) or annotation
+    arguments = get_args(annotation)
     if kind not in COLLECTIONS:
         return annotation
     if kind is Counter:

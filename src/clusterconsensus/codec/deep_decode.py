@@ -75,7 +75,8 @@ def decode_nested(data: bytes, key_map: type[dict[Any, Any]] = dict) -> Any:
             stack.append(_Container(is_map, item_count, bool(stack) and stack[-1].next_in_key()))
         else:
             end = end_of_leaf(data, offset)
-            decoded, offset = _decode(data[offset:end]), end
+            decoded = _decode(data[offset:end])
+            offset = end
             if not stack:
                 return decoded
             stack[-1].items.append(decoded)

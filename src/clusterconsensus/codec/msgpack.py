@@ -59,7 +59,8 @@ class MsgpackCodec:
 
     def be_quiet(self) -> None:
         """Disable conversion warnings, for callers that restore the types themselves."""
-        self._checks_left, self._checks_results = 0, False
+        self._checks_left = 0
+        self._checks_results = False
 
     def encode_change(self, change: Any) -> bytes:
         """Encode a change. Logs once for each type that ``decode_change`` would convert.

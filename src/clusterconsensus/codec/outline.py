@@ -62,11 +62,13 @@ def _first_value(data: memoryview) -> Outline:
     is_map, values, offset = container
     width = 2 if is_map else 1
     parts: list[Run | list[Outline]] = []
-    remaining, count = values // width, 16
+    remaining = values // width
+    count = 16
     while count := min(count, remaining):
         if size := _size_of(count * width, data[offset : offset + PIECE_BYTES]):
             parts.append(Run(count, data[offset : offset + size]))
-            offset, remaining = offset + size, remaining - count
+            offset = offset + size
+            remaining = remaining - count
             count = max(1, count * PIECE_BYTES * 3 // (4 * size))
         elif count > 1:
             count //= 2

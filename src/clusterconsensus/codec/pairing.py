@@ -32,7 +32,8 @@ def pair_members(
     groups: dict[Hashable, list[Any]] = {}
     for member in arrived:
         groups.setdefault(_summary(member), []).append(member)
-    unused, unpaired = dict(groups), []
+    unused = dict(groups)
+    unpaired = []
     for member in sent:
         summary = _summary(member)
         if summary in groups:

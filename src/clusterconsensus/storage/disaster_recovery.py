@@ -472,7 +472,8 @@ def _batches(entries: Iterator[Entry]) -> Iterator[tuple[Entry, ...]]:
         size += len(entry.payload) + 64
         if size >= BATCH_BYTES:
             yield tuple(batch)
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield tuple(batch)
 

@@ -62,7 +62,6 @@ class WritableFile(Protocol):
         Raises:
             OSError: the write failed. Any part of the data may have been written.
         """
-        ...
 
     def reserve(self, size_bytes: int) -> None:
         """Preallocate ``size_bytes`` for an empty file, without syncing.
@@ -72,7 +71,6 @@ class WritableFile(Protocol):
         Raises:
             OSError: there is not enough space.
         """
-        ...
 
     def datasync(self) -> None:
         """Make all written data durable, with the metadata needed to read it.
@@ -80,11 +78,9 @@ class WritableFile(Protocol):
         Raises:
             OSError: any write since the last successful sync may be lost, even if a retry succeeds.
         """
-        ...
 
     def close(self) -> None:
         """Close the file without syncing. Never raises."""
-        ...
 
 
 class FileLock(Protocol):
@@ -92,7 +88,6 @@ class FileLock(Protocol):
 
     def release(self) -> None:
         """Release the lock. Never raises."""
-        ...
 
 
 class Files(Protocol):
@@ -103,47 +98,36 @@ class Files(Protocol):
 
     def make_directory(self, path: str) -> bool:
         """Create a directory whose parent exists. Return False if it already exists."""
-        ...
 
     def is_directory(self, path: str) -> bool:
         """Return whether the path is a directory."""
-        ...
 
     def list_directory(self, path: str) -> list[str]:
         """Return the sorted names in a directory."""
-        ...
 
     def sync_directory(self, path: str) -> None:
         """Make file creations, renames and removals in a directory durable."""
-        ...
 
     def size(self, path: str) -> int:
         """Return the size of a file in bytes."""
-        ...
 
     def read(self, path: str, offset: int = 0, size: int | None = None) -> bytes:
         """Read ``size`` bytes (default: all) from ``offset``, or fewer if the file ends first."""
-        ...
 
     def create(self, path: str) -> WritableFile:
         """Create or truncate a file and open it for writing."""
-        ...
 
     def open(self, path: str) -> WritableFile:
         """Open an existing file for writing, without truncating it."""
-        ...
 
     def rename(self, source: str, target: str) -> None:
         """Rename atomically, replacing ``target``."""
-        ...
 
     def remove(self, path: str) -> None:
         """Remove a file."""
-        ...
 
     def free_bytes(self, path: str) -> int:
         """Return the free space of a directory's file system, in bytes."""
-        ...
 
     def lock(self, path: str) -> FileLock:
         """Acquire an exclusive file lock without waiting.
@@ -154,7 +138,6 @@ class Files(Protocol):
         Raises:
             LockHeldError: the lock is already held.
         """
-        ...
 
     def lock_holder(self, path: str) -> str:
         """Return the holder of a lock, or "" if it is free.
@@ -164,7 +147,6 @@ class Files(Protocol):
         Raises:
             OSError: the lock file cannot be read.
         """
-        ...
 
 
 def parent_of(path: str) -> str:

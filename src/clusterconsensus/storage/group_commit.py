@@ -111,7 +111,8 @@ class Write(msgspec.Struct):
         for chunk in self.chunks:
             if pending and size + len(chunk) > JOINED_BYTES:
                 yield b"".join(pending)
-                pending, size = [], 0
+                pending = []
+                size = 0
             pending.append(chunk)
             size += len(chunk)
         yield b"".join(pending)
@@ -131,7 +132,8 @@ def plan(
         segment_bytes: The size of a new segment, unless a batch needs more.
         ready: The sizes of preallocated segments, by number.
     """
-    promised, log = tail.promised, tail.log.copy()
+    promised = tail.promised
+    log = tail.log.copy()
     group = PlannedWrite(tail.segment, 0)
     groups = [group]
     room = room_bytes - CLOSING_BYTES
@@ -218,7 +220,10 @@ def encode(tail: JournalTail, groups: Sequence[PlannedWrite], disk_id: str) -> l
 
 def encode_write(tail: JournalTail, batches: Sequence[Persist], disk_id: str) -> Write:
     """Encode batches as one write to the current segment. Raises the errors of ``encode``."""
-    promised, log, commit, recovering = tail.promised, tail.log.copy(), tail.commit, tail.recovering
+    promised = tail.promised
+    log = tail.log.copy()
+    commit = tail.commit
+    recovering = tail.recovering
     encoder = _encoder(tail, disk_id)
     changes: list[tuple[int, int]] = []
     for batch in batches:

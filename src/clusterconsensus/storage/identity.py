@@ -199,31 +199,9 @@ def open_directory(
         StorageError: the path cannot be used: no permission, not a directory.
     """
     path = path.rstrip("/") or "/"
+    lock = _create_and_lock(files, path)
     try:
-        make_directories(files, path)
-        lock = files.lock(f"{path}/{LOCK}")
-    except LockHeldError as error:
-        raise in_use(path, error) from None
-    except OSError as error:
-        exhausted = shortage(error, f"directory {path}: {error}")
-        if exhausted is not None:
-            raise exhausted from error
-        raise StorageError(
-            f"directory {path} cannot be opened: {error}{permission_advice(error, path)}"
-        ) from error
-    try:
-        if is_retired(files, path):
-            raise WrongDirectoryError(
-                f"directory {path} was retired: `clusterconsensus recover` created a new cluster "
-                "from it. Start the member on the new directory instead. To rejoin the old "
-                f"cluster anyway, rename {RETIRED} in it to {IDENTITY}"
-            )
-        if SUPERSEDED in files.list_directory(path):
-            reason = files.read(f"{path}/{SUPERSEDED}", 0, LONGEST_ERROR).decode(errors="replace")
-            raise WrongDirectoryError(
-                f"directory {path} is marked by the file {SUPERSEDED!r}: "
-                f"{printable(reason, LONGEST_ERROR)}"
-            )
+        _refuse_retired_or_superseded(files, path)
         identity = read_identity(files, path)
         if identity is None:
             if not new_disk_id:
@@ -250,6 +228,35 @@ def open_directory(
                 f"directory {path}: the identity cannot be made durable: {error}"
             ) from error
         raise
+
+
+def _create_and_lock(files: Files, path: str) -> FileLock:
+    try:
+        make_directories(files, path)
+        return files.lock(f"{path}/{LOCK}")
+    except LockHeldError as error:
+        raise in_use(path, error) from None
+    except OSError as error:
+        if exhausted := shortage(error, f"directory {path}: {error}"):
+            raise exhausted from error
+        raise StorageError(
+            f"directory {path} cannot be opened: {error}{permission_advice(error, path)}"
+        ) from error
+
+
+def _refuse_retired_or_superseded(files: Files, path: str) -> None:
+    if is_retired(files, path):
+        raise WrongDirectoryError(
+            f"directory {path} was retired: `clusterconsensus recover` created a new cluster "
+            "from it. Start the member on the new directory instead. To rejoin the old "
+            f"cluster anyway, rename {RETIRED} in it to {IDENTITY}"
+        )
+    if SUPERSEDED in files.list_directory(path):
+        reason = files.read(f"{path}/{SUPERSEDED}", 0, LONGEST_ERROR).decode(errors="replace")
+        raise WrongDirectoryError(
+            f"directory {path} is marked by the file {SUPERSEDED!r}: "
+            f"{printable(reason, LONGEST_ERROR)}"
+        )
 
 
 def in_use(path: str, error: LockHeldError) -> DirectoryInUseError:

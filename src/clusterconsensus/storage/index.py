@@ -95,7 +95,9 @@ class Index:
         reaches, and the length of that scan in bytes (0 if unknown).
         """
         slot = bisect_right(self._seqs, seq) - 1
-        point, number, offset = self._seqs[slot], self._numbers[slot], self._offsets[slot]
+        point = self._seqs[slot]
+        number = self._numbers[slot]
+        offset = self._offsets[slot]
         following = slot + 1
         if following == len(self._seqs):
             return point, number, offset, self.last_seq, 0

@@ -57,6 +57,8 @@ from clusterconsensus.storage.segments import (
     unfinished_segments,
 )
 
+_NO_FIRST_BATCH = "earlier segments were removed, so this one must start with a valid batch"
+
 
 class TornWrite(msgspec.Struct, frozen=True):
     """The byte range in a segment of an unacknowledged write that a crash left incomplete."""
@@ -126,12 +128,7 @@ class Scan:
     """
 
     def __init__(
-        self,
-        files: Files,
-        directory: str,
-        disk_id: str | None,
-        *,
-        paranoid: bool = False,
+        self, files: Files, directory: str, disk_id: str | None, *, paranoid: bool = False
     ) -> None:
         self._files = files
         self._directory = directory
@@ -188,15 +185,16 @@ class Scan:
             self.set_aside = set_aside_segments(names)
             numbers = segment_numbers(names)
             index = last_anchor(self._files, path, numbers, self.disk_id)
-            self.ignored, numbers = numbers[:index], numbers[index:]
+            self.ignored = numbers[:index]
+            numbers = numbers[index:]
             if self.set_aside and not numbers:
                 raise DamagedError(
                     f"{path}: the journal is missing; only segments set aside as corrupt remain"
                 )
-            for index, number in enumerate(numbers, numbers[0] if numbers else 0):
+            for expected, number in enumerate(numbers, numbers[0] if numbers else 0):
                 path = segment_path(self._directory, number)
-                if number != index:
-                    missing = segment_path(self._directory, index)
+                if number != expected:
+                    missing = segment_path(self._directory, expected)
                     raise DamagedError(f"{missing}: is missing, though {path} exists")
                 segment, self.disk_id = open_segment(self._files, path, number, self.disk_id)
                 self.segments.append(segment)
@@ -211,13 +209,11 @@ class Scan:
             raise DamagedError(
                 f"{path}: cannot be read after sequence {self.log.last_seq}: {error}"
             ) from error
+        self._finish_scan()
+
+    def _finish_scan(self) -> None:
         if self.segments and self.segments[0].number > 1 and not self.number:
-            first = self.segments[0]
-            self._raise_corrupt(
-                first,
-                HEADER_BYTES,
-                "earlier segments were removed, so this one must start with a valid batch",
-            )
+            self._raise_corrupt(self.segments[0], HEADER_BYTES, _NO_FIRST_BATCH)
         if self._is_base_unknown:
             missing = segment_path(self._directory, self.segments[0].number - 1)
             raise DamagedError(
@@ -264,11 +260,7 @@ class Scan:
         if not index and segment.number > 1 and at == HEADER_BYTES:
             # This cannot be a torn write: the segment's first write was durable before earlier
             # segments were removed, or before this one was renamed into place.
-            self._raise_corrupt(
-                segment,
-                at,
-                "earlier segments were removed, so this one must start with a valid batch",
-            )
+            self._raise_corrupt(segment, at, _NO_FIRST_BATCH)
         if index and before == (self.number, self.chain):
             # This segment has no complete batch, and the previous one was synced before it was
             # used. The previous one is known to be complete only if it ends in zeros.
@@ -317,7 +309,9 @@ class Scan:
         """Apply the next batch if it is complete. Return the offset after the last valid batch."""
         offset = segment.used_bytes
         batch = Batch(self.promised, self.log.last_seq, self.recovering)
-        chain, count, group = self.chain, 0, -1
+        chain = self.chain
+        count = 0
+        group = -1
         latest = self.log.last.ballot
         while True:
             record = reader.record(offset)
@@ -332,25 +326,19 @@ class Scan:
                 problem = "a segment must have exactly one START record, at its beginning"
             elif record.kind == RecordKind.START:
                 batch.start = record.start()
-                problem = self._check_start(segment, batch)
+                problem = self._on_start_record(segment, batch)
                 chain = self.chain
             elif record.kind == RecordKind.TRAILER:
                 trailer = record.trailer()
                 promised = record.ballot(batch.promised)
-                if (trailer.number, trailer.chain, trailer.records, record.seq, promised) != (
-                    self.number + 1,
-                    chain,
-                    count,
-                    batch.last_seq,
-                    batch.promised,
-                ):
-                    problem = (
-                        f"the trailer of batch {trailer.number} does not match the preceding "
-                        "records"
-                    )
-                else:
+                found = (trailer.number, trailer.chain, trailer.records, record.seq, promised)
+                expected = (self.number + 1, chain, count, batch.last_seq, batch.promised)
+                if found == expected:
                     self._apply_batch(segment, record, trailer, batch, link(chain, record.crc))
                     return record.end
+                problem = (
+                    f"the trailer of batch {trailer.number} does not match the preceding records"
+                )
             else:
                 latest, problem = self._add_change(record, offset, batch, latest)
             if problem:
@@ -363,7 +351,7 @@ class Scan:
             count += 1
             offset = record.end
 
-    def _check_start(self, segment: Segment, batch: Batch) -> str:
+    def _on_start_record(self, segment: Segment, batch: Batch) -> str:
         """Adopt the START record of a compacted journal's first segment; verify any other.
 
         Return a description of the mismatch, or "".
@@ -371,7 +359,8 @@ class Scan:
         start = batch.start
         assert start is not None
         if segment is self.segments[0] and segment.number > 1:
-            self.number, self.chain = start.number, start.chain
+            self.number = start.number
+            self.chain = start.chain
             self._rebase(Position(start.ballot, start.last_seq))
             self.promised = batch.promised = start.promised
             batch.last_seq = start.last_seq
@@ -427,7 +416,9 @@ class Scan:
         self, segment: Segment, record: Record, trailer: Trailer, batch: Batch, chain: int
     ) -> None:
         """Apply a verified batch to the scan's state."""
-        log, configurations, index = self.log, self.configurations, self.index
+        log = self.log
+        configurations = self.configurations
+        index = self.index
         start = batch.start
         if start is not None:
             last = Position(start.ballot, start.last_seq)

@@ -205,17 +205,7 @@ def parse(data: Data, at: int, offset: int, seed: int) -> Record | int:
     owner = bytes(view[at + RECORD_BYTES : split])
     payload = view[split : at + size]
     return Record(
-        kind,
-        detail,
-        seq,
-        instance,
-        owner,
-        time,
-        check,
-        group,
-        payload,
-        crc,
-        offset + size,
+        kind, detail, seq, instance, owner, time, check, group, payload, crc, offset + size
     )
 
 

@@ -122,8 +122,7 @@ class NewSegment:
             return self._advance(slice_bytes)
         except OSError as error:
             self.abandon()
-            exhausted = shortage(error, self._creation_text(f"failed: {error}"))
-            if exhausted is not None:
+            if exhausted := shortage(error, self._creation_text(f"failed: {error}")):
                 raise exhausted from error
             raise StoragePoisonedError(f"{self._path}: cannot be created: {error}") from error
 
@@ -202,7 +201,8 @@ class RecordReader:
                     return None
                 size = min(max(need, self._ahead_bytes), self._end - offset)
                 self._data = self._files.read(self._path, offset, size)
-                self._base, at = offset, 0
+                self._base = offset
+                at = 0
                 if len(self._data) < need:
                     return None
             found = parse(self._data, at, offset, self._seed)
@@ -298,7 +298,8 @@ def scrub(files: Files, directory: str, disk_id: str, number: int, max_bytes: in
     Raises:
         DamagedError: the segment is corrupt or missing.
     """
-    path, next_path = segment_path(directory, number), segment_path(directory, number + 1)
+    path = segment_path(directory, number)
+    next_path = segment_path(directory, number + 1)
     last_seq = 0
     try:
         open_segment(files, path, number, disk_id)
@@ -312,13 +313,17 @@ def scrub(files: Files, directory: str, disk_id: str, number: int, max_bytes: in
         while (record := reader.record(offset)) is not None:
             if record.kind == RecordKind.START:
                 start = record.start()
-                batch, chain, last_seq = start.number, start.chain, start.last_seq
+                batch = start.number
+                chain = start.chain
+                last_seq = start.last_seq
             if record.kind == RecordKind.TRAILER:
                 trailer = record.trailer()
                 if (trailer.number, trailer.chain, trailer.records) != (batch + 1, chain, records):
                     break
                 batch += 1
-                records, valid_end, last_seq = 0, record.end, record.seq
+                records = 0
+                valid_end = record.end
+                last_seq = record.seq
             else:
                 records += 1
             chain = link(chain, record.crc)

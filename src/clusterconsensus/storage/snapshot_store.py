@@ -235,9 +235,11 @@ class SnapshotStore:
             WrongDirectoryError: a snapshot has a newer format version.
             StorageError: the directory cannot be read or changed.
         """
-        files, directory = self._files, self._directory
+        files = self._files
+        directory = self._directory
         found: list[SnapshotId] = []
-        self.damaged, self.is_adopted = [], False
+        self.damaged = []
+        self.is_adopted = False
         try:
             names = files.list_directory(directory)
             self.has_initial = INITIAL in names
@@ -269,7 +271,8 @@ class SnapshotStore:
         Returns:
             Whether the directory holds exactly these. If not, the caller must use ``open``.
         """
-        files, directory = self._files, self._directory
+        files = self._files
+        directory = self._directory
         paths = [snapshot_path(directory, snapshot.seq) for snapshot in snapshots]
         try:
             names = files.list_directory(directory)
@@ -282,7 +285,8 @@ class SnapshotStore:
                     return False
         except (OSError, StorageError):
             return False
-        self._ids, self.is_adopted = snapshots, True
+        self._ids = snapshots
+        self.is_adopted = True
         self.has_initial = INITIAL in names
         return True
 

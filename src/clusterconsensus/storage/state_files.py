@@ -59,19 +59,15 @@ class StateFiles(Protocol):
 
     def locate(self, files: Files, directory: str) -> Path:
         """Return the state's directory for a member's directory, which is on ``files``."""
-        ...
 
     def empty(self, path: Path) -> Path:
         """Delete the files at ``path``, and return an empty directory. This need not be durable."""
-        ...
 
     def stamps(self, path: Path) -> list[Stamp]:
         """Return the stamps of everything below ``path``."""
-        ...
 
     def seal(self, path: Path) -> list[Stamp]:
         """Make everything below ``path`` durable, and return stamps that any later edit changes."""
-        ...
 
 
 class RealStateFiles:

@@ -45,7 +45,6 @@ class Receiver(Protocol):
                 certificate; otherwise None. If it is set, messages that claim another sender are
                 dropped.
         """
-        ...
 
     def disconnected(self, member: Member) -> None:
         """Report that a member is down: its connection was reset, closed or refused.
@@ -53,7 +52,6 @@ class Receiver(Protocol):
         Do not report timeouts, which may only mean a slow network. A duplicate report is harmless;
         reporting a live member can cause an election.
         """
-        ...
 
 
 class Transport(Protocol):
@@ -74,7 +72,6 @@ class Transport(Protocol):
         Raises:
             TransportError: listening failed, or the cluster is already attached.
         """
-        ...
 
     async def detach(self, cluster: str) -> None:
         """Stop delivering a cluster's messages.
@@ -83,7 +80,6 @@ class Transport(Protocol):
         last detachment, the transport has no running tasks or open sockets and can be attached
         again. Detaching a cluster that is not attached does nothing.
         """
-        ...
 
     def send(self, cluster: str, to: Member, parts: Sequence[bytes]) -> None:
         """Send the concatenation of ``parts`` as one message to a member.
@@ -92,16 +88,13 @@ class Transport(Protocol):
         that cannot be sent soon is dropped entirely and counted. Each peer's queue is bounded and
         does not delay other peers. An unreachable peer is retried with bounded backoff.
         """
-        ...
 
     @property
     def max_message_bytes(self) -> int:
         """The maximum message size. It must be at least the participant's ``max_message_bytes``."""
-        ...
 
     def statistics(self) -> dict[str, int]:
         """Return cumulative counters by name, such as messages sent, dropped and refused."""
-        ...
 
 
 @runtime_checkable
@@ -122,11 +115,9 @@ class AddressedTransport(Protocol):
         Raises:
             TransportError: the address is invalid.
         """
-        ...
 
     def obstacle(self, cluster: str, to: Member) -> str:
         """Return why messages to a member are not arriving, or "" if no problem is known."""
-        ...
 
 
 @runtime_checkable
@@ -140,7 +131,6 @@ class QueueingTransport(Protocol):
         """Return the age of a cluster's oldest queued message to a member, or 0 if none is
         queued.
         """
-        ...
 
 
 def check_address(transport: Transport | None, address: object, *, own: bool = False) -> None:
@@ -174,7 +164,6 @@ class ClientHandler(Protocol):
         Raises:
             ConsensusError: as for the corresponding method of ``Participant``.
         """
-        ...
 
 
 @runtime_checkable
@@ -186,7 +175,6 @@ class ServingTransport(Protocol):
 
         The participant calls this once after each ``attach``.
         """
-        ...
 
 
 Desk = ClientHandler

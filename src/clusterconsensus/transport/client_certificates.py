@@ -32,7 +32,9 @@ class ClientCertificates:
 
     def note(self, client: str, period: Validity) -> None:
         """Record that a client has presented a verified certificate."""
-        name, now, table = printable(client, MAX_NAME_CHARACTERS), time.time(), self._reported_until
+        name = printable(client, MAX_NAME_CHARACTERS)
+        now = time.time()
+        table = self._reported_until
         if (name, period.ends) not in table:
             for renewed in [key for key in table if key[0] == name and key[1] < period.ends]:
                 del table[renewed]
@@ -48,7 +50,8 @@ class ClientCertificates:
 
     def expiring(self) -> dict[str, float]:
         """Return ``Status.expiring_clients``."""
-        now, found = time.time(), dict[str, float]()
+        now = time.time()
+        found = dict[str, float]()
         reported = [key for key, until in self._reported_until.copy().items() if until > now]
         for name, ends in sorted(reported, key=itemgetter(1)):
             if len(found) < MAX_REPORTED:

@@ -40,7 +40,6 @@ class Server(Protocol):
     @property
     def connections(self) -> Sized:
         """The open incoming connections."""
-        ...
 
     async def start(self) -> str:
         """Start listening and return the address with the bound port.
@@ -48,19 +47,15 @@ class Server(Protocol):
         Raises:
             TransportError: listening failed.
         """
-        ...
 
     async def stop(self) -> None:
         """Stop listening, close all connections and wait until they are closed."""
-        ...
 
     def attached(self, attachment: Attachment) -> None:
         """Start accepting a newly attached cluster's messages, also on refused channels."""
-        ...
 
     def detached(self, attachment: Attachment) -> None:
         """Start refusing a detached cluster's messages."""
-        ...
 
 
 class ConnectionManager(ABC):

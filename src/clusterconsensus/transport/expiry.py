@@ -71,7 +71,8 @@ def _restart(reference: weakref.ref[ExpiryTimer]) -> None:
 
 
 def _check(tls: Tls) -> None:
-    pem, (certificate, _, authority) = tls.pem(), tls.paths
+    pem = tls.pem()
+    (certificate, _, authority) = tls.paths
     for period in sorted(periods(pem.certificate), key=attrgetter("ends")):
         _warn_if_due(f"the certificate {certificate}", period)
     issuing = authority_period(pem.certificate, pem.authority)

@@ -248,7 +248,8 @@ class FrameParser:
             buffer[:buffered] = self._view[self._start : self._end]
             self._buffer = buffer
             self._view = memoryview(buffer)
-        self._start, self._end = 0, buffered
+        self._start = 0
+        self._end = buffered
 
     def advance(self, count: int) -> list[Frame]:
         """Parse ``count`` newly received bytes and return the completed frames.
@@ -260,7 +261,9 @@ class FrameParser:
         frames: list[Frame] = []
         if not self._greeted and not self._read_preamble():
             return frames
-        start, view, limit = self._start, self._view, self.limit
+        start = self._start
+        view = self._view
+        limit = self.limit
         frame_bytes = 0
         while end - start >= HEADER_BYTES:
             length, crc, channel = HEADER.unpack_from(view, start)

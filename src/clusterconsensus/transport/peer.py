@@ -407,7 +407,8 @@ class Peer:
             self.connection.retire()
         for channel in self.channels.values():
             if self.is_trusted(connection, channel):  # an earlier refusal was another connection's
-                channel.refused_until, channel.obstacle = 0.0, ""
+                channel.refused_until = 0.0
+                channel.obstacle = ""
         self.connection = connection
         self._handshaking = None
         self._ready_since = self._loop.time()
@@ -503,7 +504,8 @@ class Peer:
         """
         was_ready = connection is not None and connection is self.connection
         self._forget(connection)
-        now, log = self._loop.time(), self.endpoint.log
+        now = self._loop.time()
+        log = self.endpoint.log
         if was_ready and now - self._ready_since >= STABLE_SECONDS:
             self._failures = 0
             self._next_dial_at = now

@@ -107,7 +107,8 @@ class Resolver:
             with self._lock:
                 is_running = ended in name.waiters
                 name.waiters.discard(ended)
-                addresses, failure = name.addresses, name.failure
+                addresses = name.addresses
+                failure = name.failure
         if is_running:
             problem = f"the lookup of {host!r} has no result after {time.monotonic() - began:.1f} s"
         else:
@@ -157,7 +158,8 @@ class Resolver:
 
     def _finish(self, name: _Name, began: float, addresses: Addresses, failure: str) -> None:
         with self._lock:
-            name.addresses, name.failure = addresses or name.addresses, failure
+            name.addresses = addresses or name.addresses
+            name.failure = failure
             name.running.remove(began)
             waiters, name.waiters = name.waiters, set()
         for ended in waiters:

@@ -377,6 +377,9 @@ class Tls:
                 context.set_ciphers("@SECLEVEL=2:ECDHE+AESGCM:ECDHE+CHACHA20")
         if protocols:
             context.set_alpn_protocols(list(protocols))
+        self._load_files(context)
+
+    def _load_files(self, context: ssl.SSLContext) -> None:
         certificate, key, authority = self._paths
         suspects: tuple[tuple[str, str], ...] = ((certificate, CERTIFICATE), (key, KEY))
         try:
@@ -397,17 +400,21 @@ class Tls:
             else:
                 _load_skipped_cas(context, data)
         except (OSError, ValueError) as error:
-            for path, wanted in suspects:
-                if fault := fault_in(path, wanted):
-                    raise TransportError(f"{path} cannot be used for TLS: {fault}") from error
-            files = " with the key ".join(path for path, _ in suspects)
-            fault = str(error)
-            if isinstance(error, ssl.SSLError) and error.reason in KEY_MISMATCH:
-                fault = (
-                    "the key does not match the first certificate in the file; this process's "
-                    "certificate must come first, followed by any CA certificates"
-                )
-            raise TransportError(f"{files} cannot be used for TLS: {fault}") from error
+            raise _unusable_error(suspects, error) from error
+
+
+def _unusable_error(suspects: Sequence[tuple[str, str]], error: Exception) -> TransportError:
+    for path, wanted in suspects:
+        if fault := fault_in(path, wanted):
+            return TransportError(f"{path} cannot be used for TLS: {fault}")
+    files = " with the key ".join(path for path, _ in suspects)
+    fault = str(error)
+    if isinstance(error, ssl.SSLError) and error.reason in KEY_MISMATCH:
+        fault = (
+            "the key does not match the first certificate in the file; this process's "
+            "certificate must come first, followed by any CA certificates"
+        )
+    return TransportError(f"{files} cannot be used for TLS: {fault}")
 
 
 def _load_skipped_cas(context: ssl.SSLContext, data: bytes) -> tuple[list[bytes], list[int]]:
@@ -416,7 +423,9 @@ def _load_skipped_cas(context: ssl.SSLContext, data: bytes) -> tuple[list[bytes]
     Returns:
         All usable certificates as DER, and the positions of the others, counted from 1.
     """
-    usable, corrupt, loaded = [], [], set()
+    usable = []
+    corrupt = []
+    loaded = set()
     with suppress(NotImplementedError):  # truststore does not list them
         loaded = set(context.get_ca_certs(binary_form=True))
     for position, der in enumerate(blocks(data), 1):

@@ -166,7 +166,8 @@ class Listener:
             self._config.load()
         self._lifespan = self._config.lifespan_class(self._config)
         if self._is_unix:
-            sockets, address = [listen_unix(self._address)], self._address
+            sockets = [listen_unix(self._address)]
+            address = self._address
         else:
             sockets = await listen(loop, self._address, BACKLOG)
             address = format_address(parse_address(self._address)[0], sockets[0].getsockname()[1])

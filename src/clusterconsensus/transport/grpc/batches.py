@@ -53,7 +53,6 @@ class Stream(Protocol):
 
     def read(self) -> Awaitable[object]:
         """Return the next message, or gRPC's EOF marker."""
-        ...
 
 
 class Packer:

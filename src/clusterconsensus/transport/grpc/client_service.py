@@ -266,7 +266,8 @@ class ClientService:
         return serve
 
     async def _serve(self, method: Method, context: Context) -> bytes:
-        tls, needed = self._tls, calls.permission(method.call)
+        tls = self._tls
+        needed = calls.permission(method.call)
         caller = Caller(caller_of(context), ALL_PERMISSIONS)
         if tls is not None:
             names = names_of(context)

@@ -63,11 +63,7 @@ def _is_final_reply(accept: messages.Accept, reply: messages.Accepted | messages
 
 KINDS = {
     "Prepare": Kind(messages.Prepare, (messages.Promise,), _match_by("ballot")),
-    "Accept": Kind(
-        messages.Accept,
-        (messages.Accepted, messages.Reject),
-        _is_final_reply,
-    ),
+    "Accept": Kind(messages.Accept, (messages.Accepted, messages.Reject), _is_final_reply),
     "AddMember": Kind(messages.AddMember, (messages.MembershipReply,), _match_by("nonce")),
     "RemoveMember": Kind(
         messages.ChangeMember,

@@ -267,7 +267,8 @@ class OutgoingCall(Connection):
 
     async def _final_error(self, call: StreamStreamCall) -> CallEndedError:
         """Return the error that describes why the peer or the network ended a call."""
-        code, detail = await call.code(), await call.details()
+        code = await call.code()
+        detail = await call.details()
         self._counters.connections_lost += self._is_ready
         if code is grpc.StatusCode.OK:
             return CallEndedError("the call was closed by the peer", is_down=True, is_routine=True)

@@ -70,44 +70,15 @@ class GrpcServer:
             hosts = (await free_hosts(self._endpoint.loop, address))[:1]
         else:
             hosts = await free_hosts(self._endpoint.loop, address)
-        limit = GROWTH * self._endpoint.settings.max_message_bytes + WRITE_BYTES
         tls = self._endpoint.tls
-        options = [
-            ("grpc.so_reuseport", 0),
-            ("grpc.max_receive_message_length", limit),
-            ("grpc.max_send_message_length", -1),
-            (
-                "grpc.max_allowed_incoming_connections",
-                within_file_limit(self._endpoint.settings.max_connections),
-            ),
-            ("grpc.server_handshake_timeout_ms", HANDSHAKE_SECONDS * 1000),
-            ("grpc.max_connection_idle_ms", IDLE_SECONDS * 1000),
-            # The server sends the pings, because clients of any language and version accept them.
-            ("grpc.keepalive_time_ms", KEEPALIVE_SECONDS * 1000),
-            ("grpc.keepalive_timeout_ms", PING_TIMEOUT_SECONDS * 1000),
-            ("grpc.keepalive_permit_without_calls", 1),
-            ("grpc.http2.max_pings_without_data", 0),
-            ("grpc.http2.min_ping_interval_without_data_ms", KEEPALIVE_SECONDS * 1000),
-        ]
-        if tls is not None:
-            # Limit the connection age, so that peers reconnect and are authenticated again.
-            options += [
-                ("grpc.max_connection_age_ms", int(CONNECTION_SECONDS * 1000)),
-                ("grpc.max_connection_age_grace_ms", int(GRACE_SECONDS * 1000)),
-            ]
-        server = grpc.aio.server(options=options)
+        server = grpc.aio.server(options=self._options())
         members = {
             "Exchange": grpc.stream_stream_rpc_method_handler(self._members.exchange),
             **self.member_calls.handlers(),
         }
-        server.add_generic_rpc_handlers(
-            (
-                grpc.method_handlers_generic_handler(
-                    "clusterconsensus.members.v1.Members", members
-                ),
-                self._clients.handler(),
-            )
-        )
+        name = "clusterconsensus.members.v1.Members"
+        service = grpc.method_handlers_generic_handler(name, members)
+        server.add_generic_rpc_handlers((service, self._clients.handler()))
         try:
             for numeric in hosts:
                 target = format_address(numeric, port)
@@ -120,6 +91,30 @@ class GrpcServer:
         await server.start()
         self._server = server
         return format_address(host, port)
+
+    def _options(self) -> list[tuple[str, int]]:
+        settings = self._endpoint.settings
+        options = [
+            ("grpc.so_reuseport", 0),
+            ("grpc.max_receive_message_length", GROWTH * settings.max_message_bytes + WRITE_BYTES),
+            ("grpc.max_send_message_length", -1),
+            ("grpc.max_allowed_incoming_connections", within_file_limit(settings.max_connections)),
+            ("grpc.server_handshake_timeout_ms", HANDSHAKE_SECONDS * 1000),
+            ("grpc.max_connection_idle_ms", IDLE_SECONDS * 1000),
+            # The server sends the pings, because clients of any language and version accept them.
+            ("grpc.keepalive_time_ms", KEEPALIVE_SECONDS * 1000),
+            ("grpc.keepalive_timeout_ms", PING_TIMEOUT_SECONDS * 1000),
+            ("grpc.keepalive_permit_without_calls", 1),
+            ("grpc.http2.max_pings_without_data", 0),
+            ("grpc.http2.min_ping_interval_without_data_ms", KEEPALIVE_SECONDS * 1000),
+        ]
+        if self._endpoint.tls is not None:
+            # Limit the connection age, so that peers reconnect and are authenticated again.
+            options += [
+                ("grpc.max_connection_age_ms", int(CONNECTION_SECONDS * 1000)),
+                ("grpc.max_connection_age_grace_ms", int(GRACE_SECONDS * 1000)),
+            ]
+        return options
 
     async def stop(self) -> None:
         """End all calls and wait until the server has stopped."""

@@ -42,7 +42,8 @@ class UnreadResponses:
         """
         if isinstance(content, bytes) and len(content) <= SMALL_BYTES:
             return content
-        task, size = asyncio.current_task(), 0
+        task = asyncio.current_task()
+        size = 0
         assert task is not None
 
         def count(chunk: bytes) -> bytes:

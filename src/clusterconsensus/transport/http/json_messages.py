@@ -62,7 +62,8 @@ _enum_fields: dict[type[Any], dict[str, type[IntEnum]]] = {Entry: {"kind": Entry
 
 def json_form_of(kind: Any) -> Any:
     """Return the JSON form of a type, in which structs are encoded as objects."""
-    origin, inner = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    inner = get_args(kind)
     if origin is tuple:
         return tuple[tuple(map(json_form_of, inner))]  # type: ignore[misc]
     if origin is list:
@@ -186,7 +187,8 @@ def _parse_enum(form: Any, field: str, enum_type: type[IntEnum]) -> None:
 
 def _expand_entry(entry: Any) -> None:
     """Replace an entry's payload with its decoded content, if that is lossless."""
-    kind, payload = entry.kind, entry.payload
+    kind = entry.kind
+    payload = entry.payload
     if kind in tuple(EntryKind):
         entry.kind = EntryKind(kind).name
     if not payload:

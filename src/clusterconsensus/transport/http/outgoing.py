@@ -221,7 +221,8 @@ class OutgoingConnection(SocketConnection, asyncio.Protocol):
         self._flush()
 
     def _read(self, response: Response, channel: Channel) -> None:
-        peer, endpoint = self._peer, self._endpoint
+        peer = self._peer
+        endpoint = self._endpoint
         body = bytes(response.body)
         if not response.checksum:
             excerpt = f"{response.status} {body[:80]!r}"

@@ -100,7 +100,8 @@ class TcpServer:
         Raises:
             TransportError: listening failed.
         """
-        address, loop = self.endpoint.address, self.endpoint.loop
+        address = self.endpoint.address
+        loop = self.endpoint.loop
         sockets = await listen(loop, address, BACKLOG)
         self._acceptors = [
             Acceptor(sock, self._on_accepted, self._on_error, self._batch_size) for sock in sockets
@@ -230,7 +231,8 @@ class IncomingConnection(asyncio.BufferedProtocol):
 
         ``start_tls`` is not an option: uvloop may read the start of the handshake before it runs.
         """
-        opener, context = self._endpoint.loop.connect_accepted_socket, self._endpoint.accepting
+        opener = self._endpoint.loop.connect_accepted_socket
+        context = self._endpoint.accepting
         with suppress(OSError):  # the first read reports that the client has disconnected
             self.host = str(sock.getpeername()[0])
         try:

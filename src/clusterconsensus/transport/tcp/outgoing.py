@@ -124,7 +124,8 @@ class OutgoingConnection(SocketConnection, asyncio.BufferedProtocol):
 
     def flush(self) -> None:
         """Write queued messages until the queue is empty or the write buffer is full."""
-        queue, is_closing = self._peer.queue, self.transport.is_closing
+        queue = self._peer.queue
+        is_closing = self.transport.is_closing
         while queue and self._is_ready and self.paused_at is None and not is_closing():
             self.write(queue.take())
             self._endpoint.counters.writes += 1
