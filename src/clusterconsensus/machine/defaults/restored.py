@@ -227,8 +227,7 @@ class AttachedCall:
         """Return the call's arguments, with the logged values in place of this version's defaults.
 
         ``changes`` has the omitted fields in which the two differ. Overwriting them suffices unless
-        a *hook* (a validator or ``__post_init__``) has already used this version's default, say to
-        compute a total from a fee.
+        a hook has already used this version's default, say to compute a total from a fee.
 
         Raises:
             Exception: the values cannot be restored. Validators may raise anything.

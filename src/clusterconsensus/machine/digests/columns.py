@@ -106,8 +106,8 @@ class Column:
 
     def collect(self, key: str, digests: dict[str, int]) -> None:
         """Add the sums of this column and its descendants to ``digests``, starting at ``key``."""
-        # A sum may depend on which fields some record types have (their layouts). With a checksum
-        # of those in the key, only versions that have the same fields compare it.
+        # A sum may depend on the layouts of some record types. With a checksum of those in the key,
+        # only versions that have the same fields compare it.
         if self.layouts:
             layout_checksum = small_crc32(" ".join(sorted(self.layouts)).encode())
             key += f"/#{layout_checksum:08x}"

@@ -79,9 +79,8 @@ def cannot_be_given(field: Field, value: object) -> bool:
 def options_in(value: object, key: str = "") -> Iterator[Option]:
     """Yield each deque's ``maxlen`` and each defaultdict's factory in a value, at any depth.
 
-    These *options* are missing from the value's encoding, so they are described separately. Each
-    comes with the key of the innermost field that holds it, or "" outside any record. So
-    ``deque(maxlen=3)`` yields ``("", 3)``. A factory is described by its encoded result, or by
+    Each option comes with the key of the innermost field that holds it, or "" outside any record.
+    So ``deque(maxlen=3)`` yields ``("", 3)``. A factory is described by its encoded result, or by
     ``NO_DEFAULT`` if it is not safe to call.
     """
     option = option_of(value)

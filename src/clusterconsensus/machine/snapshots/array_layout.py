@@ -53,9 +53,9 @@ class _FieldOrderInference:
         """Prepare to infer the order that a record's fields had in the version ``writer``.
 
         That version has stored only a *signature*: one list with the field keys of all its record
-        types, without repeats. ``A(id, x)`` followed by ``B(y, id, z)`` gives ``id, x, y, z``. This
-        shows that ``y`` precedes ``z`` in ``B``, but not where ``B`` has ``id``, because the
-        *earlier record* ``A`` has that key too.
+        types in order, without repeats. ``A(id, x)`` followed by ``B(y, id, z)`` gives ``id, x, y,
+        z``. This shows that ``y`` precedes ``z`` in ``B``, but not where ``B`` has ``id``, because
+        the *earlier record* ``A`` has that key too.
         """
         self._record = record
         self._writer = writer
@@ -81,8 +81,8 @@ class _FieldOrderInference:
         """Return the field keys of an array's items in the version that wrote it, as far as known.
 
         It starts from the fields that both versions have, and inserts those that this version has
-        removed. The evidence is the old *signature*, which lists the keys of all record types in
-        order, without repeats. Raises ``TypeError`` if the order has changed or is ambiguous.
+        removed. The evidence is the old signature. Raises ``TypeError`` if the order has changed or
+        is ambiguous.
         """
         layout = [key for key in self._record.fields if key in self._writer.defaults_by_key]
         # ``layout`` has today's order, and ``_keys_of_known_order`` has the old one.
@@ -171,9 +171,8 @@ class _FieldOrderInference:
     def _guess_trailing_keys(self, items: Sequence[Any], layout: list[str]) -> list[str]:
         """Guess the keys of the removed fields that ``items``, the end of an array, belonged to.
 
-        ``layout`` has the keys of the preceding items. The only clue is the old *signature*, which
-        lists the keys of one record type after another, without repeats. The result is shorter than
-        ``items`` if there are too few candidates.
+        ``layout`` has the keys of the preceding items. The only clue is the old signature. The
+        result is shorter than ``items`` if there are too few candidates.
         """
         # Locate this record in the signature, by the keys that no type before it has.
         own_listed_keys = [

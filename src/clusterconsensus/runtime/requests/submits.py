@@ -385,8 +385,8 @@ class SubmitQueue:
         An outcome of None means that the session has expired.
         """
         end = first + len(outcomes)
-        # An attempt is one transmission of a group of requests. If these outcomes cover all of the
-        # attempt that began at ``first``, it is finished, and frees its part of the send window.
+        # If these outcomes cover all of the attempt that began at ``first``, it is finished, and
+        # frees its part of the send window.
         attempt_number = self._attempt_by_first_request.get(first, 0)  # 0 matches no attempt
         sent_attempt = self._attempts.get(attempt_number)
         if sent_attempt is not None and sent_attempt.last < end:

@@ -355,7 +355,7 @@ class LeaseExpiry:
         """Return a list with the checkpoint that the master should propose now, or an empty list.
 
         Local timers are lost in a restart, so a checkpoint logs the *ages* of a batch of leases:
-        the time since their last renewal. A *round* of checkpoints goes through all timers.
+        the time since their last renewal.
 
         From feature level 5, a lease whose age is logged gets a deadline on the replicated lease
         clock in place of its timer. A checkpoint also advances that clock, and ends overdue leases.

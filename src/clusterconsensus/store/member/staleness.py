@@ -40,8 +40,7 @@ class BoundedStalenessWatch(AsyncClosing):
 
     async def __anext__(self) -> Revision:
         """Wait for the next revision, and confirm at intervals that the member is up to date."""
-        # ``_seconds`` is the allowed staleness. It is split into three equal parts: the age of the
-        # last confirmation, the wait for events, and the time that the next confirmation may take.
+        # ``_seconds`` is the allowed staleness.
         part = self._seconds / 3
         while True:
             # A watch that has ended must return its remaining events, and then raise its own error.

@@ -163,7 +163,7 @@ class Holders:
         return self._owned.get(task, []) if task else []
 
     def known(self, task: asyncio.Task[Any] | None) -> list[Hold]:
-        """Return the *holds* (calls of ``acquire``) that were certainly made by or for ``task``.
+        """Return the holds that were certainly made by or for ``task``.
 
         The most relevant comes last. The result has, in this order:
 
@@ -184,9 +184,9 @@ class Holders:
     def visible(self, task: asyncio.Task[Any] | None) -> Hold | None:
         """Return the hold that ``held`` and ``token`` describe to a task, or to a thread (None).
 
-        A *hold* is one call of ``acquire``. The result is the task's own latest hold, or else one
-        that its context has inherited from a parent task, or else an *orphan*: a hold whose tasks
-        have all ended, such as a helper task that acquired the lock for the caller.
+        The result is the task's own latest hold, or else one that its context has inherited from a
+        parent task, or else an *orphan*: a hold whose tasks have all ended, such as a helper task
+        that acquired the lock for the caller.
         """
         if owned := self.owned(task):
             return owned[-1]
@@ -215,8 +215,7 @@ class Holders:
     ) -> Hold | None:
         """Return the hold that an ended helper task may have acquired for ``task``, if any.
 
-        A *hold* is one call of ``acquire``, and its *heirs* are the tasks that were awaiting that
-        call. A task whose own ``acquire`` has failed must not get another task's hold instead.
+        A task whose own ``acquire`` has failed must not get another task's hold instead.
 
         Arguments:
             task: The running task; None for a thread.

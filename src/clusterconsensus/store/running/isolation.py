@@ -140,8 +140,8 @@ class Isolation:
     def admits(self) -> bool:
         """Return whether an ordinary entry or tick may start now; if not, note that it waits.
 
-        Nothing starts during a *window*, in which an entry that may be killing its consumers runs
-        alone. The exception is work that a running job claims, because it is part of that job.
+        Nothing starts during a window. The exception is work that a running job claims, because it
+        is part of that job.
         """
         window = self._window
         enclosing = enclosing_work.get()  # the lease ids of the jobs that this task is part of
@@ -157,11 +157,7 @@ class Isolation:
             await self._window.ended.wait()
 
     def admits_suspect(self, suspect: Suspect) -> bool:
-        """Return whether a suspect may begin to run alone now.
-
-        A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
-        It gets a *window*, a period in which no other work starts.
-        """
+        """Return whether a suspect may begin to run alone now."""
         # After many losses, suspects no longer run side by side, even outside their windows.
         if self._must_avoid_other_suspect(suspect):
             return False
@@ -187,7 +183,6 @@ class Isolation:
     async def set_aside(self, suspect: Suspect) -> None:
         """Hold a suspect entry until it could run alone, and then return it to its queue.
 
-        A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
         While this keeps it claimed, for at most ``WAIT_SECONDS``, consumers can reach the entries
         behind it.
         """
@@ -203,9 +198,9 @@ class Isolation:
         suspect.lease.end_soon()  # returns the entry to its queue
 
     async def _wait_for_turn(self, suspect: Suspect) -> None:
-        """Wait until an entry that may be killing its consumers could run alone in this process.
+        """Wait until a suspect could run alone in this process.
 
-        Such *suspects* take turns. Each gets a *window*, a period in which no other work starts.
+        Suspects take turns.
         """
         # After many losses, two suspects must not run side by side. Poll, because that rule expires
         # after ``APART_SECONDS``, and no event signals the expiry.
@@ -224,9 +219,8 @@ class Isolation:
     async def isolate(self, suspect: Suspect, deadline: Deadline) -> None:
         """Open a window for a suspect, and wait until its job may start.
 
-        A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
-        It gets a *window*, a period in which no other work starts. This waits for the running jobs
-        to end, but for at most ``WAIT_SECONDS`` and not beyond the deadline.
+        This waits for the running jobs to end, but for at most ``WAIT_SECONDS`` and not beyond the
+        deadline.
         """
         window = await self._open_window(suspect)
         is_alone = await self._wait_for_running(window, deadline)
@@ -239,10 +233,7 @@ class Isolation:
         suspect.lease.while_alive(remaining, lambda: self._give_way(window, is_alone))
 
     async def _open_window(self, suspect: Suspect) -> Window:
-        """Open and return the window in which a suspect runs and no other work starts.
-
-        A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
-        """
+        """Open and return the window in which a suspect runs and no other work starts."""
         outer_window = self._window
         window = Window(suspect)
         self._window = window
@@ -264,9 +255,7 @@ class Isolation:
     async def _wait_for_running(self, window: Window, deadline: Deadline) -> bool:
         """Give the running jobs time to end, and return whether the suspect is alone.
 
-        A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
-        It should run alone, so that the next death of the process has no other explanation. No new
-        work starts during its ``window``.
+        It should run alone, so that the next death of the process has no other explanation.
         """
         # The running jobs that have claimed the suspect. They do not count as other work.
         enclosing = enclosing_work.get() & self._running
@@ -286,9 +275,8 @@ class Isolation:
     async def _give_way(self, window: Window, is_alone: bool) -> None:
         """End a suspect's overdue window, at the latest when other work wants to start.
 
-        A *suspect* is a queue entry that has lost several consumers, and so may be what kills them.
-        Its *window* is the period in which no other work starts. After that, a death of the process
-        could be another job's fault, so this first records that the suspect is not to blame.
+        After the window, a death of the process could be another job's fault, so this first records
+        that the suspect is not to blame.
 
         ``is_alone`` says that no other job was still running when the suspect's job started.
         """
