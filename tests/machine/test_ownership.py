@@ -545,6 +545,18 @@ def test_method_that_is_caught_while_it_waits_gets_an_exclusive_check(till, owne
     assert till.run(lambda _: owner.own_check().is_exclusive)
 
 
+def test_reader_that_rejects_its_arguments_is_not_caught(till, owner, monkeypatch):
+    def reject(_):
+        raise InvalidChangeError("no such page")
+
+    monkeypatch.setattr(shallow_copy, "MAX_COST", 10)
+    for _ in range(2):
+        with pytest.raises(InvalidChangeError, match="no such page"):
+            in_thread(till.run, reject)
+    with owner:
+        assert in_thread(till.run, Till.first) == Order()
+
+
 def test_signal_handler_may_read_during_a_check_or_a_write(till, owner):
     seen = []
     previous = signal.signal(signal.SIGUSR1, lambda *_: seen.append(till.first()))
