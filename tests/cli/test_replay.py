@@ -143,6 +143,11 @@ class Project:
         self.write(SHOP % (BASE | parts))
         self.write(f"def fee(): return {(BASE | parts)['helper']}", "pricing")
 
+    def move(self, module, folder):
+        for side in (self.path / "previous", self.path / "current"):
+            (side / folder).mkdir()
+            (side / f"{module}.py").rename(side / folder / f"{module}.py")
+
     @contextlib.contextmanager
     def member(self, **settings):
         with self.monkeypatch.context() as patch:
@@ -307,7 +312,8 @@ def test_removed_method_is_a_difference_until_a_snapshot_covers_its_calls(projec
     ],
 )
 def test_migration_that_the_data_refuses_is_reported(project, statement, repeated):
-    project.write(LEDGER.replace("\nTABLES =", f"\n«|MIGRATIONS[3] = [{statement!r}]»\nTABLES ="))
+    edited = LEDGER.replace("MIGRATIONS = {", f"MIGRATIONS = {{«|3: [{statement!r}],»")
+    project.write(edited + "«|Shop = StrictLedger»")
     project.log([["deposit", "ann", 5, "rent"]] * 2)
     report = project.report(5 if repeated else 0)
     assert [each["is_repeated"] for each in report["newly_raising"]] == repeated
@@ -366,6 +372,57 @@ def test_previous_code_must_come_from_its_directory(project, monkeypatch):
     assert status == 2
     assert "--previous must be the directory that contains shop" in errors
     assert project.report(1, "--previous-state", "old:Shop", "--current", ".")["calls"] == 2
+
+
+@pytest.mark.slow
+def test_each_version_imports_its_own_src_and_editable_folders(project, monkeypatch):
+    project.edit(CARELESS["helper"][0])
+    project.log()
+    project.move("shop", "src")
+    project.move("pricing", "libs")
+    monkeypatch.setenv("PYTHONPATH", str(project.path / "current/libs"), prepend=":")
+    assert project.difference() == OTHER_FEE
+
+
+@pytest.mark.slow
+def test_previous_code_must_not_import_an_edited_module(project, monkeypatch):
+    project.edit({"place": "import late; " + PUT + "Order(fee=late.FEE)"})
+    project.write("FEE = «5|6»", "late")
+    project.log()
+    (project.path / "previous/late.py").unlink()  # as if the checkout lacked it
+    monkeypatch.setenv("PYTHONPATH", str(project.path / "current"), prepend=":")
+    status, _, errors = project.run()
+    assert status == 2
+    assert "current/late.py" in errors
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", [2, 3])
+def test_rule_of_an_earlier_deploy_does_not_count_as_newly_raising(project, version):
+    project.edit({})
+    project.log()
+    place = f"assert not {NEW}; " + PUT + EURO
+    project.edit({"place": place, "version": f"«2|{version}»"})
+    assert project.report(0)["new_version"] == (3 if version == 3 else None)
+
+
+@pytest.mark.slow
+def test_new_version_may_forbid_the_repetition_of_a_call(project):
+    project.edit({"place": f"«|assert not ({NEW} and key in self.orders); »" + PUT + EURO})
+    project.log([CALLS[1]])
+    assert project.report(0)["new_version"] == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fee", [5, 6])
+def test_typed_dict_with_an_added_key_is_compared(project, fee):
+    record = "from typing import TypedDict\nclass Order(TypedDict, total=False):"
+    project.edit(GIFT | {"record": record, "place": PUT + f"Order(fee=«5|{fee}»)"})
+    project.log(CALLS[:2])
+    if fee == 5:
+        assert project.report(0)["calls"] == 2
+    else:
+        assert project.difference() == ["place('web1')", "orders['web1']['fee']", "5", "6"]
 
 
 @pytest.mark.parametrize(

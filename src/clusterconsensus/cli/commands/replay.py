@@ -31,8 +31,9 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _run(options: argparse.Namespace) -> int:
-    previous = Code("previous", options.previous_state or options.state, options.previous)
-    current = Code("current", options.state, options.current or "")
+    edited = options.current or os.getcwd()
+    previous = Code("previous", options.previous_state or options.state, options.previous, edited)
+    current = Code("current", options.state, options.current or "", edited)
     try:
         with input_file(options.source) as origin, progress(1.0, stream=sys.stderr) as display:
             report = _replay(origin, previous, current, display)

@@ -11,7 +11,6 @@ import os
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from importlib import import_module
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -19,11 +18,11 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.calls import outcomes
-from clusterconsensus.cli.replay import messages
+from clusterconsensus.cli.replay import imports, messages
 from clusterconsensus.cli.replay.source import INITIAL_SUFFIX
 from clusterconsensus.cli.replay.values import describe, shown
 from clusterconsensus.codec import result_encoder
-from clusterconsensus.errors import Refusal, ReplayError, StateFailedError
+from clusterconsensus.errors import ReplayError, StateFailedError
 from clusterconsensus.machine.base import Machine, check_machine, methods_of
 from clusterconsensus.machine.digests.digest import digest_steps
 from clusterconsensus.machine.methods.guard import Guard, is_call
@@ -127,7 +126,6 @@ class Replayer:
         method = self._method_of(change)
         text = _call_text(*change) if method else shown(change)
         exception = ""
-        is_refusal = False
         try:
             if self._guard is None:
                 result = self._state.apply(change, context)
@@ -140,13 +138,10 @@ class Replayer:
             raise ReplayError(str(error)) from error
         except Exception as error:
             exception = type(error).__name__
-            is_refusal = isinstance(error, Refusal)
             encoded = outcomes.comparable(outcomes.failure(error))
             outcome = f"raises {_error_text(error)}"
         self._calls.append(
-            messages.Call(
-                seq, method, text, context.version, outcome, exception, crc32(encoded), is_refusal
-            )
+            messages.Call(seq, method, text, context.version, outcome, exception, crc32(encoded))
         )
 
     def _serve_until_advance(self) -> None:
@@ -165,6 +160,8 @@ class Replayer:
                         response = self._save(path)
                     case messages.Install(path):
                         response = self._install(path)
+                    case messages.EditedImports():
+                        response = imports.edited_imports(self._load.code)
                     case messages.Digest():
                         response = self._digests()
                     case messages.Describe(attribute):
@@ -235,20 +232,6 @@ def _fatal_call(seq: int, text: str, error: Exception) -> messages.Call:
     return messages.Call(seq, method="", text=text, version=0, outcome=outcome)
 
 
-def _module_file(code: messages.Code) -> str:
-    """Return the state's file, which must not be that of an installed release."""
-    module = code.state.partition(":")[0]
-    file = os.path.abspath(import_module(module).__file__ or "")
-    expected = Path(code.directory, *module.split("."))
-    is_expected = Path(file).parent in (expected, expected.parent)
-    if code.directory and not is_expected:
-        raise LoadError(
-            f"{module} was imported from {file}, not from {code.directory}: --{code.label} must "
-            f"be the directory that contains {module.partition('.')[0]}"
-        )
-    return file
-
-
 @contextlib.contextmanager
 def _opened(state: State, directory: str) -> Iterator[None]:
     if not isinstance(state, DiskState):
@@ -265,10 +248,11 @@ def main(connection: Connection) -> None:
     sys.dont_write_bytecode = True  # the application's directory stays unchanged
     with contextlib.ExitStack() as stack:
         try:
-            os.chdir(load.code.directory or ".")
-            sys.path.insert(0, os.getcwd())
+            roots = imports.import_roots(load.code)
+            os.chdir(roots[0])
+            sys.path[:0] = map(str, roots)
             found = load_state(load.code.state)
-            file = _module_file(load.code)
+            file = imports.state_file(load.code, roots)
             assert found.example is not None
             stack.enter_context(_opened(found.example, load.scratch_directory))
             replayer = Replayer(connection, load, found.example, found.codec)

@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import TypeVar
 
 from clusterconsensus.cli.progress import Progress
@@ -19,6 +20,7 @@ from clusterconsensus.cli.replay.process import MAX_CALLS, Process, started
 from clusterconsensus.cli.replay.report import Difference, Report
 from clusterconsensus.cli.replay.source import Source
 from clusterconsensus.cli.replay.values import Value, first_difference
+from clusterconsensus.errors import SettingsError
 from clusterconsensus.machine.digests.columns import with_names_of
 
 T = TypeVar("T")
@@ -51,11 +53,8 @@ class Comparison:
         self._differing_position = source.calls
         """The first position at which a difference is known, or else the end."""
         self._digest_seconds = 0.0
+        self._previous_version = 1
         self._declared_version = 1
-        self._oldest_version = math.inf
-        """The lowest version that was in force for a call."""
-        self._exceptions: dict[int, str] = {}
-        """The class of the exception of each call that raised, by the position after the call."""
 
     def run(self) -> None:
         """Fill the report.
@@ -67,7 +66,8 @@ class Comparison:
             self.report.difference = self._compare_start() or self._scan() or self._hand_over()
             self.report.calls = self._position
             is_equal = self.report.difference is None
-            has_new_version = is_equal and self._oldest_version < self._declared_version
+            self._check_imports()
+            has_new_version = is_equal and self._previous_version < self._declared_version
             repeated = self._ask(messages.Repeat(), Applied) if has_new_version else None
         if repeated is not None:
             self._try_new_version(*repeated)
@@ -88,22 +88,38 @@ class Comparison:
         return None
 
     @contextmanager
-    def _new_pass(self) -> Iterator[None]:
+    def _new_pass(self, *, uses_newest_version: bool = False) -> Iterator[None]:
         self._position = 0
-        with (
-            started(self._previous, self._source.path, self._show) as previous,
-            started(self._current, self._source.path, self._show) as current,
-        ):
+        start = partial(
+            started,
+            source_path=self._source.path,
+            on_wait=self._show,
+            uses_newest_version=uses_newest_version,
+        )
+        with start(self._previous) as previous, start(self._current) as current:
             self._processes = previous, current
-            self.report.previous_file = previous.loaded().file
+            loaded = previous.loaded()
+            self.report.previous_file = loaded.file
+            self._previous_version = loaded.version
             loaded = current.loaded()
             self.report.current_file = loaded.file
             self._declared_version = loaded.version
-            if self.report.difference is None:
+            if not self.report.calls:  # the first pass
                 self.report.unexercised = loaded.methods
             self.previous_fatal = previous.receive(Applied).fatal
             self.current_fatal = current.receive(Applied).fatal
             yield
+
+    def _check_imports(self) -> None:
+        """Check the previous code's imports. Do so last, because a method may import a module."""
+        previous, _ = self._processes
+        previous.send(messages.EditedImports())
+        if files := previous.receive(list[str]):
+            raise SettingsError(
+                f"the previous code has imported {files[0]}, which is current code: give "
+                f"--previous the same layout as {self._previous.edited_directory}, and add that "
+                "module's import folder to PYTHONPATH"
+            )
 
     def _show(self) -> None:
         total = self._source.calls
@@ -186,9 +202,6 @@ class Comparison:
 
     def _count(self, call: Call) -> None:
         self._position += 1
-        self._oldest_version = min(self._oldest_version, call.version)
-        if call.exception:
-            self._exceptions[self._position] = call.exception
         if call.method in self.report.unexercised:
             self.report.unexercised.remove(call.method)
 
@@ -206,22 +219,35 @@ class Comparison:
         if messages.SNAPSHOT in self.report.uncompared:
             return ""
         began = time.monotonic()
-        previous, current = self._ask(messages.Digest(), dict[str, int])
+        part = self._compare_digests()
         self._digest_seconds = time.monotonic() - began
+        return part
+
+    def _compare_digests(self) -> str:
+        previous, current = self._ask(messages.Digest(), dict[str, int])
         current = with_names_of(previous, current)
         for part, digest in previous.items():
             if current.get(part, digest) != digest:
                 return part
-        self.report.uncompared = sorted({*self.report.uncompared, *(previous.keys() - current)})
+        unmatched = sorted(previous.keys() - current)
+        self.report.uncompared = sorted({*self.report.uncompared, *unmatched})
+        # Some digests, such as a TypedDict's, have no counterpart once a field has been added.
+        attributes = set(map(_attribute_of, current))
+        for part in unmatched:
+            if "#" in part and _attribute_of(part) in attributes and self._differing_value(part):
+                return part
         return ""
+
+    def _differing_value(self, part: str) -> tuple[str, str, str] | None:
+        attribute = _attribute_of(part)
+        values = self._ask(messages.Describe(attribute), Value)
+        return first_difference(attribute, *values, skips_missing=part in self.report.uncompared)
 
     def _describe(self, part: str, seq: int, call: str) -> Difference:
         """Name the value that makes a part of the states differ."""
-        if part not in (messages.STATE_DIGEST, messages.SNAPSHOT):
-            attribute = part.partition("/")[0]
-            values = self._ask(messages.Describe(attribute), Value)
-            if found := first_difference(attribute, *values):
-                return Difference(seq, call, *found)
+        has_values = part not in (messages.STATE_DIGEST, messages.SNAPSHOT)
+        if has_values and (found := self._differing_value(part)):
+            return Difference(seq, call, *found)
         return Difference(seq, call, part)
 
     def _narrow(self) -> None:
@@ -240,32 +266,40 @@ class Comparison:
         """List the calls that raise only with the newest version in force.
 
         The arguments have the calls that were repeated on the latest state. They reveal a migration
-        that fails only on data that the logged calls have written. A refusal does not count there,
-        because the new version may refuse a repetition on purpose.
+        that fails only on data that the logged calls have written. The new version may also forbid
+        a repetition as such, but then it does so on the state that it has built itself, too.
         """
         self.report.new_version = self._declared_version
-        self._replay_with_new_version()
-        if self.report.newly_raising:
-            return
-        for before, after in zip(previous.calls, current.calls, strict=False):
-            if after.exception not in ("", before.exception) and not after.is_refusal:
-                self.report.add_raising(after, is_repeated=True)
+        self._task = f"trying version {self._declared_version}"
+        with self._new_pass(uses_newest_version=True):
+            self._replay_with_newest_versions()
+            if self.report.newly_raising:
+                return
+            _, on_own_state = self._ask(messages.Repeat(), Applied)
+        forbidden = {(call.method, call.exception) for call in on_own_state.calls}
+        for call in _newly_raising(previous, current):
+            if (call.method, call.exception) not in forbidden:
+                self.report.add_raising(call, is_repeated=True)
         if current.fatal and not previous.fatal:
             self.report.add_raising(current.fatal, is_repeated=True)
 
-    def _replay_with_new_version(self) -> None:
-        self._task = f"trying version {self._declared_version}"
-        self._position = 0
-        path = self._source.path
-        with started(self._current, path, self._show, uses_newest_version=True) as process:
-            process.loaded()
-            applied = process.receive(Applied)
-            while self._position < self.report.calls and not applied.fatal:
-                process.send(messages.Advance(MAX_CALLS))
-                applied = process.receive(Applied)
-                for call in applied.calls:
-                    self._position += 1
-                    if call.exception not in ("", self._exceptions.get(self._position)):
-                        self.report.add_raising(call, is_repeated=False)
-        if applied.fatal:
-            self.report.add_raising(applied.fatal, is_repeated=False)
+    def _replay_with_newest_versions(self) -> None:
+        """Let each code use its newest version, so that an earlier deploy's rules are not new."""
+        while True:
+            previous, current = self._ask(messages.Advance(MAX_CALLS), Applied)
+            self._position += len(current.calls)
+            for call in _newly_raising(previous, current):
+                self.report.add_raising(call, is_repeated=False)
+            if len(current.calls) < MAX_CALLS:
+                break
+        if current.fatal and not previous.fatal:
+            self.report.add_raising(current.fatal, is_repeated=False)
+
+
+def _newly_raising(previous: Applied, current: Applied) -> list[Call]:
+    pairs = zip(previous.calls, current.calls, strict=False)
+    return [after for before, after in pairs if after.exception not in ("", before.exception)]
+
+
+def _attribute_of(part: str) -> str:
+    return part.partition("/")[0]

@@ -14,6 +14,8 @@ class Code(msgspec.Struct, frozen=True):
     """The state's ``module:Class``."""
     directory: str
     """The directory that must contain the module. If empty, the module may be anywhere."""
+    edited_directory: str
+    """The directory of the current code, or else the working directory."""
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -69,7 +71,11 @@ class Install(msgspec.Struct, frozen=True, tag=True):
     path: str
 
 
-Request = Advance | Repeat | Digest | Describe | Save | Install
+class EditedImports(msgspec.Struct, frozen=True, tag=True):
+    """A request for the files of the current code that the previous code has imported."""
+
+
+Request = Advance | Repeat | Digest | Describe | Save | Install | EditedImports
 
 STATE_DIGEST = "state_digest()"
 SNAPSHOT = "snapshot()"
@@ -89,7 +95,6 @@ class Call(msgspec.Struct, frozen=True, array_like=True):
     """The name of the exception's class, if the call raised."""
     checksum: int = 0
     """The checksum of the part of the outcome that members compare."""
-    is_refusal: bool = False
 
 
 class Applied(msgspec.Struct, frozen=True):

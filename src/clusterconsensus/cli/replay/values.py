@@ -67,10 +67,13 @@ def describe(value: Any, depth: int = 0) -> Value:
     return Value(f"{kind.__name__}(...)", crc32(shape.encode()), described)
 
 
-def first_difference(path: str, one: Value, other: Value) -> tuple[str, str, str] | None:
+def first_difference(
+    path: str, one: Value, other: Value, *, skips_missing: bool = False
+) -> tuple[str, str, str] | None:
     """Return the path of the first part that differs, and its text on each side.
 
-    A field that only one side's record has is no difference.
+    A field that only one side's record has is no difference. With ``skips_missing``, neither is
+    any other part that only one side has.
     """
     if one.checksum != other.checksum:
         return path, one.text, other.text
@@ -78,8 +81,8 @@ def first_difference(path: str, one: Value, other: Value) -> tuple[str, str, str
         left = one.parts.get(step)
         right = other.parts.get(step)
         if left is not None and right is not None:
-            if found := first_difference(path + step, left, right):
+            if found := first_difference(path + step, left, right, skips_missing=skips_missing):
                 return found
-        elif not step.startswith("."):
+        elif not (skips_missing or step.startswith(".")):
             return path + step, left.text if left else MISSING, right.text if right else MISSING
     return None

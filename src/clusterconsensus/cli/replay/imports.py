@@ -1,0 +1,65 @@
+"""Keeps the edited code out of the previous code's process, where it would equal itself."""
+
+from __future__ import annotations
+
+import os
+import sys
+import sysconfig
+from importlib import import_module
+from inspect import getattr_static
+from pathlib import Path
+
+from clusterconsensus.cli.replay.messages import Code
+from clusterconsensus.simulation.state_checks.loading import LoadError
+
+_LIBRARIES = [Path(sysconfig.get_path("stdlib")).resolve(), Path(__file__).resolve().parents[2]]
+
+
+def import_roots(code: Code) -> list[Path]:
+    """Return the folders in which a version's own modules are searched.
+
+    An editable install or ``PYTHONPATH`` may name folders of the edited code. The previous code
+    gets its counterparts of them.
+    """
+    directory = Path(code.directory or code.edited_directory)
+    counterparts = [
+        directory / entry.relative_to(code.edited_directory)
+        for entry in (Path(each).resolve() for each in sys.path)
+        if _is_edited(entry, code)
+    ]
+    return [directory, *counterparts, directory / "src"]
+
+
+def state_file(code: Code, roots: list[Path]) -> str:
+    """Return the state's file, which must not be that of an installed release."""
+    module = code.state.partition(":")[0]
+    file = os.path.abspath(import_module(module).__file__ or "")
+    expected = [Path(root, *module.split(".")) for root in roots]
+    if code.directory and not any(Path(file).parent in (each, each.parent) for each in expected):
+        raise LoadError(
+            f"{module} was imported from {file}, not from {code.directory}: --{code.label} must "
+            f"be the directory that contains {module.partition('.')[0]}"
+        )
+    return file
+
+
+def edited_imports(previous: Code) -> list[str]:
+    """Return the files of the edited code that this process has imported."""
+    files = [getattr_static(module, "__file__", None) for module in list(sys.modules.values())]
+    paths = [Path(file).resolve() for file in files if isinstance(file, str)]
+    is_nested = Path(previous.directory).is_relative_to(previous.edited_directory)
+    return [
+        str(path)
+        for path in paths
+        if _is_edited(path, previous)
+        if not (is_nested and path.is_relative_to(previous.directory))
+    ]
+
+
+def _is_edited(path: Path, code: Code) -> bool:
+    """Return whether a path belongs to the edited code, and not to an environment beside it."""
+    return (
+        path.is_relative_to(code.edited_directory)
+        and {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+        and not any(map(path.is_relative_to, _LIBRARIES))
+    )
