@@ -217,6 +217,35 @@ def test_call_after_a_cancelled_one_avoids_the_silent_connections():
     with_lines(test)
 
 
+def test_call_on_a_silent_line_continues_on_a_new_connection_and_leaves_nothing_open():
+    async def test(client, store):
+        client.inject("silent", None)
+        assert await client.counter("n").add(timeout=0.5) == 1
+        assert all(end.is_closed for host in client.hosts.values() for end in host.lines)
+        assert not client._loop_lines._late
+
+    with_lines(test)
+
+
+def test_short_wait_costs_one_request():
+    async def test(client, store):
+        client.frames.clear()
+        assert await client.internals.next_events(Range(b"k", revision=await store.put("k", "")))
+        await asyncio.sleep(0.2)
+        assert len(client.frames) == 1
+
+    with_lines(test)
+
+
+def test_wait_ends_if_its_line_falls_silent_later():
+    async def test(client, store):
+        keys = Range(b"k", revision=await store.put("other", ""))
+        asyncio.get_running_loop().call_later(0.5, client.silent.add, "a")
+        assert await asyncio.wait_for(client.internals.next_events(keys), 1.1) is None
+
+    with_lines(test)
+
+
 def test_silence_over_http_ends_the_use_of_the_lines():
     async def test(client, store):
         client.inject("silent", None)

@@ -12,7 +12,7 @@ from clusterconsensus.client import failover
 from clusterconsensus.store import line
 from clusterconsensus.transport.address import parse_address
 from tests.store.client.fronts import Front, member, page
-from tests.store.client.test_lost_responses import LOSSES, PAGES
+from tests.store.client.losses import LOSSES, PAGES
 from tests.support.patience import PATIENCE, until
 from tests.sync.helpers import Background
 from tests.transport.helpers import free_port, run

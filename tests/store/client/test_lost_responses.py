@@ -12,44 +12,12 @@ import pytest
 from clusterconsensus import Outcome, errors
 from clusterconsensus.client.connector import ConnectError, ResponseLostError
 from clusterconsensus.store import line
-from clusterconsensus.transport.client_protocol import error_reply
 from tests.store.client.line_rig import LineRigClient, LineWires
+from tests.store.client.losses import LOSSES, PAGES, refusal
 from tests.store.client.rig import simulate
 
 ROUTES = [*product(["line", "http"], [1, 3])]
 """The way of the first attempt, and the number of concurrent changes."""
-LOSSES = ["silent", "broken", "truncated", "corrupt", "unknown"]
-
-
-def refusal(error):
-    reply = error_reply(error)
-    return reply.status, reply.content
-
-
-def expired():
-    error = errors.SessionExpiredError("the session has ended")
-    error.refusal = errors.NotAppliedError("this attempt had no effect")
-    return error
-
-
-PAGES = {
-    **{f"proxy {status}": (status, b"text") for status in (200, 302, 404, 413, 429, 502)},
-    "expired session": refusal(expired()),
-    **{
-        kind.__name__: refusal(kind("refused"))
-        for kind in (
-            errors.NotAppliedError,
-            errors.NoMasterError,
-            errors.OverloadedError,
-            errors.DeniedError,
-            errors.InvalidChangeError,
-            errors.ParticipantClosedError,
-            errors.RemovedError,
-            errors.DivergedError,
-            errors.WrongClusterError,
-        )
-    },
-}
 LATER_FAILURES = [*PAGES, "unreachable", "silent", "closed", "restored"]
 
 
