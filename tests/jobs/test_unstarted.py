@@ -4,10 +4,11 @@ import asyncio
 
 import pytest
 
-from clusterconsensus import OutcomeUnknownError
-from clusterconsensus.store import WaitTimeoutError
+from clusterconsensus import NoMasterError, OutcomeUnknownError
+from clusterconsensus.store import QuotaExceededError, WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Take
 from clusterconsensus.store.model.operations import RevokeLease
+from clusterconsensus.store.recipes.unstarted import repeat_take_back
 from tests.jobs.virtual_tasks import app, work
 from tests.store.virtual import at_levels, hold, started, stop
 
@@ -154,6 +155,50 @@ async def test_task_that_is_lost_while_its_start_is_saved_keeps_its_try(
         await asyncio.sleep(200)
     await result.refresh()
     assert (len(runs), result.status) == (count, status)
+
+
+@at_levels(9)
+async def test_start_that_arrives_after_its_try_was_taken_back_is_refused(cluster):
+    async def change(change, *, timeout=None):
+        if is_start(change, None) and not delayed:
+            delayed.append(change)
+            await cluster.apply(RevokeLease(max(cluster.state.leases, key=holds_claim)))
+            await asyncio.sleep(100)
+        if isinstance(change, Take) and delayed:
+            raise NoMasterError("no further delivery")
+        return await send(change, timeout=timeout)
+
+    def holds_claim(lease):
+        return any(b"/claims/" in key for key in cluster.state.leases[lease].keys)
+
+    delayed = []
+    worker, task = app(cluster, max_tries=1)
+    await task.enqueue()
+    send = worker.store.change
+    worker.store.change = change
+    await work(worker, 60)
+    assert not (await cluster.apply(delayed[0])).succeeded
+
+
+@pytest.mark.parametrize(
+    ("error", "is_closing", "attempts"),
+    [(NoMasterError, False, 2), (NoMasterError, True, 1), (QuotaExceededError, False, 1)],
+)
+@at_levels(9)
+async def test_take_back_outlasts_only_an_outage_of_an_open_store(
+    cluster, caplog, error, is_closing, attempts
+):
+    async def attempt():
+        calls.append(None)
+        if len(calls) == 1:
+            raise error("refused")
+        return True
+
+    calls = []
+    store = cluster.process()
+    store.internals.keeper.is_closing = is_closing
+    await repeat_take_back(store, "the entry", attempt)
+    assert (len(calls), "its try counts" in caplog.text) == (attempts, attempts == 1)
 
 
 @at_levels(7)
