@@ -12,9 +12,8 @@ import msgspec
 
 from clusterconsensus.consensus.log import Log
 from clusterconsensus.consensus.lost_log import LostLog
-from clusterconsensus.consensus.messages import Condition
 from clusterconsensus.consensus.replica import Replica
-from clusterconsensus.consensus.replica_state import ReplicaState
+from clusterconsensus.consensus.replica_state import LoadedCopy, ReplicaState
 from clusterconsensus.consensus.types import (
     NOWHERE,
     ZERO,
@@ -73,7 +72,8 @@ def restart(
     *,
     time: float = 0.0,
     checksum: int = 0,
-    applied: int | None = None,
+    copy: LoadedCopy | None = None,
+    compact_seq: int = 0,
 ) -> Replica:
     """Build the core of a member that has applied all entries up to ``commit``.
 
@@ -86,7 +86,8 @@ def restart(
         rest: The log entries after ``commit``.
         time: The replicated time at ``commit``.
         checksum: The rolling checksum at ``commit``.
-        applied: For a quarantined copy (V2), the last entry that was applied instead.
+        copy: See ``ReplicaState``.
+        compact_seq: The entries up to this sequence are forgotten. The snapshot must cover them.
 
     Raises:
         LogError: the rest does not continue the log.
@@ -102,7 +103,8 @@ def restart(
     for entry in rest:
         log.append(entry)
     log.durable_seq = log.last_seq
-    replica = Replica(
+    log.compact(compact_seq)
+    return Replica(
         ReplicaState(
             name,
             settings,
@@ -116,8 +118,6 @@ def restart(
             durable.acquaintances,
             durable.lost,
             durable.lease_seconds,
+            copy,
         )
     )
-    if applied is not None:
-        replica.local.applied, replica.local.condition = applied, Condition.DIVERGED
-    return replica

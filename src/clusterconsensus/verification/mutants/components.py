@@ -11,7 +11,7 @@ from clusterconsensus.consensus.types import Incarnation, Member
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.requests.flow_control import SendWindow
 from clusterconsensus.runtime.requests.submits import SubmitQueue
-from clusterconsensus.runtime.startup import OpenedMember, open_member
+from clusterconsensus.runtime.startup import OpenedMember, Startup
 from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.simulation.world.worker import Job
@@ -56,7 +56,7 @@ async def open_on(
     disk: Disk, member_id: str, state: State, worker: FakeWorker, transport: object = None
 ) -> OpenedMember:
     """Open a member's directory. The transport needs only ``send``, once the member takes part."""
-    return await open_member(
+    return await Startup(
         cluster="shop",
         member=Member(member_id, f"{member_id}:1"),
         state=state,
@@ -65,7 +65,7 @@ async def open_on(
         settings=Settings(segment_bytes=SEGMENT_BYTES),
         environment=Environment(files=disk, make_worker=lambda name: worker),
         transport=cast(Transport, transport),
-    )
+    ).run()
 
 
 def submits_to(
