@@ -446,7 +446,7 @@ def test_restarts_and_transfers_do_not_digest_a_large_custom_state(tmp_path, mon
                 await members.start(name, state=Counting())
             await members["a"].submit(["x", 1])
             master = await members.has_master()
-            schedule = master._driver._comparison._schedule
+            schedule = master._driver.reconciler._comparison._schedule
             followers = master._driver.replica.master.progress
             await until(lambda: all(each.matched_seq for each in followers.values()))
             assert not digests
