@@ -436,9 +436,13 @@ def test_cancelled_start_closes_the_journal(tmp_path, monkeypatch, cancelled_cal
 
     def cancelling_call(worker, work):
         calls.append(work)
-        if len(calls) == cancelled_call:
-            asyncio.current_task().cancel()
-        return call(worker, work)
+        task = asyncio.current_task()
+
+        def work_and_cancel():
+            work()  # an earlier cancellation could abort it before the journal is open
+            task.get_loop().call_soon_threadsafe(task.cancel)
+
+        return call(worker, work_and_cancel if len(calls) == cancelled_call else work)
 
     def recording_restore(*arguments):
         restored = restore(*arguments)
