@@ -2,6 +2,9 @@
 
 Only *data* is copied: a value that has no lock, socket, closure or finalizer in it. A copy of
 anything else, such as a connection, would not work like its original.
+
+Objects are copied field by field. ``deepcopy`` would call their hooks, which can wait for a lock or
+query a database. Even ``isinstance`` evaluates a lazy proxy, so only types are examined.
 """
 
 from __future__ import annotations
@@ -9,23 +12,50 @@ from __future__ import annotations
 import contextlib
 import copy
 import logging
+import operator
+import re
 import sys
-from collections.abc import ItemsView, Iterable, KeysView, ValuesView
-from datetime import date, timedelta, tzinfo
+from array import array
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable
+from datetime import date, time, timedelta, tzinfo
 from enum import Enum
-from itertools import chain
+from functools import lru_cache
 from numbers import Number
-from types import FunctionType, TracebackType
+from pathlib import PurePath
+from types import (
+    BuiltinFunctionType,
+    FunctionType,
+    MemberDescriptorType,
+    SimpleNamespace,
+    TracebackType,
+)
 from typing import Any
+from uuid import UUID
+
+import msgspec
+
+from clusterconsensus.machine.base import Machine
 
 MAX_VALUES = 10_000
 """The most nested values that are copied for one field of a record. This bounds the loop's time."""
 
-_SCALARS = (str, bytes, int, float, type(None), Number, Enum, date, timedelta, tzinfo)
-_STABLE_TYPES = (*_SCALARS, type, BaseException, TracebackType, logging.Logger)
+_SCALARS = (str, bytes, int, float, type(None), Enum, UUID, PurePath, range, re.Pattern)
+_TIMES = (date, time, timedelta, tzinfo)
+_STABLE_TYPES = (*_SCALARS, *_TIMES, type, BaseException, TracebackType, logging.Logger, Number)
 """The values that a handler gets as they are."""
 
-_COLLECTIONS = (list, tuple, set, frozenset)
+_CONTAINERS = (OrderedDict, defaultdict, dict, list, tuple, set, frozenset, deque)
+
+_VIEWS: dict[type, Callable[[Any], object]] = {
+    type({}.keys()): lambda keys: dict.fromkeys(keys).keys(),
+    type({}.values()): lambda values: dict(enumerate(values)).values(),
+    type({}.items()): lambda items: dict(items).items(),
+}
+"""The functions that build each view of a dictionary from its elements."""
+
+_BASES = frozenset({*_CONTAINERS, *_VIEWS, SimpleNamespace, msgspec.Struct, Machine, object})
+"""The classes whose own slots are not data."""
 
 _STANDARD_FIELDS = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None)))
 
@@ -41,20 +71,21 @@ def freeze_values(record: logging.LogRecord) -> None:
 
 
 def _freeze_message(record: logging.LogRecord) -> None:
-    """Copy the message, or format it if it cannot be copied or its arguments can change."""
-    arguments = record.args or ()
-    values = arguments if isinstance(arguments, tuple) else [arguments]
+    """Copy the message and its arguments, or format it if the text of a copy could differ."""
     copier = _Copier()
-    if isinstance(record.msg, dict) and not arguments:  # structlog needs it to stay a dictionary
+    if isinstance(record.msg, dict) and not record.args:  # structlog needs a dictionary
         record.msg = copy.copy(record.msg)
         for name, value in list(record.msg.items()):
             record.msg[name] = copier.copy(value)
         if record.msg.get("exc_info") is True:  # its processors would look in the wrong thread
             record.msg["exc_info"] = sys.exc_info()
         return
+    argument_copier = _Copier(copies_objects=False)
+    arguments = argument_copier.copy(record.args)
     message = copier.copy(record.msg)
-    if copier.is_complete and all(map(_is_stable, values)):
+    if copier.is_complete and argument_copier.is_complete:
         record.msg = message
+        record.args = arguments
     else:
         record.msg = record.getMessage()
         record.args = ()
@@ -63,53 +94,81 @@ def _freeze_message(record: logging.LogRecord) -> None:
 class _Copier:
     """Copies the data in builtin containers. Any other object is copied entirely, or not at all."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, copies_objects: bool = True) -> None:
         self.is_complete = True
         """Whether the copies share nothing that can change with their originals."""
+        self._copies_objects = copies_objects
         self._values_left = MAX_VALUES
         self._copies: dict[int, object] = {}
-        """The copies by the ids of their originals, for lists and dictionaries."""
+        """The copies by the ids of their originals, because a value may contain itself."""
 
     def copy(self, value: Any) -> Any:
         """Return a copy of a value, or the value itself if it is too large or is not data."""
-        if _is_stable(value):
+        kind: type = type(value)
+        if _is_stable(kind):
             return value
+        known = len(self._copies)
+        with contextlib.suppress(Exception):
+            if kind in _CONTAINERS:
+                return self._rebuild(value, self.copy)
+            if self._copies_objects and self._values_left:
+                return self._copy_entirely(value)
+        while len(self._copies) > known:  # these may be unfinished
+            self._copies.popitem()
+        self.is_complete = False
+        return value
+
+    def _copy_entirely(self, value: Any) -> Any:
+        """Return a copy of a value. Raise if it is too large or is not data."""
+        kind: type = type(value)
+        if _is_stable(kind):
+            return value
+        if kind is BuiltinFunctionType or (kind is FunctionType and not value.__closure__):
+            self.is_complete = False  # a lazy message may call it
+            return value
+        if kind in (bytearray, array, getattr(sys.modules.get("numpy"), "ndarray", None)):
+            self._count(getattr(value, "size", None) or len(value))
+            return copy.copy(value)
+        if hasattr(kind, "__del__"):
+            raise TypeError("the finalizer of a copy could release what the original uses")
+        return self._rebuild(value, self._copy_entirely)
+
+    def _rebuild(self, value: Any, copy_part: Callable[[Any], Any]) -> Any:
+        """Return a value of the same type, with copies of its elements and fields."""
         if id(value) in self._copies:
             return self._copies[id(value)]
-        try:
-            return self._copy_mutable(value)
-        except Exception:  # an object's own methods can raise anything
-            self.is_complete = False
+        kind = type(value)
+        base: Any = next(filter(_BASES.__contains__, kind.__mro__))
+        self._count(base.__len__(value) if hasattr(base, "__len__") else 1)
+        if base in _VIEWS:
+            return _VIEWS[base](map(copy_part, value))
+        if base in (tuple, frozenset):
+            parts = list(map(copy_part, base.__iter__(value)))
+            if all(map(operator.is_, parts, base.__iter__(value))):
+                return value
+            result = base.__new__(kind, parts)
+        else:
+            result = _new_instance(base, value)
+            self._copies[id(value)] = result
+            _copy_elements(base, value, result, copy_part)
+        if not self._copy_fields(value, result, base) and base is object:
+            self.is_complete = False  # it is a marker, or has its state elsewhere
+            self._copies[id(value)] = value
             return value
+        return result
 
-    def _copy_mutable(self, value: Any) -> object:
-        if type(value) is dict:
-            self._count(len(value))
-            mapping: dict[object, object] = {}
-            self._copies[id(value)] = mapping  # it may contain itself
-            mapping.update((key, self.copy(each)) for key, each in value.items())
-            return mapping
-        if type(value) is list or isinstance(value, (KeysView, ValuesView, ItemsView)):
-            self._count(len(value))
-            items: list[object] = []
-            self._copies[id(value)] = items
-            items.extend(map(self.copy, value))
-            return items
-        if type(value) in _COLLECTIONS:
-            self._count(len(value))
-            return type(value)(map(self.copy, value))
-        parts: dict[int, object] = {}
-        self._collect_data(value, parts)
-        stable_parts = {key: part for key, part in parts.items() if _is_stable(part)}
-        return copy.deepcopy(value, stable_parts)
-
-    def _collect_data(self, value: object, parts: dict[int, object]) -> None:
-        """Add a value and all that it contains to ``parts``, by id. Raise unless it is data."""
-        self._count(1)
-        if id(value) not in parts:
-            parts[id(value)] = value
-            for part in _parts_of(value):
-                self._collect_data(part, parts)
+    def _copy_fields(self, value: Any, result: Any, base: type) -> int:
+        """Copy an object's attributes and slots into ``result``, and return their number."""
+        kind: type = type(value)
+        fields = object.__getattribute__(value, "__dict__") if kind.__dictoffset__ else {}
+        slots = _slots_of(kind, base)
+        self._count(len(fields) + len(slots))
+        for name, part in fields.items():
+            object.__getattribute__(result, "__dict__")[name] = self._copy_entirely(part)
+        for slot in slots:
+            with contextlib.suppress(AttributeError):  # it is not set
+                slot.__set__(result, self._copy_entirely(slot.__get__(value)))
+        return len(fields) + len(slots)
 
     def _count(self, values: int) -> None:
         if values > self._values_left:
@@ -117,22 +176,37 @@ class _Copier:
         self._values_left -= values
 
 
-def _is_stable(value: object) -> bool:
-    if isinstance(value, FunctionType):
-        return value.__closure__ is None
-    return isinstance(value, _STABLE_TYPES) or type(value) is object
+@lru_cache(maxsize=256)
+def _is_stable(kind: type) -> bool:
+    return issubclass(kind, _STABLE_TYPES) or kind is object
 
 
-def _parts_of(value: Any) -> Iterable[object]:
-    """Return the values from which ``deepcopy`` builds a copy. Raise for a resource."""
-    if _is_stable(value):
-        return ()
-    if type(value) is dict:
-        return chain(value, value.values())
-    if type(value) in _COLLECTIONS:
-        return chain(value)
-    if hasattr(type(value), "__del__"):
-        raise TypeError("the finalizer of a copy could release what the original uses")
-    reduced = list(value.__reduce_ex__(4))
-    _, arguments, state, items, pairs, *_ = reduced + [None] * 3
-    return chain(arguments, [state], items or (), pairs or ())
+@lru_cache(maxsize=256)
+def _slots_of(kind: type, base: type) -> list[MemberDescriptorType]:
+    owners = [each for each in kind.__mro__ if each not in base.__mro__]
+    members = [each for owner in owners for each in vars(owner).values()]
+    return [each for each in members if type(each) is MemberDescriptorType]
+
+
+def _new_instance(base: Any, value: Any) -> Any:
+    """Return an object of a value's type. Raise for a native class, whose state has no fields."""
+    if base is msgspec.Struct:
+        return copy.copy(value)
+    result = base.__new__(type(value))
+    for slot in _slots_of(Machine, object) if base is Machine else ():  # such as its context
+        with contextlib.suppress(AttributeError):  # it is not set
+            slot.__set__(result, slot.__get__(value))
+    return result
+
+
+def _copy_elements(base: Any, value: Any, result: Any, copy_part: Callable[[Any], Any]) -> None:
+    """Fill an empty container, with the methods of its builtin base class."""
+    if base is defaultdict:
+        result.default_factory = value.default_factory
+    if base is deque:
+        base.__init__(result, map(copy_part, base.__iter__(value)), value.maxlen)
+    elif base in (list, set):
+        base.__init__(result, map(copy_part, base.__iter__(value)))
+    elif issubclass(base, dict):
+        for key in base.__iter__(value):
+            base.__setitem__(result, key, copy_part(dict.__getitem__(value, key)))

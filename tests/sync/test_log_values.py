@@ -1,0 +1,103 @@
+"""Copying a record's values runs none of their hooks, and keeps their types."""
+
+import dataclasses
+import logging
+import threading
+from array import array
+from collections import ChainMap, Counter, OrderedDict, UserList, defaultdict, deque, namedtuple
+from pathlib import Path
+from types import SimpleNamespace
+from uuid import UUID
+
+import pytest
+from django.utils.functional import SimpleLazyObject
+
+from clusterconsensus.sync.log_values import MAX_VALUES, freeze_values
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Box:
+    content: object
+
+
+class Marker:
+    pass
+
+
+def frozen(**fields):
+    record = logging.makeLogRecord(fields)
+    freeze_values(record)
+    return record
+
+
+@pytest.mark.parametrize(
+    "hook", ["__getstate__", "__setstate__", "__reduce_ex__", "__deepcopy__", "__getattr__"]
+)
+def test_hook_that_could_wait_for_a_lock_or_a_database_is_not_called(hook):
+    calls = []
+    value = type("Rows", (), {hook: lambda *arguments: calls.append(hook)})()
+    value.items = ["tea"]
+    record = frozen(rows=value)
+    value.items.clear()
+    assert (calls, record.rows.items) == ([], ["tea"])
+
+
+def test_lazy_proxy_is_not_evaluated():
+    calls = []
+    user = SimpleLazyObject(lambda: calls.append("query"))
+    assert frozen(user=user).user is user
+    assert calls == []
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        Box,
+        namedtuple("Pair", "items"),
+        lambda items: OrderedDict(b=items, a=1),
+        lambda items: Counter(a=items),
+        lambda items: ChainMap({"a": items}),
+        lambda items: defaultdict(list, a=items),
+        lambda items: UserList([items]),
+        lambda items: deque([items], maxlen=3),
+        lambda items: {"a": items}.values(),
+        lambda items: {"a": items, "b": [1], "c": [2]}.items(),
+    ],
+)
+def test_copy_has_the_type_and_text_of_its_original(form):
+    for items in [1], {1}, bytearray(b"a"), array("i", [1]):
+        value = form(items)
+        text = repr(value)
+        record = frozen(value=value)
+        items.pop()
+        assert (type(record.value), repr(record.value)) == (type(value), text)
+
+
+def test_constants_iterators_and_large_buffers_keep_their_identity():
+    for value in Marker(), (1, "a"), UUID(int=1), Path(), iter([1]), bytearray(MAX_VALUES + 1):
+        assert all(each is value for each in frozen(values=[value, value]).values)
+
+
+def test_unfinished_copy_of_a_resource_is_not_reused():
+    resource = SimpleNamespace(lock=threading.Lock())
+    assert all(each is resource for each in frozen(values=[resource, resource]).values)
+
+
+def test_filter_gets_the_template_and_its_builtin_arguments():
+    login = {"password": "secret"}
+    named = frozen(msg="%(password)s", args=login)
+    positional = frozen(msg="%d %s", args=(1, login))
+    login.clear()
+    assert (named.msg, named.args) == ("%(password)s", {"password": "secret"})
+    assert (positional.msg, positional.args) == ("%d %s", (1, {"password": "secret"}))
+
+
+def test_message_that_calls_a_function_is_formatted_at_once():
+    class Lazy(Box):
+        def __str__(self):
+            return self.content()
+
+    items = ["tea"]
+    record = frozen(msg=Lazy(lambda items=items: str(items)))
+    items.clear()
+    assert record.getMessage() == "['tea']"
