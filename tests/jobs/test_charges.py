@@ -215,6 +215,4 @@ async def test_recorded_error_is_ignored_by_older_log_entries(cluster):
     await block(cluster, queue, others_claim=False)
     with pytest.raises(WaitTimeoutError):
         await hold(queue.take(timeout=0))
-    assert [each.error for each in await queue.dead_letters()] == [
-        Failure(1, CONSUMER_LOST).description
-    ]
+    assert [each.error for each in await queue.dead_letters()] == [CONSUMER_LOST]

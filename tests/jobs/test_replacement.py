@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus.jobs.worker.threads_parent import BEAT_SECONDS, BLOCKED_SECONDS
-from clusterconsensus.store.model.layout import CONSUMER_LOST, MAY_NOT_HAVE_STARTED
+from clusterconsensus.store.model.layout import CONSUMER_LOST
 from tests.harness.members import member_pid, stop_member
 from tests.harness.processes import Process, is_alive, read_text
 from tests.jobs.processes import Site
@@ -275,10 +275,7 @@ def test_block_between_the_claim_of_an_entry_and_its_start_counts_as_a_crash(sit
     until(lambda: site.logged("has blocked the worker") and not queue.size())
     if max_tries == 1:
         [letter] = queue.dead_letters()
-        assert (letter.error, noted(site, "unstarted")) == (
-            CONSUMER_LOST + MAY_NOT_HAVE_STARTED,
-            [],
-        )
+        assert (letter.error, noted(site, "unstarted")) == (CONSUMER_LOST, [])
     else:
         assert ([tries for tries, _ in noted(site, "unstarted")], queue.dead()) == ([2], [])
 

@@ -10,7 +10,6 @@ from clusterconsensus.store.model.operations import RevokeLease
 from tests.store.virtual import at_levels, hold, started, stop
 
 LOST = "the consumer died or lost its lease"
-ONLY_TRY_LOST = f"{LOST}; the job may not have started"
 
 TAKE_OF_0_6_0 = Take(b"x", 1, 7, 5, isolates=True)
 
@@ -35,11 +34,7 @@ async def test_death_makes_a_dead_letter(cluster, successor):
     else:
         assert not (await cluster.apply(TAKE_OF_0_6_0)).name
     [letter] = await queue.dead_letters()
-    assert (letter.tries, letter.error, letter.host) == (
-        1,
-        ONLY_TRY_LOST,
-        dying.internals.owner_name,
-    )
+    assert (letter.tries, letter.error, letter.host) == (1, LOST, dying.internals.owner_name)
     await queue.revive()
     await hold(queue.take(timeout=0), 0)
     await stop(block)
@@ -52,9 +47,7 @@ async def test_entry_of_a_dead_0_6_0_consumer_is_not_run_again(cluster):
     await cluster.apply(RevokeLease(7))
     async with queue.take(timeout=0) as entry:
         assert entry.value == b"next"
-    assert [(each.value, each.error) for each in await queue.dead_letters()] == [
-        (b"pay", ONLY_TRY_LOST)
-    ]
+    assert [(each.value, each.error) for each in await queue.dead_letters()] == [(b"pay", LOST)]
 
 
 @at_levels(6, 7)

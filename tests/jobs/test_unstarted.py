@@ -2,11 +2,13 @@
 
 import asyncio
 
+import msgspec
 import pytest
 
 from clusterconsensus import NoMasterError, OutcomeUnknownError
 from clusterconsensus.store import QuotaExceededError, WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Take
+from clusterconsensus.store.model.layout import CONSUMER_LOST, Failure, QueueKeys
 from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.store.recipes.unstarted import repeat_take_back
 from tests.jobs.virtual_tasks import app, work
@@ -217,3 +219,39 @@ async def test_tick_that_is_lost_during_its_claim_runs_once(cluster):
 
 def has_claimed(change):
     return '"token":' in repr(change) and '"token":0' not in repr(change)
+
+
+@at_levels(7)
+async def test_death_keeps_its_documented_error_and_logs_the_doubt(cluster, caplog):
+    queue = payments(cluster.process())
+    await queue.put("pay")
+    await cluster.apply(Take(b"x", 1, 7, 5))
+    await bury(queue)
+    [letter] = await queue.dead_letters()
+    assert letter.error == "the consumer died or lost its lease"
+    assert f"{letter.error}; the job may not have started" in caplog.text
+
+
+@at_levels(9)
+async def test_only_try_of_a_task_counts_even_if_another_task_explains_the_death(cluster):
+    async def pay():
+        runs.append(None)
+        worker.store.is_partitioned = True
+        await asyncio.sleep(100)
+
+    runs = []
+    queue = b"jobs-tasks:default"
+    worker, _ = app(cluster, pay, max_tries=1)
+    other, task = app(cluster, pay, max_tries=1)
+    result = await task.enqueue()
+    for lease in 7, 8, 9:  # three workers die before they start the task
+        assert (await cluster.apply(Take(queue, 5, lease, 5, isolates=True))).name
+        await cluster.apply(RevokeLease(lease))
+    culprit = msgspec.json.encode(Failure(5, CONSUMER_LOST))
+    await other.store.put(QueueKeys(queue).tries + b"100/culprit", culprit)
+    async with worker:
+        await asyncio.sleep(60)
+        await work(other, 200)
+        worker.store.is_partitioned = False
+    await result.refresh()
+    assert (len(runs), result.status) == (1, "failed")

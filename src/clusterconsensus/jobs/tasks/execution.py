@@ -44,7 +44,7 @@ from clusterconsensus.jobs.tasks.unstarted import Start, take_back_soon
 from clusterconsensus.jobs.time_limit import TimeLimit
 from clusterconsensus.store.model.atomic_operations import Reject
 from clusterconsensus.store.model.errors import LeaseLostError, QuotaExceededError
-from clusterconsensus.store.model.layout import MAY_NOT_HAVE_STARTED
+from clusterconsensus.store.model.layout import MAY_NOT_HAVE_STARTED, Failure
 from clusterconsensus.store.model.tickets import Ticket
 from clusterconsensus.store.recipes.queue import Entry, charged_tries, count_outage
 from clusterconsensus.store.running.executor import await_job
@@ -327,8 +327,9 @@ class Execution(ABC, Generic[TaskT]):
                     return None
                 continue
             tries, max_tries = self.tries_of(record, charged_tries(entry))
-            # A task with a single try must not run again, even if an outage ends that try.
+            # A single try counts, even if an outage or another task ends it.
             if max_tries == 1:
+                tries, _ = self.tries_of(record, entry.tries)
                 count_outage(entry)
             # An abandoned task runs again when its entry is delivered. Abandoning it with a higher
             # token makes this delivery obsolete, so that the next pass returns None.
@@ -587,7 +588,8 @@ class Execution(ABC, Generic[TaskT]):
         reason = "its entry was cancelled, cleared or discarded"
         for dead in await self.records.done(queue.dead_letters(after=just_before, limit=1)):
             if dead.id == entry_id:
-                reason = f"its entry is a dead letter after {dead.tries} tries: {dead.error}"
+                error = Failure(dead.tries, dead.error).description
+                reason = f"its entry is a dead letter after {dead.tries} tries: {error}"
         record = replace(record, dead_letter=entry_id)
         if is_removed and entry_id and not self.reruns_records:  # it can never run again
             record = replace(record, args=[], kwargs={})

@@ -132,7 +132,7 @@ class DeadLetters:
                 DeadLetter(
                     id=entry_id(name),
                     value=kv.value,
-                    error=failure.description,
+                    error=failure.error,
                     time=time,
                     host=failure.host,
                     tries=failure.tries,
