@@ -160,3 +160,7 @@ def test_edited_default_factory_makes_another_program(kind):
     source = order(kind, "fee: int = made(lambda: setting(<5¦5¦6>))")
     first, same, edited = (program_of(shop(source, n, is_declared=False)()) for n in (1, 2, 3))
     assert first == same != edited
+
+
+def test_large_set_is_not_traversed():
+    assert excerpt_of(data=set(MANY)).keys() == {"data", "data (length)"}
