@@ -72,7 +72,7 @@ ALLOWED = {
     "util/released_paths": ("modules", "keeps released import paths"),
     "store/running/executor": ("frames", "tells a signal handler's exit from a job's"),
     "store/shared/process/member": ("gc", "keeps imported modules out of collections"),
-    "sync/log_origin": ("modules", "gives Sentry and loguru the origin of a relayed record"),
+    "sync/log_origin": ("modules", "gives loguru the origin of a relayed record"),
     "sync/log_values": ("modules", "copies a logged array of NumPy without importing it"),
     "sync/exits": ("modules", "closes stores at the exits of uvicorn and Celery"),
     "sync/job_loops": ("frames", "drains jobs at exit, before a pool's threads end"),

@@ -35,8 +35,6 @@ from uuid import UUID
 
 import msgspec
 
-from clusterconsensus.machine.base import Machine
-
 MAX_VALUES = 10_000
 """The most nested values that are copied for one field of a record. This bounds the loop's time."""
 
@@ -54,7 +52,7 @@ _VIEWS: dict[type, Callable[[Any], object]] = {
 }
 """The functions that build each view of a dictionary from its elements."""
 
-_BASES = frozenset({*_CONTAINERS, *_VIEWS, SimpleNamespace, msgspec.Struct, Machine, object})
+_BASES = frozenset({*_CONTAINERS, *_VIEWS, SimpleNamespace, msgspec.Struct, object})
 """The classes whose own slots are not data."""
 
 _STANDARD_FIELDS = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None)))
@@ -148,7 +146,8 @@ class _Copier:
                 return value
             result = base.__new__(kind, parts)
         else:
-            result = _new_instance(base, value)
+            # ``__new__`` refuses a native class, whose state is not in its fields.
+            result = copy.copy(value) if base is msgspec.Struct else base.__new__(kind)
             self._copies[id(value)] = result
             _copy_elements(base, value, result, copy_part)
         if not self._copy_fields(value, result, base) and base is object:
@@ -166,8 +165,11 @@ class _Copier:
         for name, part in fields.items():
             object.__getattribute__(result, "__dict__")[name] = self._copy_entirely(part)
         for slot in slots:
+            # The slots of ``Machine`` belong to its member. Importing it would slow down clients.
+            is_shared = slot.__objclass__.__module__.startswith("clusterconsensus.machine.")
             with contextlib.suppress(AttributeError):  # it is not set
-                slot.__set__(result, self._copy_entirely(slot.__get__(value)))
+                part = slot.__get__(value)
+                slot.__set__(result, part if is_shared else self._copy_entirely(part))
         return len(fields) + len(slots)
 
     def _count(self, values: int) -> None:
@@ -186,17 +188,6 @@ def _slots_of(kind: type, base: type) -> list[MemberDescriptorType]:
     owners = [each for each in kind.__mro__ if each not in base.__mro__]
     members = [each for owner in owners for each in vars(owner).values()]
     return [each for each in members if type(each) is MemberDescriptorType]
-
-
-def _new_instance(base: Any, value: Any) -> Any:
-    """Return an object of a value's type. Raise for a native class, whose state has no fields."""
-    if base is msgspec.Struct:
-        return copy.copy(value)
-    result = base.__new__(type(value))
-    for slot in _slots_of(Machine, object) if base is Machine else ():  # such as its context
-        with contextlib.suppress(AttributeError):  # it is not set
-            slot.__set__(result, slot.__get__(value))
-    return result
 
 
 def _copy_elements(base: Any, value: Any, result: Any, copy_part: Callable[[Any], Any]) -> None:

@@ -3,7 +3,7 @@
 - Django's broken or expired database connections are replaced, as around each request. Its cache
   backends outlive a job's context, and a stop cancels its running query.
 - asgiref gives each async job its own thread for queries.
-- Sentry gets a scope for each job.
+- Sentry gets a scope for each job, and for each log record that another thread handles.
 
 None of them is imported here: a program that has not imported a library needs nothing for it. So
 the hooks need no configuration.
@@ -164,3 +164,25 @@ def _is_django_in_use() -> bool:
     # Another thread may be in the middle of the import.
     has_orm = hasattr(sys.modules.get("django.db"), "connections")
     return has_orm and bool(sys.modules["django.conf"].settings.configured)
+
+
+def current_context() -> Context:
+    """Return a copy of the context variables, in which Sentry's tags keep their current values."""
+    sentry = sys.modules.get("sentry_sdk")
+    with contextlib.suppress(Exception):  # it is still being imported, or is older than version 2
+        if sentry is not None and sentry.is_initialized():
+            current = sentry.get_current_scope()
+            # The isolation scope must stay shared, because it collects the records as breadcrumbs.
+            # So its values go into a new current scope, which takes precedence.
+            with sentry.new_scope() as scope:
+                scope.update_from_scope(sentry.get_isolation_scope())
+                scope.clear_breadcrumbs()
+                scope.update_from_scope(current)
+                scope.add_event_processor(_drop_repeated_attachments)
+                return copy_context()
+    return copy_context()
+
+
+def _drop_repeated_attachments(event: object, hint: dict[str, Any]) -> object:
+    hint["attachments"] = list(dict.fromkeys(hint.get("attachments", ())))
+    return event
