@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import gzip
 import io
+import itertools
 import logging
 import random
 import threading
@@ -230,20 +232,65 @@ class Lines:
         self.rows = [self.parse(line) for line in snapshot.read().decode().split("\n")]
 
 
-@pytest.mark.parametrize("parse", [int, str], ids=["raises", "misreads"])
+class Zipped(Lines):
+    """No two of its snapshots are equal, because gzip writes a timestamp."""
+
+    clock = itertools.count()
+
+    def snapshot(self):
+        return gzip.compress(b"".join(super().snapshot()), mtime=next(self.clock))
+
+    def install(self, snapshot):
+        super().install(io.BytesIO(gzip.decompress(snapshot.read())))
+
+
+@pytest.mark.parametrize(
+    ("kind", "parse"),
+    [(Lines, int), (Lines, str), (Zipped, int)],
+    ids=["raises", "misreads", "varies"],
+)
 @pytest.mark.parametrize("names", ["a", "ab"], ids=["first_entry", "snapshot_for_a_join"])
-def test_state_that_cannot_install_its_empty_snapshot_restarts(tmp_path, parse, names):
+def test_state_that_cannot_install_its_empty_snapshot_restarts(tmp_path, kind, parse, names):
     async def main():
-        async with cluster(tmp_path, "a", state=Lines(parse), settings=LOG_ONLY) as members:
+        async with cluster(tmp_path, "a", state=kind(parse), settings=LOG_ONLY) as members:
             for name in names[1:]:
-                await members.start(name, state=Lines(parse))
+                await members.start(name, state=kind(parse))
                 await members["a"].add_participant(members.member(name))
             await members["a"].submit("7")
             last = names[-1]
             await members.stop(last)
-            member = await members.start(last, state=Lines(parse))
+            member = await members.start(last, state=kind(parse))
             assert await member.read(lambda lines: lines.rows) == [parse("7")]
             assert "diverged.snap" not in files_of(members, last)
+
+    run(main())
+
+
+class Destructive(Zipped):
+    def install(self, snapshot):
+        del self.rows
+        super().install(snapshot)
+
+
+@pytest.mark.parametrize(
+    ("kind", "initial", "passed"),
+    [(Zipped, [], [7]), (Zipped, ["a"], []), (Destructive, [], [])],
+    ids=["object_has_data", "cluster_has_data", "object_is_damaged"],
+)
+def test_refused_initial_state_fails_the_start_if_the_object_differs(
+    tmp_path, kind, initial, passed
+):
+    def holding(rows):
+        state = kind(int)
+        state.rows = list(rows)
+        return state
+
+    async def main():
+        async with cluster(tmp_path, "a", state=holding(initial), settings=LOG_ONLY) as members:
+            await members["a"].submit("7")
+            await members.stop("a")
+            with pytest.raises(ReplayError, match="initial state cannot be installed"):
+                await members.start("a", state=holding(passed))
 
     run(main())
 

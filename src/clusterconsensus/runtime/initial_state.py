@@ -36,7 +36,7 @@ from clusterconsensus.errors import (
     SnapshotError,
     state_failure,
 )
-from clusterconsensus.runtime.replicated_data import ReplicatedData, checked_chunks
+from clusterconsensus.runtime.replicated_data import ReplicatedData, checked_chunks, joined_if_small
 from clusterconsensus.runtime.worker import Worker, call
 from clusterconsensus.settings import Settings
 from clusterconsensus.state import Readable
@@ -132,7 +132,9 @@ class InitialState:
             return
         with contextlib.suppress(SnapshotError):  # an unknown content is replaced
             state = data.capture().state
-            data.initial = await call(self._worker, partial(_joined_if_small, state))
+            data.initial = await call(
+                self._worker, partial(joined_if_small, state, MAX_ENTRY_BYTES)
+            )
 
     def _is_just_restored(self, log: ScanResult) -> bool:
         """Return whether the log is still as the command ``restore`` or ``recover`` has left it.
@@ -154,9 +156,8 @@ class InitialState:
         path = self._store.initial_path
         remedy = f"To replay the log onto the state as it was constructed, delete {path}"
         try:
-            if not self._data.still_equals(self._store.load_initial):
-                self._data.initial = None
-                self._data.replace_state(self._store.load_initial(), "the member's initial state")
+            content = self._data.read_if_similar(self._store.load_initial)
+            self._data.install_content(content, "the member's initial state")
         except (DamagedError, SnapshotError, ReplayError) as error:
             raise ReplayError(f"{error}. {remedy}") from error
 
@@ -342,19 +343,6 @@ class InitialState:
         data.initial = snapshot  # notes that the state equals this snapshot, so it is not installed
         store.remove_initial()  # the snapshot now holds what that file did
         return msgspec.structs.replace(event, snapshot=snapshot)
-
-
-def _joined_if_small(state: bytes | Iterable[bytes]) -> bytes | None:
-    """Return a snapshot's content, or None if it exceeds ``MAX_ENTRY_BYTES``. Blocks."""
-    content = bytearray()
-    try:
-        for chunk in [state] if isinstance(state, bytes) else checked_chunks(state):
-            if len(content) + len(chunk) > MAX_ENTRY_BYTES:
-                return None
-            content += chunk
-    finally:
-        close_chunks(state)
-    return bytes(content)
 
 
 def _chunks_of_saved(reader: Readable) -> Iterator[bytes]:

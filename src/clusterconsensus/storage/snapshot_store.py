@@ -216,7 +216,7 @@ class SnapshotStore:
     def raise_if_stopping(self, _size_bytes: int = 0) -> None:
         """Raise ``ParticipantClosedError`` if ``stopping`` is set; also a progress callback."""
         if self.stopping.is_set():
-            raise ParticipantClosedError("the participant was closed while it worked on a snapshot")
+            raise ParticipantClosedError("the participant was closed while it saved or loaded data")
 
     def _until_stopping(self, chunks: Iterable[Data]) -> Iterator[Data]:
         for chunk in chunks:

@@ -126,7 +126,7 @@ def frequent_rounds(monkeypatch):
 
 @pytest.mark.usefixtures("frequent_rounds")
 @pytest.mark.parametrize(
-    ("kind", "corrupt"), [(Fragile, "a"), (Fragile, "bc"), (FragileAtOnce, "b")]
+    ("kind", "corrupt"), [(Fragile, "a"), (Fragile, "ab"), (Fragile, "bc"), (FragileAtOnce, "b")]
 )
 def test_copy_whose_digest_raises_is_replaced(tmp_path, kind, corrupt):
     async def main():
@@ -138,6 +138,56 @@ def test_copy_whose_digest_raises_is_replaced(tmp_path, kind, corrupt):
                 assert await member.read(Ledger.amounts) == AMOUNTS
                 assert ("state_digest raised" in member.status().divergence) == (name in corrupt)
                 member.state.check()
+
+    run(main())
+
+
+@pytest.mark.usefixtures("frequent_rounds")
+def test_unreadable_master_is_replaced_while_a_member_is_down(tmp_path):
+    async def main():
+        async with running(tmp_path, "abc", Fragile, settings=BRISK) as members:
+            await members.stop("c")
+            members["a"].state.path.with_name("corrupt").touch()
+            await until(lambda: members["a"].status().repairs)
+            assert await members["a"].read(Ledger.amounts) == AMOUNTS
+
+    run(main())
+
+
+@pytest.mark.usefixtures("frequent_rounds")
+@pytest.mark.parametrize("name", "ab")
+def test_digest_that_raises_now_and_then_discards_no_copy(tmp_path, name):
+    class Busy(Ledger):
+        script = ()
+
+        def state_digest(self):
+            if self.script and self.script.pop():
+                raise OSError("too many open files")
+            return super().state_digest()
+
+    async def main():
+        async with running(tmp_path, "abc", Busy) as members:
+            script = members[name].state.script = [False, False, False, True] * 2
+            await until(lambda: not script)
+            assert not any(each.status().divergences for each in members.running.values())
+
+    run(main())
+
+
+def test_copy_that_is_too_corrupt_to_install_is_replaced(tmp_path):
+    class Undigested(Fragile):
+        state_digest = None
+
+        def apply(self, change, context):
+            self.check()
+            return super().apply(change, context)
+
+    async def main():
+        async with running(tmp_path, "abc", Undigested, settings=BRISK) as members:
+            members["b"].state.path.with_name("corrupt").touch()
+            await members["a"].submit(1)
+            await until(lambda: members["b"].status().repairs)
+            assert await members["b"].read(Ledger.amounts) == [*AMOUNTS, 1]
 
     run(main())
 

@@ -99,6 +99,31 @@ def test_stop_aborts_an_install_and_a_rebuild(tmp_path, caplog):
     run(main())
 
 
+def test_stop_aborts_the_replay_of_a_rebuild(tmp_path):
+    class Replaying(Slow):
+        def apply(self, change, context):
+            self.working.add("apply")
+            return super().apply(change, context)
+
+    async def main():
+        settings = replace(STEADY, apply_slice_seconds=1e-9)
+        async with running(tmp_path, "a", Replaying, settings=settings) as members:
+            for _ in range(100):
+                await members["a"].submit(0)
+            await members.stop("a")
+            (tmp_path / "a" / "bookmark").unlink()
+            member = members.make("a", state=Replaying())
+            start = asyncio.create_task(member.start())
+            while not (member.state.working or start.done()):  # noqa: ASYNC110
+                await asyncio.sleep(0)
+            await member.aclose()
+            with pytest.raises(ParticipantClosedError):
+                await start
+            assert member.state.calls.count("apply") < 50
+
+    run(main())
+
+
 def test_install_that_ends_during_a_stop_is_kept(tmp_path):
     async def main():
         async with installing(tmp_path, "index", learner=True) as members:

@@ -66,6 +66,24 @@ def readable_majority(local: ReplicaState, copies: Copies, own: Summary) -> list
     return _equal_majority(local, readable)
 
 
+def undisputed_voter(
+    local: ReplicaState, reachable: Mapping[Incarnation, Progress], copies: Copies, own: Summary
+) -> Incarnation | None:
+    """Return a readable voter with the program and results of an unreadable master, or None.
+
+    Every reachable follower must have reported, with that voter's digests or with none.
+    """
+    if not reachable.keys() <= copies.keys():
+        return None
+    for name, progress in reachable.items():
+        copy = copies[name]
+        is_alike = (progress.program, copy.checksum) == (local.program, own.checksum)
+        is_disputed = any(other.digests not in ({}, copy.digests) for other in copies.values())
+        if name in local.log.voters and copy.digests and is_alike and not is_disputed:
+            return name
+    return None
+
+
 def _equal_majority(local: ReplicaState, copies: dict[Incarnation, Digests]) -> list[Incarnation]:
     for digests in copies.values():
         equal = [name for name in copies if copies[name] == digests]
