@@ -1,7 +1,7 @@
 """An excerpt finds what recent calls wrote, invents no difference, and has a bounded size (V13)."""
 
 import weakref
-from collections import OrderedDict, defaultdict, deque
+from collections import OrderedDict, defaultdict, deque, namedtuple
 from dataclasses import dataclass, make_dataclass
 from decimal import Decimal
 from enum import Enum
@@ -73,6 +73,8 @@ def test_item_with_an_unreadable_key_is_named_by_a_hash(key):
 EQUAL = {
     "order of a dict": (MANY, dict(reversed(MANY.items()))),
     "equal numbers": ([1, 0], [1.0, Decimal(0)]),
+    "value that became an enum": (Pair(1, {2}), Pair(Size.SMALL, {Size.LARGE})),
+    "tuples that got names": ({(1, 2)}, {namedtuple("Point", "x y")(1, 2)}),
     "not a number": ([float("nan")], [float("nan")]),
     "renamed and grown": (Pair(1), make_dataclass("Other", ["first", "third"])(1, 2)),
     "key that a read has added": (defaultdict(int), defaultdict(int, k1=0)),
@@ -117,6 +119,21 @@ def test_many_large_attributes_share_the_limit():
     found = excerpt_of(**{f"a{number}": MANY for number in range(20)})
     assert len(found) == limits.MAX_VALUES
     assert "a19['k999']" in found
+
+
+@pytest.mark.parametrize("as_keys", [False, True])
+def test_members_of_sets_count_towards_the_limit(as_keys):
+    class Member(UUID):
+        @property
+        def bytes(self):
+            encoded.append(self)
+            return super().bytes
+
+    encoded = []
+    members = [Member(int=number) for number in range(150)]
+    sets = [frozenset(members[start : start + 50]) for start in range(100)]
+    excerpt_of(data=dict.fromkeys(sets) if as_keys else sets)
+    assert 0 < len(encoded) <= limits.VALUES_PER_ATTRIBUTE
 
 
 def test_state_that_contains_itself_has_short_paths():
