@@ -107,6 +107,8 @@ class Names:
         addresses: The list to update in place. Resolved addresses in it are looked up again, unless
             there is only one of a name, which then means that particular member.
         on_changed: Called with the former addresses after each change.
+        on_moved: Called with each address whose open connections may lead to a host that its name
+            has lost.
     """
 
     def __init__(
@@ -114,12 +116,16 @@ class Names:
         connector: Connector,
         addresses: list[str],
         on_changed: Callable[[Sequence[str]], None] = lambda former: None,
+        on_moved: Callable[[str], None] = lambda address: None,
     ) -> None:
         self._connector = connector
         self._addresses = addresses
         """The owner's list of addresses, which lookups update in place."""
         self._on_changed = on_changed
         """Called with the former addresses after each such update."""
+        self._on_moved = on_moved
+        self._found: dict[str, Addresses] = {}
+        """The result of each name's latest successful lookup."""
         self._names = _names_to_look_up(connector, addresses)
         """The listed addresses that have a host name to look up."""
         self._lookups: dict[str, asyncio.Task[None]] = {}
@@ -186,10 +192,18 @@ class Names:
         """Resolve one name and update its addresses, unless the lookup fails."""
         assert isinstance(self._connector, NetworkConnector)
         try:
-            found = resolved_addresses(name, await self._connector.look_up(name))
+            found = await self._connector.look_up(name)
         except ConnectError:  # an attempt at the name reports it
             return
-        self._replace(name, found)
+        former = self._addresses.copy()
+        has_lost_host = not set(found).issuperset(self._found.get(name, ()))
+        self._found[name] = found
+        self._replace(name, resolved_addresses(name, found))
+        for address in former:
+            # A name with one host is its own address, wherever that host is.
+            if address not in self._addresses or (address == name and has_lost_host):
+                self._connector.retire(address)
+                self._on_moved(address)
 
     def _replace(self, name: str, found: Sequence[str]) -> None:
         """Replace the addresses of a name with those that a lookup has found.

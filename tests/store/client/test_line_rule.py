@@ -51,6 +51,8 @@ class Network(LineWires):
     def drop_idle(self, address, keep=0):
         del self.idle[address][keep:]
 
+    retire = drop_idle
+
     def connect(self, address):
         _, found = names.split_resolved(address)
         host = self.client.hosts[found[0][1][0] if found else self.client.records[0]]
@@ -285,7 +287,6 @@ def test_steadily_slow_writes_between_fast_reads_are_sent_once():
 @pytest.mark.slow
 def test_batch_after_a_minute_of_lone_writes_need_not_open_a_session():
     async def test(client, store):
-        client._channel.failover.names.is_lookup_due = bool  # a lookup causes a batch too
         for _ in range(7):
             await asyncio.sleep(10)
             await client.delete("k")
@@ -304,3 +305,47 @@ def test_client_that_uses_only_lines_resolves_a_name_with_one_address_again(monk
 
     monkeypatch.setattr(names, "MAX_AGE_SECONDS", 2)
     with_lines(test)
+
+
+def test_due_lookup_does_not_make_a_call_depend_on_a_new_connection(monkeypatch):
+    async def test(client, store):
+        await asyncio.sleep(2)
+        client.hosts["10.0.0.0"].is_down = True  # its open lines still work
+        assert await client.get("k", timeout=0.2) is None
+
+    monkeypatch.setattr(names, "MAX_AGE_SECONDS", 2)
+    with_lines(test)
+
+
+def test_wait_leaves_a_line_that_falls_silent_after_the_first_probe():
+    async def test(client, store):
+        keys = Range(b"k", revision=await store.put("other", ""))
+        waiting = asyncio.ensure_future(client.internals.next_events(keys))
+        await asyncio.sleep(0.15)
+        client.inject("silent", None)
+        assert await asyncio.wait_for(waiting, 0.5) is None
+
+    with_lines(test)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("addresses", "delay"), [(1, 0.5), (3, 2.5)])
+def test_connections_of_a_slow_period_are_closed_once_lines_serve_again(addresses, delay):
+    async def main(rig):
+        async def work(index):
+            await asyncio.sleep(index / 20)
+            while rig.world.now < end:
+                await client.get("k")
+                await asyncio.sleep(0.1)
+
+        async with NetworkClient(rig, await members_of(rig, addresses), has_lines=True) as client:
+            await client.open_lines()
+            client.line_delay = delay
+            client.delay = lambda exchange: client.line_delay
+            asyncio.get_running_loop().call_later(6, setattr, client, "line_delay", 0.001)
+            end = rig.world.now + 8 + delay
+            await asyncio.gather(*map(work, range(8)))
+            assert client.sent["read"] > 8
+            assert sum(map(len, client._channel.failover.connector.idle.values())) <= 1
+
+    simulate(main)

@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 
 from clusterconsensus import OutcomeUnknownError, sync
-from clusterconsensus.client import failover
+from clusterconsensus.client import failover, names
 from clusterconsensus.store import line
 from clusterconsensus.transport.address import parse_address
 from tests.store.client.fronts import Front, member, page
@@ -206,4 +206,26 @@ def test_eight_threads_keep_two_sessions_and_few_connections(tmp_path, monkeypat
 
     monkeypatch.setattr(failover, "HEAD_START_SECONDS", PATIENCE)
     monkeypatch.setattr(failover, "MIN_ELECTION_SECONDS", PATIENCE)
+    run(main())
+
+
+@pytest.mark.parametrize(("count", "has_lines"), list(product([1, 2], [True, False])))
+def test_client_leaves_a_lost_address_that_still_responds(
+    tmp_path, monkeypatch, request, count, has_lines
+):
+    async def main():
+        async with member(tmp_path) as (_, address), AsyncExitStack() as stack:
+            relays = [
+                await stack.enter_async_context(Relay(address, has_lines)) for _ in range(2 * count)
+            ]
+            dns.hosts["moved.localhost"] = [each.address for each in relays[:count]]
+            async with warm_client(f"moved.localhost:{free_port()}", relays[0]) as client:
+                dns.hosts["moved.localhost"] = [each.address for each in relays[count:]]
+                async with asyncio.timeout(PATIENCE):
+                    while relays[0].open:
+                        assert await asyncio.to_thread(client.get, "k") is None
+
+    monkeypatch.setattr(names, "MAX_AGE_SECONDS", 0.1)
+    monkeypatch.setattr(failover, "HEAD_START_SECONDS", PATIENCE)
+    request.addfinalizer((dns := NameServer(monkeypatch)).finish)
     run(main())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Generic, TypeVar
@@ -24,6 +25,8 @@ ResultT = TypeVar("ResultT")
 
 PROBE_SECONDS = 0.1
 """A wait that has lasted this long checks that its line still works."""
+PROBE_INTERVAL_SECONDS = 0.25
+"""The pause between further checks."""
 
 _decode_result = msgspec.msgpack.Decoder(Result).decode
 _decode_ranges = msgspec.msgpack.Decoder(list[RangeResult]).decode
@@ -43,9 +46,9 @@ class Lines(Generic[ConnectionT]):
         self._search = search
         self._late: dict[OpenRequest, LineConnection] = {}
         """The requests that the event loop waits for. Their connections may have left the slots."""
-        failover.add_silence_listener(self._on_silence)
+        failover.add_distrust_listener(self._leave)
 
-    def _on_silence(self, address: str) -> None:
+    def _leave(self, address: str) -> None:
         self.own.retire(address)
         self._master.retire(address)
         self._search.forget(address)
@@ -80,6 +83,8 @@ class Lines(Generic[ConnectionT]):
         """Return a request's results if they arrive within the head start, or else its attempt."""
         failover = self._failover
         restores_before = failover.cluster.restores_followed
+        if not connection.is_local and failover.names.is_lookup_due():
+            self._dialer.spawn(failover.names, partial(failover.find_members, math.inf))
         try:
             response = await connection.ask(request, head_start)
         except asyncio.CancelledError:
@@ -139,11 +144,13 @@ class Lines(Generic[ConnectionT]):
         return None
 
     async def _probe(self, connection: LineConnection) -> None:
-        """Tell a silent line from a lack of events, by a read that the member serves at once."""
+        """Tell a silent line from a lack of events, by reads that the member serves at once."""
         seconds = HEAD_START_SECONDS + 2 * self._failover.response_seconds
         read = line.Read(self._failover.cluster.id, line.MAX_SECONDS, ranges=[], is_local=True)
-        if isinstance(response := await connection.ask(read, seconds), OpenRequest):
-            self.end_late(connection, response)
+        while connection.has_waits():
+            if isinstance(response := await connection.ask(read, seconds), OpenRequest):
+                self.end_late(connection, response)
+            await asyncio.sleep(PROBE_INTERVAL_SECONDS)
 
 
 class LineAttempt:

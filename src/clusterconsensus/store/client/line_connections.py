@@ -76,6 +76,10 @@ class LineConnection(ABC):
     def is_usable(self) -> bool:
         """Return whether it is open, and has responded recently."""
 
+    def has_waits(self) -> bool:
+        """Return whether a request is waiting for events."""
+        return False
+
     @abstractmethod
     async def ask(self, request: line.Request, seconds: float) -> bytes | OpenRequest:
         """Send a request, and wait ``seconds`` for its response."""
@@ -118,6 +122,9 @@ class LoopConnection(LineConnection, asyncio.Protocol):
     def is_usable(self) -> bool:
         is_recent = self._loop.time() - self._received_at < self._idle_seconds
         return is_recent and not (self._is_retired or self._transport.is_closing())
+
+    def has_waits(self) -> bool:
+        return bool(self._wait_ids)
 
     def retire(self) -> None:
         self._is_retired = True

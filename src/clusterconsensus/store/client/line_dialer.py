@@ -115,7 +115,8 @@ class Dialer:
     async def _trim(self) -> None:
         for seconds in TRIM_SECONDS:
             await asyncio.sleep(seconds)
-            self._failover.drop_idle(self._failover.address, keep=1)
+            for address in self._failover.addresses:
+                self._failover.drop_idle(address, keep=int(address == self._failover.address))
 
     def _pause(self, address: str, error: ConnectError) -> None:
         """Stop connecting to an address for a while, because an attempt has failed."""
