@@ -208,6 +208,40 @@ def test_stopping_master_compares_its_whole_state_if_that_is_brief(is_brief, mon
     Deploy("abc", "outside the excerpt").run(scenario)
 
 
+def test_transfer_abandons_a_whole_comparison_that_is_slower_than_expected(monkeypatch):
+    def endless_digests(machine):
+        while True:
+            asyncio.get_running_loop().spend(0.02)
+            yield
+
+    async def scenario(deploy, master, follower, _):
+        await deploy.update(follower)
+        shown = await deploy.sell(master)
+        monkeypatch.setattr(digester, "digest_steps", endless_digests)
+        began_at = deploy.world.now
+        await deploy.on(master, methodcaller("transfer_master", follower))
+        assert await deploy.sales(follower) == shown
+        assert 1 < deploy.world.now - began_at < 2
+
+    Deploy("abc", "added field").run(scenario)
+
+
+def test_refusal_names_the_path_although_an_older_checksum_differs_first(monkeypatch):
+    def slow_digests(guard, _, take=Guard.digests):
+        asyncio.get_running_loop().spend(0.1)
+        return take(guard, 1000)
+
+    async def scenario(deploy, name):
+        await asyncio.sleep(1)
+        monkeypatch.setattr(Guard, "digests", slow_digests)
+        for _ in range(2):
+            await deploy.sell(name)
+        with pytest.raises(ReplayError, match=REFUSAL):
+            await deploy.kill_and_start(name, deploy.new)
+
+    Deploy("a", "constant").run(scenario)
+
+
 @pytest.mark.parametrize(("edit", "rises"), [("added field", True), ("log line", False)])
 def test_matching_excerpt_raises_a_rank_only_in_a_declared_change(edit, rises):
     async def scenario(deploy, master, follower, _):
