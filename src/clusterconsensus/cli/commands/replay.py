@@ -31,9 +31,10 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _run(options: argparse.Namespace) -> int:
-    edited = options.current or os.getcwd()
-    previous = Code("previous", options.previous_state or options.state, options.previous, edited)
-    current = Code("current", options.state, options.current or "", edited)
+    deployed = _code_directory("--previous", options.previous)
+    edited = _code_directory("--current", options.current or os.getcwd())
+    previous = Code("previous", options.previous_state or options.state, deployed, edited)
+    current = Code("current", options.state, edited if options.current else "", edited)
     try:
         with input_file(options.source) as origin, progress(1.0, stream=sys.stderr) as display:
             report = _replay(origin, previous, current, display)
@@ -46,6 +47,12 @@ def _run(options: argparse.Namespace) -> int:
         for line in (*_summary(report), *_conclusion(report, verdict)):
             print(printable(line, LONGEST_ERROR))
     return STATUSES[verdict]
+
+
+def _code_directory(option: str, path: str) -> str:
+    if not os.path.isdir(path):
+        raise SettingsError(f"{option} must be the directory that has the module, not {path!r}")
+    return os.path.realpath(path)
 
 
 def _replay(origin: str, previous: Code, current: Code, display: Progress) -> Report:

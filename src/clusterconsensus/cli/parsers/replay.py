@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-
 from clusterconsensus.cli.parsers.common import Commands, add_command, add_json
 from clusterconsensus.command_line import values
 
@@ -36,13 +34,13 @@ def add_to(commands: Commands) -> None:
     parser.add_argument(
         "--previous",
         required=True,
-        type=values.argument(_directory),
+        type=values.path,
         metavar="DIRECTORY",
         help="directory from which to import the code that the member runs",
     )
     parser.add_argument(
         "--current",
-        type=values.argument(_directory),
+        type=values.path,
         metavar="DIRECTORY",
         help="directory from which to import the edited code (default: the working directory, "
         "then the installed packages)",
@@ -53,10 +51,3 @@ def add_to(commands: Commands) -> None:
         help="name of the state in the previous code (default: --state)",
     )
     add_json(parser)
-
-
-def _directory(text: str) -> str:
-    path = values.path(text)
-    if not os.path.isdir(path):
-        raise ValueError(f"{text!r} is not a directory: pass the one that contains the module")
-    return os.path.realpath(path)
