@@ -2,7 +2,7 @@
 
 ::
 
-    pip install 'clusterconsensus[http]' fastapi uvicorn
+    pip install '.[http]' fastapi uvicorn
     MEMBERS=a=127.0.0.1:8001,b=127.0.0.1:8002,c=127.0.0.1:8003
     python examples/counter_api.py --id a --members $MEMBERS --directory ~/demo/a
     python examples/counter_api.py --id b --members $MEMBERS --directory ~/demo/b

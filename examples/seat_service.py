@@ -80,7 +80,7 @@ class Seats(Machine):
 
 NAME = os.environ.get("MEMBER", "a")
 MEMBERS = os.environ.get("MEMBERS", "a=127.0.0.1:7001")
-ADMIN = os.environ.get("ADMIN", "127.0.0.1:7200")
+ADMINS = os.environ.get("ADMINS", f"{NAME}=127.0.0.1:7200")
 HOLD_SECONDS = float(os.environ.get("HOLD_SECONDS", "60"))
 
 member = Participant(  # opens no file or port until it starts
@@ -110,7 +110,8 @@ async def exit_with_member() -> None:
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    async with Admin(member, address=ADMIN), member:
+    admins = dict(each.split("=") for each in ADMINS.split(","))
+    async with Admin(member, address=admins[NAME], others=admins), member:
         tasks = [asyncio.create_task(expire_holds()), asyncio.create_task(exit_with_member())]
         try:
             yield

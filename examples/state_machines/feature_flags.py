@@ -2,7 +2,7 @@
 
 ::
 
-    pip install clusterconsensus flask
+    pip install . flask
     MEMBERS=a=127.0.0.1:7001,b=127.0.0.1:7002,c=127.0.0.1:7003
     python examples/state_machines/feature_flags.py --id a --members $MEMBERS \\
         --directory ~/demo/a --http 127.0.0.1:8001

@@ -307,16 +307,17 @@ def test_removed_method_is_a_difference_until_a_snapshot_covers_its_calls(projec
     ("statement", "repeated"),
     [
         ("CREATE INDEX memos ON entries (memo)", []),
-        ("CREATE UNIQUE INDEX memos ON entries (memo)", [False]),
+        ("CREATE UNIQUE INDEX memos ON entries (memo)", [False] * 20 + [True]),
         ("UPDATE entries SET memo = json(memo)", [True]),
     ],
 )
 def test_migration_that_the_data_refuses_is_reported(project, statement, repeated):
     edited = LEDGER.replace("MIGRATIONS = {", f"MIGRATIONS = {{«|3: [{statement!r}],»")
     project.write(edited + "«|Shop = StrictLedger»")
-    project.log([["deposit", "ann", 5, "rent"]] * 2)
+    project.log([["deposit", "ann", 5, "rent"]] * 25)
     report = project.report(5 if repeated else 0)
     assert [each["is_repeated"] for each in report["newly_raising"]] == repeated
+    assert ("migration 3 failed" in str(report)) == bool(repeated)
 
 
 @pytest.mark.slow

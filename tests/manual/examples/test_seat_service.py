@@ -58,11 +58,13 @@ def test_service_refuses_expires_deploys_and_reports_an_outage(tmp_path):
     with contextlib.ExitStack() as stack:
         ports = stack.enter_context(Ports())
         members = ",".join(f"{name}={ports.take()}" for name in "abc")
-        servers, admins, webs = {}, {}, {}
+        admins = {name: ports.take() for name in "abc"}
+        listeners = ",".join(map("=".join, admins.items()))
+        servers, webs = {}, {}
 
         def start(name, directory):
-            admins[name], port = ports.take(), ports.take().rpartition(":")[2]
-            variables = {"MEMBER": name, "MEMBERS": members, "ADMIN": admins[name]}
+            port = ports.take().rpartition(":")[2]
+            variables = {"MEMBER": name, "MEMBERS": members, "ADMINS": listeners}
             variables |= at_home(tmp_path) | {"HOLD_SECONDS": "0" if name == "c" else "3600"}
             command = [sys.executable, "-m", "uvicorn", "seat_service:app", "--port", port]
             log = tmp_path / f"{port}.log"
@@ -98,6 +100,9 @@ def test_service_refuses_expires_deploys_and_reports_an_outage(tmp_path):
         start("c", tmp_path)
         assert served("a", "DELETE", "/seats/12")[0] == 200
         assert served("c", "GET", "/seats/12") == (200, {"customer": None})
+        assert served("b", "GET", "/seats/12")[0] == 200
+        status = python("-m", "clusterconsensus", "status", "--address", admins["a"], cwd=tmp_path)
+        assert "did not answer" not in status
 
         stop("a")
         stop("b")
@@ -110,7 +115,7 @@ def test_server_exits_when_an_error_stops_its_member(tmp_path):
         "bookings = self.bookings.items()", "raise StateFailedError('the disk is gone')"
     )
     (tmp_path / "broken.py").write_text(f"from clusterconsensus import StateFailedError\n{program}")
-    variables = at_home(tmp_path) | {"MEMBERS": "a=127.0.0.1:0", "ADMIN": "127.0.0.1:0"}
+    variables = at_home(tmp_path) | {"MEMBERS": "a=127.0.0.1:0", "ADMINS": "a=127.0.0.1:0"}
     command = [sys.executable, "-m", "uvicorn", "broken:app", "--port", "0"]
     done = run_process(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
     assert done.returncode != 0

@@ -144,6 +144,8 @@ def test_refused_migration_is_skipped_reported_and_corrected_later(opened, monke
         assert each.query(["schema"]) == {"version": 3, "failed": [3]}
         assert not example.has_migrated(each.db, 3)
         assert each.apply(TEA, at(4)) == 25
+        assert each.query(["schema"]) == {"version": 4, "failed": [3]}
+        assert example.has_migrated(each.db, 4)
         with pytest.raises(sqlite3.IntegrityError):
             each.apply(TEA, at(4))
     copy.install(io.BytesIO(whole(ledger.snapshot())))
@@ -311,14 +313,8 @@ def test_first_lines_of_the_example_run(tmp_path):
     assert printed == [300, 180, 180, [["ada", 300], ["bob", 120]]]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("index", "status"), [(UNIQUE, 5), (UNIQUE.replace("UNIQUE ", ""), 0)])
-def test_replay_finds_a_migration_that_the_data_refuses(tmp_path, index, status):
-    source = Path(example.__file__).read_text()
-    edited = source.replace("MIGRATIONS = {", f"MIGRATIONS = {{3: [{index!r}],")
-    for folder, text in (("deployed", source), ("examples", edited)):
-        (tmp_path / folder).mkdir()
-        (tmp_path / folder / "sqlite_ledger.py").write_text(text)
+def replay_after_duplicates(tmp_path):
+    """Log a deposit on duplicate rows, and run the manual's command."""
     with Hosts(tmp_path) as hosts:
         options = {"state": example.Ledger(), "directory": tmp_path / "ledger-data/a"}
         member = Member("a", hosts.addresses["a"])
@@ -327,9 +323,36 @@ def test_replay_finds_a_migration_that_the_data_refuses(tmp_path, index, status)
             participant.init_master(f"2\n{duplicates}\n".encode())
             participant.submit(TEA, timeout=PATIENCE)
         command = ["bash", "-c", documents.example("ledger/replay")]
-        done = run_process(command, cwd=tmp_path, env=hosts.variables, capture_output=True)
+        return run_process(command, cwd=tmp_path, env=hosts.variables, capture_output=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("index", "status"), [(UNIQUE, 5), (UNIQUE.replace("UNIQUE ", ""), 0)])
+def test_replay_finds_a_migration_that_the_data_refuses(tmp_path, index, status):
+    source = Path(example.__file__).read_text()
+    edited = source.replace("MIGRATIONS = {", f"MIGRATIONS = {{3: [{index!r}],")
+    for folder, text in (("deployed", source), ("examples", edited)):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "sqlite_ledger.py").write_text(text)
+    done = replay_after_duplicates(tmp_path)
     assert done.returncode == status, done
     assert (b"migration 3 failed: UNIQUE" in done.stdout) == bool(status), done.stdout.decode()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("memo", "status"), [("memo || id", 0), ("memo", 5)])
+def test_replay_judges_the_correction_of_a_failed_migration(tmp_path, monkeypatch, memo, status):
+    text = Path(example.__file__).read_text()
+    correction = [f"UPDATE entries SET memo = {memo}", UNIQUE]
+    for folder, added in (("deployed", f"3: {[UNIQUE]}"), ("examples", f"4: {correction}")):
+        text = text.replace("MIGRATIONS = {", f"MIGRATIONS = {{{added},")
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "sqlite_ledger.py").write_text(text)
+    monkeypatch.setitem(example.MIGRATIONS, 3, [UNIQUE])
+    monkeypatch.setattr(example.Ledger, "__state_version__", 3)
+    done = replay_after_duplicates(tmp_path)
+    assert done.returncode == status, done
+    assert (b"migration 4 failed: UNIQUE" in done.stdout) == bool(status), done.stdout.decode()
 
 
 @pytest.mark.slow

@@ -128,7 +128,7 @@ def frequent_rounds(monkeypatch):
 @pytest.mark.parametrize(
     ("kind", "corrupt"), [(Fragile, "a"), (Fragile, "ab"), (Fragile, "bc"), (FragileAtOnce, "b")]
 )
-def test_copy_whose_digest_raises_is_replaced(tmp_path, kind, corrupt):
+def test_copy_whose_digest_raises_is_replaced(tmp_path, kind, corrupt, caplog):
     async def main():
         async with running(tmp_path, "abc", kind) as members:
             for name in corrupt:
@@ -140,6 +140,7 @@ def test_copy_whose_digest_raises_is_replaced(tmp_path, kind, corrupt):
                 member.state.check()
 
     run(main())
+    assert "files may be corrupt" in caplog.text
 
 
 @pytest.mark.usefixtures("frequent_rounds")

@@ -273,8 +273,6 @@ class Comparison:
         self._task = f"trying version {self._declared_version}"
         with self._new_pass(uses_newest_version=True):
             self._replay_with_newest_versions()
-            if self.report.newly_raising:
-                return
             _, on_own_state = self._ask(messages.Repeat(), Applied)
         forbidden = {(call.method, call.exception) for call in on_own_state.calls}
         for call in _newly_raising(previous, current):

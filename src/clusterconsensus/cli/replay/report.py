@@ -51,7 +51,7 @@ class Report(msgspec.Struct):
     """Why the replay did not begin at an older snapshot."""
 
     def add_raising(self, call: Call, *, is_repeated: bool) -> None:
-        """Count a call that newly raises, and list it if it is among the first."""
+        """Count a call that newly raises, and list it if it is repeated or among the first."""
         self.newly_raising_count += 1
-        if len(self.newly_raising) < MAX_LISTED_CALLS:
+        if is_repeated or len(self.newly_raising) < MAX_LISTED_CALLS:
             self.newly_raising.append(RaisingCall(call.seq, call.text, call.outcome, is_repeated))

@@ -8,6 +8,7 @@ from collections.abc import Collection
 
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.runtime.versions.replay.fingerprint import names_in
+from clusterconsensus.state import DiskState
 
 MAX_SUSPECTS = 8
 
@@ -23,6 +24,8 @@ CAUSES = (
 def blame(applier: Applier, equal_seq: int, attributes: Collection[str]) -> str:
     """Return the ``suspects`` and the usual causes."""
     found = suspects(applier, equal_seq, attributes)
+    if isinstance(applier.state, DiskState):
+        found = f"A member's state files may be corrupt or edited. If not, {found}"
     return (
         f"{found} is probably not deterministic, or uses data from a method that is not. {CAUSES}"
     )
