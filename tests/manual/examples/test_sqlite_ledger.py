@@ -343,8 +343,8 @@ def test_replay_finds_a_migration_that_the_data_refuses(tmp_path, index, status)
 @pytest.mark.parametrize(("memo", "status"), [("memo || id", 0), ("memo", 5)])
 def test_replay_judges_the_correction_of_a_failed_migration(tmp_path, monkeypatch, memo, status):
     text = Path(example.__file__).read_text()
-    correction = [f"UPDATE entries SET memo = {memo}", UNIQUE]
-    for folder, added in (("deployed", f"3: {[UNIQUE]}"), ("examples", f"4: {correction}")):
+    fix = [f"UPDATE entries SET memo = {memo}", UNIQUE.replace("once", "IF NOT EXISTS once")]
+    for folder, added in (("deployed", f"3: {[UNIQUE]}"), ("examples", f"4: {fix}")):
         text = text.replace("MIGRATIONS = {", f"MIGRATIONS = {{{added},")
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "sqlite_ledger.py").write_text(text)
