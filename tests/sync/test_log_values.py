@@ -101,3 +101,32 @@ def test_message_that_calls_a_function_is_formatted_at_once():
     record = frozen(msg=Lazy(lambda items=items: str(items)))
     items.clear()
     assert record.getMessage() == "['tea']"
+
+
+@dataclasses.dataclass
+class Sale:
+    items: list
+    source: object
+
+
+class PlainSale:
+    __init__ = Sale.__init__
+
+
+@pytest.mark.parametrize("kind", [Sale, PlainSale, namedtuple("Sale", "items source")])
+def test_event_with_a_resource_keeps_its_type_and_logged_data(kind):
+    for source in threading.Lock(), print, Marker():
+        items = ["tea"]
+        event = frozen(msg=kind(items, source)).msg
+        items.clear()
+        assert (type(event), event.items, event.source) == (kind, ["tea"], source)
+
+
+def test_event_without_fields_reaches_the_handler():
+    event = Marker()
+    assert frozen(msg=event).msg is event
+
+
+def test_event_that_is_too_large_to_copy_is_formatted_at_once():
+    event = Sale(["tea"] * MAX_VALUES, None)
+    assert frozen(msg=event).msg == repr(event)

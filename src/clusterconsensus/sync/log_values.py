@@ -80,7 +80,7 @@ def _freeze_message(record: logging.LogRecord) -> None:
         return
     argument_copier = _Copier(copies_objects=False)
     arguments = argument_copier.copy(record.args)
-    message = copier.copy(record.msg)
+    message = copier.copy_message(record.msg)
     if copier.is_complete and argument_copier.is_complete:
         record.msg = message
         record.args = arguments
@@ -97,6 +97,7 @@ class _Copier:
         """Whether the copies share nothing that can change with their originals."""
         self._copies_objects = copies_objects
         self._values_left = MAX_VALUES
+        self._has_overflowed = False
         self._copies: dict[int, object] = {}
         """The copies by the ids of their originals, because a value may contain itself."""
 
@@ -115,6 +116,18 @@ class _Copier:
             self._copies.popitem()
         self.is_complete = False
         return value
+
+    def copy_message(self, message: Any) -> Any:
+        """Like ``copy``, but an event may share its resources, because handlers read its fields."""
+        if not _is_event(type(message)):
+            return self.copy(message)
+        try:
+            event = self._rebuild(message, self.copy)
+        except Exception:
+            self.is_complete = False
+            return message
+        self.is_complete = not self._has_overflowed
+        return event
 
     def _copy_entirely(self, value: Any) -> Any:
         """Return a copy of a value. Raise if it is too large or is not data."""
@@ -150,30 +163,33 @@ class _Copier:
             result = copy.copy(value) if base is msgspec.Struct else base.__new__(kind)
             self._copies[id(value)] = result
             _copy_elements(base, value, result, copy_part)
-        if not self._copy_fields(value, result, base) and base is object:
+        if not self._copy_fields(value, result, base, copy_part) and base is object:
             self.is_complete = False  # it is a marker, or has its state elsewhere
             self._copies[id(value)] = value
             return value
         return result
 
-    def _copy_fields(self, value: Any, result: Any, base: type) -> int:
+    def _copy_fields(
+        self, value: Any, result: Any, base: type, copy_part: Callable[[Any], Any]
+    ) -> int:
         """Copy an object's attributes and slots into ``result``, and return their number."""
         kind: type = type(value)
         fields = object.__getattribute__(value, "__dict__") if kind.__dictoffset__ else {}
         slots = _slots_of(kind, base)
         self._count(len(fields) + len(slots))
         for name, part in fields.items():
-            object.__getattribute__(result, "__dict__")[name] = self._copy_entirely(part)
+            object.__getattribute__(result, "__dict__")[name] = copy_part(part)
         for slot in slots:
             # The slots of ``Machine`` belong to its member. Importing it would slow down clients.
             is_shared = slot.__objclass__.__module__.startswith("clusterconsensus.machine.")
             with contextlib.suppress(AttributeError):  # it is not set
                 part = slot.__get__(value)
-                slot.__set__(result, part if is_shared else self._copy_entirely(part))
+                slot.__set__(result, part if is_shared else copy_part(part))
         return len(fields) + len(slots)
 
     def _count(self, values: int) -> None:
         if values > self._values_left:
+            self._has_overflowed = True
             raise OverflowError
         self._values_left -= values
 
@@ -181,6 +197,13 @@ class _Copier:
 @lru_cache(maxsize=256)
 def _is_stable(kind: type) -> bool:
     return issubclass(kind, _STABLE_TYPES) or kind is object
+
+
+def _is_event(kind: Any) -> bool:
+    """Return whether a class of messages has fields, like a dataclass, but no text of its own."""
+    if kind.__str__ is not object.__str__ or hasattr(kind, "__del__"):
+        return False
+    return hasattr(kind, "__match_args__") or kind.__repr__ is object.__repr__
 
 
 @lru_cache(maxsize=256)
