@@ -363,6 +363,12 @@ def test_state_without_a_digest_does_not_pass_unseen(project, added, prefix, sta
     assert text in output + errors
 
 
+def test_missing_directory_of_code_is_refused(tmp_path, capsys):
+    options = ["--state", "shop:Shop", "--previous", str(tmp_path / "absent")]
+    assert main(["replay", str(tmp_path), *options]) == 2
+    assert "--previous must be the directory" in capsys.readouterr().err
+
+
 @pytest.mark.slow
 def test_previous_code_must_come_from_its_directory(project, monkeypatch):
     project.edit(FEE)

@@ -197,6 +197,7 @@ REFUSED = [
     "lock import -- ./import",
     "once --every 1h report -- ./report",
     "inspect data",
+    "replay data --state shop:Shop --previous old",
     "snapshot save backup",
     "snapshot inspect backup",
     f"snapshot restore backup data {NEW_CLUSTER}",
