@@ -520,3 +520,30 @@ def test_task_whose_process_dies_in_its_last_try_fails_at_once(site, name, optio
     assert cause in letter.error
     event = "has crashed" if name == "crash" else "was ended"
     assert site.logged(f"task {letter.task_id} ('shop.{name}') {event}: its process") == 1
+
+
+STUCK_HANDLER = f"""
+import logging, threading
+from clusterconsensus.sync import log_relay
+
+log_relay.FLUSH_SECONDS = 0
+
+def hang_at_error(record):
+    if record.levelno >= logging.ERROR:
+        note("logging")
+        threading.Event().wait()
+
+logging.getLogger("{FRAMEWORK}").addFilter(hang_at_error)
+"""
+
+
+@pytest.mark.slow
+def test_stop_prints_a_failure_that_logging_does_not_deliver(site):
+    site.write("shop.py", TASKS + STUCK_HANDLER)
+    process = worker(site, "--grace", "0")
+    run(site, "fail.enqueue()")
+    until(lambda: site.lines("began"))
+    process.send_signal(signal.SIGTERM)
+    assert process.wait(PATIENCE) == 0
+    assert site.logged("ValueError: no luck") == 1
+    assert not site.logged("will run again")

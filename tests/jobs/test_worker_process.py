@@ -388,3 +388,15 @@ async def test_child_reports_the_shortest_period_as_a_ticks_limit(cluster, worke
     worker.hear(b"null\n")
     await serving
     assert worker.reports()[1]["max_lateness"] == seconds
+
+
+@at_levels(9)
+@pytest.mark.parametrize("is_slow", [True, False])
+async def test_exit_that_waits_only_for_a_log_handler_is_no_failure(cluster, worker, is_slow):
+    process.RELAY.has_given_up = is_slow
+    worker.deadline.return_value.status = process.FAILED
+    worker.connect(cluster, None).queue("q")(sleep)
+    serving = await worker.start()
+    worker.handlers[SIGTERM](SIGTERM, None)
+    assert await serving == 0
+    assert worker.deadline.return_value.status == (0 if is_slow else process.FAILED)

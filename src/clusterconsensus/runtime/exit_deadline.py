@@ -25,12 +25,12 @@ class ExitDeadline:
     def __init__(
         self, seconds: float, status: int, cause: str = "the disk may be slow or stuck"
     ) -> None:
-        self._cause = cause
+        self.cause = cause
         """The likely reason for a timeout, for the log."""
         self.before_exit: Callable[[], object] | None = None
         """Prints what the exit would lose. It gets ``LOG_SECONDS`` too."""
         self._seconds = seconds
-        self._status = status
+        self.status = status
         self._started = threading.Event()
         self._cancelled = threading.Event()
         threading.Thread(target=self._run, name="exit deadline", daemon=True).start()
@@ -50,7 +50,7 @@ class ExitDeadline:
         if self._cancelled.wait(self._seconds):
             return
         text = (
-            f"shutdown timed out after {self._seconds:g} s; {self._cause}. Exiting "
+            f"shutdown timed out after {self._seconds:g} s; {self.cause}. Exiting "
             "now; no acknowledged change is lost"
         )
         # The log may be on the stuck disk, so write it from a thread that the exit can abandon.
@@ -59,7 +59,7 @@ class ExitDeadline:
             if self.before_exit is not None:
                 _call_briefly(self.before_exit)
         finally:
-            os._exit(self._status)
+            os._exit(self.status)
 
 
 def _call_briefly(function: Callable[[], object]) -> None:

@@ -49,6 +49,7 @@ from clusterconsensus.store.model.tickets import Ticket
 from clusterconsensus.store.recipes.queue import Entry, charged_tries, count_outage
 from clusterconsensus.store.running.executor import await_job
 from clusterconsensus.store.task_record import Record
+from clusterconsensus.sync.log_relay import call_tracking_logs
 from clusterconsensus.util.clock import steady_seconds
 
 RETRY_SECONDS = 1.0
@@ -222,7 +223,7 @@ class Execution(ABC, Generic[TaskT]):
         if run is None:
             return
         run.delivered = delivered
-        call, is_async = self.begin(run)
+        call, is_async = call_tracking_logs(self.begin, run)
         running_job = current_job.get()
         if running_job is not None:
             # Report the backoff that ``begin`` has set, so that it also applies after a crash.
@@ -239,10 +240,15 @@ class Execution(ABC, Generic[TaskT]):
             is_cancellation = in_loop and not isinstance(error, Exception)
             if not run.held or is_cancellation:
                 raise  # the interruption may have caused the error
-            will_retry = not has_returned and await self._retry(run, error)
-            if not will_retry:
-                await self._finish(run, self.failed(run.record, error))
-            elif not self.resets_tries:
+            try:
+                will_retry = not has_returned and await self._retry(run, error)
+                if not will_retry:
+                    await self._finish(run, self.failed(run.record, error))
+            except asyncio.CancelledError:
+                text = "a try of task %s (%r) raised an exception, which may not have been saved"
+                self.logger.error(text, run.record.id, run.record.path, exc_info=error)
+                raise
+            if will_retry and not self.resets_tries:
                 raise  # the queue counts the try
         else:
             await self._finish(run, outcome)
@@ -401,7 +407,7 @@ class Execution(ABC, Generic[TaskT]):
 
         will_retry = await self._while_held(run.entry, save)
         if will_retry:
-            self.on_retry(run, error)
+            call_tracking_logs(self.on_retry, run, error)
         return will_retry
 
     async def _save_retry(self, ready: Record, revision: int, entry_id: str) -> int | None:
@@ -434,7 +440,7 @@ class Execution(ABC, Generic[TaskT]):
         if saved is None:
             self.logger.warning("the outcome of task %s is dropped: its entry was lost", outcome.id)
         else:
-            _log_end(saved, seconds)
+            call_tracking_logs(_log_end, saved, seconds)
 
     async def _save_outcome(self, run: TaskTry[TaskT], forms: list[Record]) -> Record | None:
         """Save an outcome and return it, or None if this attempt no longer owns the record.
@@ -456,7 +462,7 @@ class Execution(ABC, Generic[TaskT]):
             if stored is not None and _outcome_identity(stored) == _outcome_identity(outcome):
                 # The conflict was with this attempt's own write, whose response was lost.
                 await self._close(stored)
-                self.on_end(outcome, run.task)
+                call_tracking_logs(self.on_end, outcome, run.task)
                 return outcome
             if not await self._reload(run):
                 return None
@@ -475,7 +481,7 @@ class Execution(ABC, Generic[TaskT]):
             await self._close(record)
         else:
             return False
-        self.on_end(record, task)
+        call_tracking_logs(self.on_end, record, task)
         return True
 
     async def _close(self, record: Record) -> None:
@@ -658,7 +664,10 @@ class Execution(ABC, Generic[TaskT]):
             raise error  # ``on_end`` expects it to be the exception that is being handled
         except Exception:
             if await self._end(self.failed(record, error), revision, entry, task):
-                self.logger.error("task %s (%r) has failed: %r", record.id, record.path, str(error))
+                call_tracking_logs(self._log_failure, record, error)
+
+    def _log_failure(self, record: Record, error: Exception) -> None:
+        self.logger.error("task %s (%r) has failed: %r", record.id, record.path, str(error))
 
     async def close_orphans(self) -> None:
         """Fail and close all orphans, so that they expire even if no caller reads them."""

@@ -39,8 +39,8 @@ from clusterconsensus.store.running.loops import JobLoop
 from clusterconsensus.sync.log_relay import RELAY
 from clusterconsensus.sync.threads import uses_gevent
 from clusterconsensus.sync.wrapper import wrapped
+from clusterconsensus.util import loggers
 from clusterconsensus.util.clock import steady_seconds
-from clusterconsensus.util.loggers import enable_loggers
 from clusterconsensus.util.platforms import IS_WINDOWS, SIGNAL_POLL_SECONDS
 
 if not IS_WINDOWS:
@@ -54,8 +54,8 @@ CLOSE_SECONDS = 10.0
 REPLACE_SECONDS = EXIT_SECONDS - 1
 """That time in a process that is being replaced. It is gone before a job that hangs is retried."""
 
-PRINT_SECONDS = 2.5
-"""This long before the process is killed, it prints the records that wait for a slow handler."""
+PRINT_SECONDS = 4.0
+"""At most this long before it is killed, the process prints records instead of handling them."""
 
 SIGNALS = (getattr(signal, "SIGBREAK", signal.SIGTERM), signal.SIGINT)
 """Windows delivers no SIGTERM. Process managers send Ctrl-Break there."""
@@ -142,12 +142,16 @@ def serve(
             jobs.store.close()  # the import may have started it
         start_parent()
     _configure_output()
+    loggers.prepare_diversion()
+    loggers.bypass = RELAY.print_if_late
     worker = _Worker(jobs, parent, reloader, later)
     try:
         status = asyncio.run(worker.serve())
     finally:
         RELAY.flush()  # a restart runs no exit hook
         RELAY.deadline = math.inf
+        if not RELAY.has_given_up:
+            loggers.bypass = None
     if worker.must_restart:
         if parent is None:
             threads_child.become(threads_child.command_line())
@@ -159,7 +163,7 @@ def serve(
 def _configure_output() -> None:
     """Set up logging, unless the program has, and keep a kill or a crash from losing output."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
-    enable_loggers()
+    loggers.enable_loggers()
     Executor.flushes_output = True
     if isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.closed:
         sys.stdout.reconfigure(line_buffering=True)
@@ -192,6 +196,7 @@ class _Worker:
         ways."""
         self._status = 0
         """The exit status of the process."""
+        self._deadlines: list[ExitDeadline] = []
 
     @property
     def must_restart(self) -> bool:
@@ -209,10 +214,7 @@ class _Worker:
                 self._reloader.start(self._stop)
             await self._stopping.wait()
             deadline = self._start_exit_deadline(self._plan.grace)
-        if isinstance(self._parent, PoolConnection):
-            _log.info("process %d of the worker has stopped", os.getpid())
-        else:
-            _log.info("the worker has stopped")
+        self._finish_log()
         if self._reloader is not None and self._reloader.has_changed:
             deadline.cancel()
             # A file may have been saved with an error during the stop. Wait until it is corrected.
@@ -225,6 +227,18 @@ class _Worker:
         if self._parent is not None and not must_next_signal_kill:
             self._ignore_further_signals()
         return self._status
+
+    def _finish_log(self) -> None:
+        """Deliver or print the last records. A slow handler does not make the stop a failure."""
+        RELAY.flush()
+        if RELAY.has_given_up:  # ``logging.shutdown`` will wait for that handler
+            for deadline in self._deadlines:
+                deadline.status = self._status
+                deadline.cause = "a log handler is slow"
+        if isinstance(self._parent, PoolConnection):
+            _log.info("process %d of the worker has stopped", os.getpid())
+        else:
+            _log.info("the worker has stopped")
 
     def _install_signal_handlers(self) -> None:
         handler = partial(self._on_signal, "own")
@@ -365,12 +379,14 @@ class _Worker:
         )
         deadline.before_exit = RELAY.print_backlog
         deadline.start()
+        self._deadlines.append(deadline)
         _print_logs_within(grace + CLOSE_SECONDS)
         return deadline
 
 
 def _print_logs_within(seconds: float) -> None:
-    RELAY.deadline = min(RELAY.deadline, steady_seconds() + seconds - PRINT_SECONDS)
+    handler_seconds = max(seconds - PRINT_SECONDS, seconds / 2)
+    RELAY.deadline = min(RELAY.deadline, steady_seconds() + handler_seconds)
 
 
 def _reset_signals() -> None:
