@@ -125,9 +125,15 @@ def _outside_the_sample(items: list[pytest.Item]) -> set[pytest.Item]:
         tests[item.nodeid.partition("[")[0]][item.name] = item
     omitted = set()
     for cases in tests.values():
-        kept = sample(cases, math.ceil(len(cases) * SAMPLED_SHARE))
-        omitted.update(cases[name] for name in cases.keys() - kept)
+        shuffled = [cases[name] for name in sample(cases, len(cases))]
+        count = math.ceil(len(cases) * SAMPLED_SHARE)
+        omitted.update(sorted(shuffled, key=_has_marked_parameter)[count:])
     return omitted
+
+
+def _has_marked_parameter(item: pytest.Item) -> bool:
+    """Return whether a case may be skipped, or repeats its test for an older level or release."""
+    return hasattr(item, "callspec") and bool(item.callspec.marks)
 
 
 def pytest_collection_finish() -> None:

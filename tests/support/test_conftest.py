@@ -10,6 +10,7 @@ from tests.harness.processes import ROOT
 from tests.support.patience import PATIENCE
 
 
+@pytest.mark.slow
 def test_nested_pytest_stays_in_the_temporary_directory_of_this_run(tmp_path, monkeypatch):
     (tmp_path / "test_nested.py").write_text("def test(tmp_path):\n    print(tmp_path)\n")
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
@@ -36,11 +37,13 @@ def run_module(tmp_path, monkeypatch):
 CASES = """
 import pytest
 
+OLDER = [pytest.param(case, marks=pytest.mark.slow) for case in range(6)]
+
 @pytest.mark.slow
 def test_single(): ...
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", range(5))
+@pytest.mark.parametrize("case", [*OLDER, 6, 7])
 def test_slow(case): ...
 
 @pytest.mark.parametrize("case", range(3))
@@ -53,6 +56,7 @@ def test_sample_of_slow_cases_keeps_every_test_and_all_quick_cases(tmp_path, run
     (tmp_path / "test_cases.py").write_text(CASES)
     output = run_module("pytest", "-q", "--collect-only", "--sample-slow").stdout
     assert re.findall(r"::test_(\w+)", output) == ["single", *2 * ["slow"], *3 * ["quick"]]
+    assert re.findall(r"::test_slow\[(\d)", output) == ["6", "7"]
 
 
 COSTS = """

@@ -56,7 +56,10 @@ def releases_from(oldest_level: int) -> list[Any]:
     if not IS_FULL:
         latest = {release.level: release for release in releases}
         releases = [release for level, release in latest.items() if level >= FEATURE_LEVEL - 1]
-    return [pytest.param(release, id=release.commit) for release in releases]
+    return [
+        pytest.param(each, id=each.commit, marks=() if each == releases[-1] else pytest.mark.slow)
+        for each in releases
+    ]
 
 
 def unpacked(commit: str, places: pytest.TempPathFactory) -> Path:
