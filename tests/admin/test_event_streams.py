@@ -134,6 +134,7 @@ def test_event_that_is_not_json_fails_the_watch():
     run(scenario())
 
 
+@pytest.mark.slow
 def test_only_a_member_may_serve_the_stream(tmp_path):
     pieces = head(), chunk(EVENT), chunk(b"")
     member = write(tmp_path / "a", names_of("a"))
@@ -143,6 +144,7 @@ def test_only_a_member_may_serve_the_stream(tmp_path):
     assert str(found) == "its certificate is not issued to a member"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("expired", [False, True])
 def test_relay_checks_the_peer_while_its_own_files_are_being_replaced(tmp_path, expired):
     own = write(tmp_path / "tls-a", names_of("a"))

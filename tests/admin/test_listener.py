@@ -177,6 +177,7 @@ async def admins_of(
     return found
 
 
+@pytest.mark.slow
 def test_event_stream_of_one_listener_covers_all_members(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held, AsyncExitStack() as stack:
@@ -260,6 +261,7 @@ def test_plain_text_listener_is_limited_to_loopback_by_default(tmp_path: Path) -
     run(main())
 
 
+@pytest.mark.slow
 def test_client_certificate_determines_accessible_routes(tmp_path: Path) -> None:
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")

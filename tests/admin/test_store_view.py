@@ -61,6 +61,7 @@ async def until_nothing_overflows(page):
         await asyncio.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_command_removes_only_the_named_schedule(tmp_path, capsys):
     async def main():
         async with serving(tmp_path) as (store, address, _):
@@ -81,6 +82,7 @@ def test_command_removes_only_the_named_schedule(tmp_path, capsys):
     run(main())
 
 
+@pytest.mark.slow
 def test_commands_cancel_an_entry_and_clear_a_queue(tmp_path, capsys):
     async def main():
         async with serving(tmp_path) as (store, address, _):
@@ -102,7 +104,7 @@ def test_commands_cancel_an_entry_and_clear_a_queue(tmp_path, capsys):
     run(main())
 
 
-@pytest.mark.sample(1, "shared")
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", [False, True])
 def test_commands_list_break_and_requeue(tmp_path, capsys, shared):
     async def main():
@@ -161,6 +163,7 @@ def test_commands_list_break_and_requeue(tmp_path, capsys, shared):
     run(main())
 
 
+@pytest.mark.slow
 def test_only_a_local_listing_works_without_a_majority(tmp_path, capsys):
     async def main(members):
         a, b = (Store(name, members=members, directory=tmp_path / name) for name in members)

@@ -55,6 +55,7 @@ def arguments_for(app, method):
     }
 
 
+@pytest.mark.slow
 def test_manual_lists_exactly_the_unsupported_methods(store):
     app = application()
     app.send_task = Mock()

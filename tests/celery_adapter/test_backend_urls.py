@@ -38,6 +38,7 @@ check()
 """
 
 
+@pytest.mark.slow
 def test_namespaces_separate_results_groups_and_chords(store):
     urls = ["clusterconsensus://", SHOP, "clusterconsensus://?namespace=results"]
     apps = {url: application(url) for url in urls}

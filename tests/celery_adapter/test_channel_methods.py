@@ -125,6 +125,7 @@ def test_get_reads_the_queue_of_a_listener(channel):
     assert until(queue.get).payload == 1
 
 
+@pytest.mark.slow
 def test_purge_command_scans_the_delay_keys_once_and_a_deletion_never(
     app, store, channel, monkeypatch
 ):

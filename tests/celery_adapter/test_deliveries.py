@@ -89,6 +89,7 @@ def test_deleting_the_former_delay_key_does_not_revoke_a_requeued_task(app, stor
     assert result.id in state.revoked
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("present_readers")
 @pytest.mark.parametrize("protocol", [1, 2])
 def test_each_delivery_from_the_tenth_is_logged(app, read, monkeypatch, caplog, protocol):
@@ -124,6 +125,7 @@ def store_reply(app, task_id, status):
     app.backend.store_result(task_id, 1, status, request=request)
 
 
+@pytest.mark.slow
 def test_polled_state_of_the_rpc_backend_is_neither_paused_nor_logged(store, monkeypatch, caplog):
     pause_requeues(monkeypatch, 1000)
     with application(result_backend="rpc://") as app:
@@ -199,6 +201,7 @@ def test_rare_reads_without_a_timeout_receive_messages(app, read):
     until(read().poll, pause=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("slow_readers")
 def test_queues_of_a_slow_reader_take_turns(app, read):
     for queue in "aaaaaabbbbbb":

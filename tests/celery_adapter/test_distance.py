@@ -59,7 +59,7 @@ async def claim_ahead(cluster, round_trip=ROUND_TRIP):
     return store, channel
 
 
-@pytest.mark.costly(2)
+@pytest.mark.slow
 @at_levels(9)
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize(("concurrency", "limit"), [(4, 4), (1, 4), (4, 16)])
@@ -75,6 +75,7 @@ async def test_worker_gets_its_prefetch_count_in_each_round_trip(
     assert rate > 0.9 * limit / ROUND_TRIP
 
 
+@pytest.mark.slow
 @at_levels(9)
 async def test_large_prefetch_count_is_claimed_in_few_rounds(cluster):
     store, channel = cluster.process(), new_prefetch()
@@ -171,6 +172,7 @@ async def test_long_tasks_are_not_claimed_ahead(cluster, pool, is_late):
     await stop(running)
 
 
+@pytest.mark.slow
 @at_levels(9)
 async def test_tasks_that_end_together_are_not_claimed_too_soon(cluster, pool):
     store = distant_store(cluster)
@@ -251,6 +253,7 @@ async def test_order_survives_returns_of_early_messages(
     assert any(returned) or failure_rate
 
 
+@pytest.mark.slow
 @at_levels(9)
 async def test_queue_that_fills_later_gets_equal_turns(cluster, pool):
     store = distant_store(cluster)
@@ -264,6 +267,7 @@ async def test_queue_that_fills_later_gets_equal_turns(cluster, pool):
     assert abs(len(worker.numbers("b")) - (len(worker.received) - earlier) / 2) <= 6
 
 
+@pytest.mark.slow
 @at_levels(9)
 async def test_two_workers_share_a_backlog_and_return_nothing(cluster, pool):
     rng = random.Random(1)

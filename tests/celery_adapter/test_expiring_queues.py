@@ -94,6 +94,7 @@ def test_uses_in_quick_succession_write_once(store, channel):
     assert store.range("celery/bindings/").kvs == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["cancel", "close"])
 @pytest.mark.parametrize("is_declared_elsewhere", [False, True])
 def test_expiry_begins_when_the_last_consumer_ends(

@@ -22,6 +22,7 @@ def virtual_readers(monkeypatch):
     monkeypatch.setattr("clusterconsensus.celery.reader.time", clock)
 
 
+@pytest.mark.slow
 @at_levels(9)
 @pytest.mark.parametrize("failure_rate", [0, 0.05])
 @pytest.mark.parametrize("limit", [1, 4, 16, 0])

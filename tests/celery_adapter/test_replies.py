@@ -65,7 +65,7 @@ def request(app, worker, length):
     return reply["w"]
 
 
-@pytest.mark.slow_with(length=[16 * MIB, replies.MAX_REPLY_BYTES - len('{"w": ""}')])
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "length", [0, MAX_VALUE_BYTES - 100, 16 * MIB, replies.MAX_REPLY_BYTES - len('{"w": ""}')]
 )

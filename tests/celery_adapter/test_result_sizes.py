@@ -17,6 +17,7 @@ def app(store, request):
         yield app
 
 
+@pytest.mark.slow
 def test_many_subtasks_are_shortened_with_one_warning(app, caplog):
     children = [app.AsyncResult(f"{number:01000}") for number in range(2000)]
     request = Context(id=uuid(), args=[1])

@@ -87,6 +87,7 @@ async def goes_on(base: Path, arguments: list[str], *expected: int) -> None:
         ports.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshot", [True, False])
 def test_cluster_runs_from_restored_backup(tmp_path: Path, snapshot: bool) -> None:
     file, made = str(tmp_path / "shop.backup"), str(tmp_path / "made")
@@ -169,6 +170,7 @@ def test_new_cluster_defaults_to_the_variables_of_serve(
     assert [made["cluster"], *made["member"]] == expected.split()
 
 
+@pytest.mark.costly(9)
 @pytest.mark.parametrize(
     ("variables", "options", "message"),
     [

@@ -71,6 +71,7 @@ def test_generated_certificates_pass_strict_tls_verification(
         assert Path(line).stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("renewal", "address"),
     [
@@ -220,6 +221,7 @@ def test_show_prints_certificate_names_and_expiry(tmp_path: Path, capsys: Output
     assert "EXPIRED on" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_one_command_creates_the_certificates_of_a_cluster(tmp_path: Path, capsys: Output) -> None:
     held = tmp_path / "new"
     assert certs("cluster", held, "a=10.0.0.1:7001,b=[::2]", "c=c.example.com", "d", "--json") == 0
@@ -248,6 +250,7 @@ def test_ipv6_host_without_brackets_is_refused(tmp_path: Path, capsys: Output, h
     assert "must be in brackets, as in a=[::1]" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_cluster_certificates_are_renewed_together_under_the_same_authority(tmp_path: Path) -> None:
     def contents() -> dict[str, bytes]:
         return {path.name: path.read_bytes() for path in tmp_path.iterdir()}
@@ -264,6 +267,7 @@ def test_cluster_certificates_are_renewed_together_under_the_same_authority(tmp_
     assert dict(contents().items() & before.items()).keys() == {"authority.pem", "authority.key"}
 
 
+@pytest.mark.slow
 def test_replaced_key_is_private_although_the_old_one_was_not(tmp_path: Path) -> None:
     assert main(["certs", "cluster", str(tmp_path), "a"]) == 0
     key = tmp_path / "member-a.key"

@@ -89,6 +89,7 @@ def test_status_says_that_a_member_has_no_admin_listener(command: Command, optio
     run(run_all())
 
 
+@pytest.mark.slow
 def test_status_explains_tls_and_protocol_failures(tmp_path: Path, command: Command) -> None:
     async def run_all() -> None:
         ours = write(tmp_path / "ours", names_of("a"))
@@ -147,6 +148,7 @@ def test_expired_client_certificate_is_named_in_the_error(tmp_path: Path, comman
     run(run_all())
 
 
+@pytest.mark.slow
 def test_status_exits_with_1_when_a_member_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:
@@ -165,6 +167,7 @@ def test_status_exits_with_1_when_a_member_is_down(
     run(run_all())
 
 
+@pytest.mark.slow
 def test_commands_change_membership_and_transfer_mastership(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:
@@ -260,6 +263,7 @@ def test_status_errors_give_reason_and_exit_code(
     assert words in said.err
 
 
+@pytest.mark.slow
 def test_member_add_timeout_reports_unknown_outcome(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:
@@ -274,6 +278,7 @@ def test_member_add_timeout_reports_unknown_outcome(
     run(run_all())
 
 
+@pytest.mark.slow
 def test_top_shows_master_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -152,6 +152,7 @@ def test_sigint_stops_demo_and_removes_its_files(temporary: Path) -> None:
     assert list(temporary.iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc, and relies on prctl")
 def test_no_child_outlives_the_supervisor(temporary: Path) -> None:
     with running_demo(temporary) as process:

@@ -27,7 +27,7 @@ sys.exit(main(sys.argv[2:]))
 """
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("stuck_call", ["open", "put"])
 def test_sigterm_ends_serve_during_startup_and_during_a_write(tmp_path, stuck_call):
     with closing(Ports()) as ports:

@@ -122,6 +122,7 @@ def test_huge_authority_issues_nothing(files, tmp_path, capsys, name):
     assert f"{name} cannot be read: it is {LIMIT}" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["certificate", "key", "authority"])
 def test_tls_refuses_a_huge_file_a_device_and_an_empty_pipe(files, huge, pipe, option):
     for path, text in (huge, LIMIT), ("/dev/zero", LIMIT), (pipe, "must repeat its content"):
@@ -197,6 +198,7 @@ def test_backup_from_a_device_or_a_pipe_without_a_writer_is_refused(pipe, capsys
         assert f"{path}: " in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_huge_identity_is_corrupt_without_being_read(directory, capsys):
     make_huge(directory / "identity")
     status, peak = peak_bytes(lambda: main(["inspect", str(directory)]))

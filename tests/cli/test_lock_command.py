@@ -44,6 +44,7 @@ def running(address, script, *options, pids):
                 send(pid, signal.SIGKILL)
 
 
+@pytest.mark.slow
 @needs_subreaper
 @pytest.mark.parametrize(
     ("target", "number", "status"),

@@ -61,6 +61,7 @@ def test_unsafe_test_flag_is_hidden_from_help(capsys: pytest.CaptureFixture[str]
     assert "unsafe" not in help_text
 
 
+@pytest.mark.slow
 def test_simulate_works_without_rich(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -106,7 +107,7 @@ for command in commands:
 """
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("packages", "extra", "commands"),
     [

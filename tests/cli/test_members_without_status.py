@@ -97,6 +97,7 @@ def test_refusal_of_a_running_member_does_not_blame_the_options(capsys, kind):
     assert capsys.readouterr().err == "clusterconsensus: the reason\n"
 
 
+@pytest.mark.slow
 def test_status_of_members_without_a_listener_is_well(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(Admin, "_default_admin_address", lambda *_: "")
 

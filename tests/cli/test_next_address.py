@@ -212,6 +212,7 @@ def test_denied_download_exits_with_4_and_is_not_repeated(tmp_path, monkeypatch)
     assert (save(tmp_path, monkeypatch, responses), len(responses)) == (4, 1)
 
 
+@pytest.mark.slow
 def test_full_local_disk_exits_with_4_and_is_not_repeated(tmp_path, monkeypatch):
     class Full(LargeFile):
         def append(self, data):

@@ -19,6 +19,7 @@ def once(address, script, *options):
     return ["once", "--address", address, *options, "job", "--", "sh", "-c", script]
 
 
+@pytest.mark.slow
 def test_one_of_three_hosts_runs_a_short_job(tmp_path):
     script = "echo $CLUSTERCONSENSUS_TICK $CLUSTERCONSENSUS_TOKEN; exit 7"
     with served(tmp_path) as (store, address), contextlib.ExitStack() as stack:
@@ -32,6 +33,7 @@ def test_one_of_three_hosts_runs_a_short_job(tmp_path):
         assert not store.range("schedule/").kvs
 
 
+@pytest.mark.slow
 def test_a_running_job_blocks_the_next_period_and_stops_with_its_lease(tmp_path, capsys):
     with served(tmp_path) as (store, address):
         arguments = once(address, "echo; exec sleep 100", "--cron", "@yearly")

@@ -37,6 +37,7 @@ def test_serve_names_the_wrong_option(options, message, tmp_path, capsys):
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_serve_does_not_bootstrap_on_etcd_data(tmp_path):
     add_etcd_data(tmp_path)
     result = command(*serve(tmp_path, "--client=127.0.0.1:0"))

@@ -104,6 +104,7 @@ def serve(tmp_path, fault):
             return process.wait(PATIENCE), process.logged(100_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     [
@@ -147,6 +148,7 @@ with closing(asyncio.new_event_loop()) as loop, memory_guard(loop):
 """
 
 
+@pytest.mark.slow
 @on_linux
 def test_threads_reserve_no_arenas_under_an_address_limit(tmp_path, monkeypatch):
     monkeypatch.delenv("MALLOC_ARENA_MAX", raising=False)
@@ -161,6 +163,7 @@ def guarded(tmp_path, cpu_seconds, *arguments):
         return process.wait(PATIENCE), process.logged(100_000)
 
 
+@pytest.mark.slow
 @on_linux
 @pytest.mark.parametrize("limit", ["RLIMIT_DATA", "RLIMIT_AS"])
 def test_kernel_ends_a_limited_process_whose_interpreter_is_stuck(tmp_path, limit):
@@ -176,6 +179,7 @@ def test_frozen_or_busy_process_lives_and_keeps_no_timer(tmp_path, program):
     assert (status, log.strip()) == (0, "0.0")
 
 
+@pytest.mark.slow
 @on_linux
 def test_guard_leaves_the_timer_alone_without_a_limit(tmp_path):
     kinds = resource.RLIMIT_DATA, resource.RLIMIT_AS

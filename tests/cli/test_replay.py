@@ -208,6 +208,7 @@ def test_correct_edit_passes(project, name):
     assert report["new_version"] == (None if "version" in CORRECT[name] else 2)
 
 
+@pytest.mark.slow
 def test_value_that_a_later_call_deletes_is_found_and_no_file_changes(project, monkeypatch):
     def files():
         return {each: each.read_bytes() for each in project.path.rglob("*") if each.is_file()}

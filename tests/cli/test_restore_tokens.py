@@ -68,6 +68,7 @@ def test_tokens_grow_across_repeated_and_chained_restores(tmp_path, snapshot):
     assert max(issued[-1]) < 2**53
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshot", [True, False])
 def test_tokens_ahead_of_the_clock_keep_growing(tmp_path, snapshot):
     issue(tmp_path)
@@ -106,6 +107,7 @@ def test_floor_out_of_range_changes_nothing(tmp_path, capsys, floor):
     assert (tmp_path / "a" / "identity").exists()
 
 
+@pytest.mark.slow
 def test_store_keeps_keys_raises_lock_tokens_and_refuses_old_watches(tmp_path):
     async def lock(base, resume_at=0):
         with closing(Ports()) as ports:

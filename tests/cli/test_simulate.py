@@ -203,6 +203,7 @@ def test_single_seed_run_prints_details(capsys: pytest.CaptureFixture[str], tmp_
     assert "fault injection begins" not in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_actions_option_limits_injected_faults(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("--seed", "2", *QUICK, "--actions", "none", "--until", "0.5") == 0
     text = capsys.readouterr().out
@@ -272,6 +273,7 @@ def test_progress_is_printed_as_lines_without_a_terminal(
     assert lines[1].endswith(" events/s")
 
 
+@pytest.mark.slow
 def test_progress_bar_is_shown_on_a_terminal() -> None:
     ours, theirs = pty.openpty()
     fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 100, 0, 0))

@@ -194,6 +194,7 @@ def test_state_machine_that_reads_the_clock_fails_before_simulation(
     assert "seeds 0 to" not in text
 
 
+@pytest.mark.slow
 def test_worker_process_exit_is_reported_as_crash_of_its_seed(
     states: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -207,6 +208,7 @@ def test_worker_process_exit_is_reported_as_crash_of_its_seed(
     assert "--seed 6 " in first_failure(text)[0]
 
 
+@pytest.mark.slow
 def test_diverging_state_machine_is_reported_with_advice(
     states: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

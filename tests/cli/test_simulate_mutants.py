@@ -54,6 +54,7 @@ def test_seed_search_catches_mutant(bug: str, capsys: pytest.CaptureFixture[str]
     assert Acceptor.on_prepare is before
 
 
+@pytest.mark.slow
 def test_uncaught_mutant_is_reported(bug: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run("--seeds", "1", "--faults", "none", "--seconds", "1", "--mutant", bug) == 0
     assert "planted was NOT caught by these seeds" in capsys.readouterr().out
@@ -102,6 +103,7 @@ def test_exit_code_reflects_kind_of_violation(
     assert run("--mutant", bug) == status
 
 
+@pytest.mark.slow
 def test_report_uses_seed_search_if_check_has_no_timeline(
     bug: str,
     capsys: pytest.CaptureFixture[str],
@@ -164,6 +166,7 @@ def test_story_with_invalid_command_is_rejected(
 SMALL = ["--changes", "1", "--crashes", "0", "--hangs", "0", "--losses", "0", "--repeats", "0"]
 
 
+@pytest.mark.slow
 def test_explore_reports_visited_states(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["explore", "--members", "1", *SMALL]) == 0
     text = capsys.readouterr().out

@@ -39,6 +39,7 @@ def test_replicated_time_slows_until_wall_clock_catches_up() -> None:
     assert read(time, 101.0, NOW + 101) == NOW + 101
 
 
+@pytest.mark.slow
 def test_replicated_time_is_independent_of_read_frequency() -> None:
     time = ReplicatedTime(SLOWEST)
     time.follow(NOW + DAY, 0.0)

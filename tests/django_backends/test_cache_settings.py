@@ -53,6 +53,7 @@ def test_small_limit_passes_the_check_and_applies(store, entry):
         assert (messages, kept(400)) == ([], entry.get("max_entries", 150))
 
 
+@pytest.mark.costly(7)
 @pytest.mark.parametrize(
     ("key", "value"),
     [

@@ -52,6 +52,7 @@ def saved(**data):
     return session.session_key
 
 
+@pytest.mark.slow
 @both_forms
 def test_each_cache_method_uses_its_version_and_timeout(store, prefix):
     called, plain = set(), caches["default"]

@@ -142,6 +142,7 @@ def test_frozen_classes_and_functions_use_tasks_sessions_and_the_cache(tmp_path,
     assert re.search("Ran 9 tests|9 passed", done.stdout + done.stderr)
 
 
+@pytest.mark.slow
 def test_store_that_starts_under_frozen_time_keeps_its_own_time():
     with freeze_time("2024-02-29") as frozen, BlockingTemporaryStore() as store:
         cache = store.cache("codes", max_entries=10, max_bytes=10_000)

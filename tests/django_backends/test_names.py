@@ -29,6 +29,7 @@ def _allow_any_key():
         yield
 
 
+@pytest.mark.slow
 def test_caches_are_separate_and_return_their_keys(app, seed):
     every = [*names(seed), "\ud800", "\ud801"]
     caches = {location: Cache(location, {"OPTIONS": OPTIONS}) for location in names(seed)}
@@ -52,6 +53,7 @@ def test_any_cookie_names_only_its_own_session(app, seed):
         assert SessionStore(own.session_key).load() == {"user": "ada"}
 
 
+@pytest.mark.slow
 def test_tasks_stay_in_their_queue(app, seed):
     every = [*names(seed), "a/claims", "a/entries/b"]
     results = {name: app.echo.using(queue_name=name).enqueue(name) for name in every}
@@ -67,6 +69,7 @@ def test_tasks_stay_in_their_queue(app, seed):
         assert list(drive(records.orphans(name))) == [results[name].id]
 
 
+@pytest.mark.slow
 def test_aliases_share_no_queue_result_or_tick(app, seed):
     from clusterconsensus.django.tasks.results import new_record
 

@@ -3,11 +3,14 @@
 import os
 import sys
 
+import pytest
+
 from tests.harness.commands import run_process
 from tests.harness.processes import ROOT
 from tests.support.patience import PATIENCE
 
 
+@pytest.mark.slow
 def test_tasks_follow_their_transactions():
     done = run_process(
         [sys.executable, "-m", "django", "test", f"{__package__}.committing_cases"],

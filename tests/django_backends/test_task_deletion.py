@@ -33,6 +33,7 @@ class Deleter:
     ask = change
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("prefix", "count"), [(b"", 4), (b"", 12), (b"django-tasks:default/", 12)])
 def test_no_step_runs_or_fails_a_deferred_task(app, signalled, monkeypatch, prefix, count):
     from clusterconsensus.django.tasks.execution import Execution

@@ -106,6 +106,7 @@ def test_failures_above_a_limit_fire_the_alert_and_expire_with_other_results(
     assert listed() == {results[1].id, later.id}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ttl", [30 * DAY, None])
 def test_longer_result_ttl_also_applies_to_failures(app, ttl):
     with configured(RESULT_TTL=ttl):
@@ -138,6 +139,7 @@ def test_task_that_no_worker_has_is_kept_and_is_a_dead_letter_again_after_a_requ
             app.store.advance(3 * DAY)
 
 
+@pytest.mark.slow
 def test_sweep_adds_the_dead_letter_if_the_worker_did_not(app, monkeypatch):
     def fail(*arguments):
         raise example(NoMasterError)

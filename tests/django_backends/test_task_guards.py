@@ -196,6 +196,7 @@ def test_abandoned_task_runs_when_its_entry_is_delivered_again(app):
     assert (refreshed(result).status, app.calls) == ("SUCCESSFUL", [[]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attempts", [1, 2])
 def test_failure_after_a_crash_is_final_although_its_entry_stays(app, monkeypatch, attempts):
     from clusterconsensus.django.tasks.execution import Execution

@@ -51,6 +51,7 @@ def test_slow_task_stops_in_each_attempt_before_the_next_begins(app, signalled, 
     assert [each for _, each in signalled] == ["READY", *["RUNNING"] * 3, "FAILED"]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Accessing the database during app initialization")
 @pytest.mark.parametrize("read", ["execute", "iterator"])
 def test_endless_query_is_cancelled_at_the_limit(app, caplog, monkeypatch, tmp_path, read):
@@ -82,6 +83,7 @@ def test_task_runs_although_an_unused_database_has_no_driver(app, monkeypatch):
     assert refreshed(result).status == "SUCCESSFUL"
 
 
+@pytest.mark.slow
 def test_async_task_is_cancelled_at_a_limit_that_stops(app):
     with configured(**STOP, MAX_ATTEMPTS=2):
         result = app.wait_for_ever.enqueue()
@@ -106,6 +108,7 @@ def test_slow_receivers_are_neither_stopped_nor_counted(app):
     assert (refreshed(result).status, received) == ("SUCCESSFUL", [True, True])
 
 
+@pytest.mark.slow
 def test_task_whose_thread_stays_has_its_error_but_no_retry_until_it_ends(app, monkeypatch):
     monkeypatch.setattr("clusterconsensus.jobs.time_limit.HANG_SECONDS", 0.05)
     app.hook, call = lambda context: call.block_once(), BlockingCall(monkeypatch)
@@ -118,6 +121,7 @@ def test_task_whose_thread_stays_has_its_error_but_no_retry_until_it_ends(app, m
         until(lambda: refreshed(stuck).status == "SUCCESSFUL")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("common", "own"), [(1, 4), (4, 1), (2, 3)])
 def test_attempts_differ_by_task(app, common, own):
     app.hook = fail
@@ -150,6 +154,7 @@ def test_task_with_its_own_limit_frees_its_queue(app):
         woken.set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_own", [False, True])
 def test_backoff_doubles_up_to_its_limit(app, is_own):
     def note_time(context):

@@ -39,6 +39,7 @@ TASKS = "clusterconsensus.django.tasks"
 # -- MAX_ATTEMPTS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("failures", "status"), [(3, "SUCCESSFUL"), (4, "FAILED")])
 @pytest.mark.parametrize("max_tries", [1, 8])
 def test_task_gets_all_its_attempts_whatever_max_tries_is(
@@ -188,6 +189,7 @@ def test_hung_task_fails_each_attempt_frees_its_queue_and_changes_nothing_later(
     assert [each for _, each in signalled].count("FAILED") == 1
 
 
+@pytest.mark.slow
 def test_async_task_is_cancelled_at_the_limit_of_each_attempt(app, caplog):
     with configured(TIME_LIMIT=0.05, MAX_ATTEMPTS=2):
         result = app.wait_for_ever.enqueue()
@@ -238,6 +240,7 @@ def test_task_within_its_limit_leaves_no_timer(app):
 # -- SCHEDULES
 
 
+@pytest.mark.slow
 def test_each_tick_in_the_projects_time_zone_enqueues_once_with_two_workers(app, signalled):
     queue = app.store.queue(QUEUE)
     app.store.advance(next_night(app, "Asia/Kolkata") + timedelta(hours=1))
@@ -258,6 +261,7 @@ def test_each_tick_in_the_projects_time_zone_enqueues_once_with_two_workers(app,
     assert [each for _, each in signalled].count("READY") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_applied", [True, False])
 @pytest.mark.parametrize(("sweep_seconds", "wait", "count"), [(60, 120, 1), (10**9, 86400, 2)])
 def test_tick_whose_runner_failed_is_enqueued_once_by_the_next_sweep_or_tick(
@@ -332,6 +336,7 @@ def test_check_does_not_import_the_module_of_the_store(app, monkeypatch, tmp_pat
 # -- clusterconsensus_failed
 
 
+@pytest.mark.slow
 def test_failed_tasks_are_listed_oldest_first_with_escaped_errors(app, monkeypatch, request):
     logging.disable()  # pytest-xdist cannot send a captured log that has a surrogate
     request.addfinalizer(lambda: logging.disable(logging.NOTSET))
@@ -350,6 +355,7 @@ def test_failed_tasks_are_listed_oldest_first_with_escaped_errors(app, monkeypat
     assert all(map(str.isprintable, verbose))
 
 
+@pytest.mark.slow
 def test_rerun_keeps_the_id_restores_the_attempts_and_does_not_expire(app):
     with configured(MAX_ATTEMPTS=2, RESULT_TTL=600):
         first, second, fine = failing(app, 3), failing(app, 3), app.echo.enqueue()
@@ -378,6 +384,7 @@ def test_concurrent_reruns_enqueue_once(app, monkeypatch):
     assert app.store.queue(QUEUE).size() == 1
 
 
+@pytest.mark.slow
 def test_abandoned_task_is_listed_and_its_rerun_replaces_the_dead_letter(app, monkeypatch):
     result = app.echo.enqueue()
     with monkeypatch.context() as old_version:

@@ -78,7 +78,7 @@ def test_schedule_shows_the_outcome_of_its_task(app, daily):
     assert (state(app), in_store(app, problems)) == ("done", ([], []))
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{"SKIP_OVERLAPS": True}, {"PER_TASK": {HOOK: {"SKIP_OVERLAPS": True}}}]
 )
@@ -101,6 +101,7 @@ def test_tick_is_skipped_while_an_earlier_task_waits_or_runs(app, options):
             end()
 
 
+@pytest.mark.slow
 def test_scheduled_task_shows_how_long_it_has_waited(app, daily):
     app.store.advance(task_app.next_night(app, settings.TIME_ZONE) + timedelta(seconds=100))
     [row], *_ = in_store(
@@ -109,6 +110,7 @@ def test_scheduled_task_shows_how_long_it_has_waited(app, daily):
     assert 99 < row.oldest_ready_seconds < 100 + PATIENCE
 
 
+@pytest.mark.slow
 def test_earlier_task_counts_only_if_it_fails(app, daily):
     for _ in range(3):
         app.store.advance(DAY)
@@ -117,6 +119,7 @@ def test_earlier_task_counts_only_if_it_fails(app, daily):
         assert state(app) == expected
 
 
+@pytest.mark.slow
 def test_failure_before_the_end_of_the_ticks_job_stays(app, daily):
     def run_at_once(**details):
         run_next(app, fail)

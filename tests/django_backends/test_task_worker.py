@@ -128,6 +128,7 @@ def statuses(site):
     return sorted(record.get("status", "READY") for record in records(site))
 
 
+@pytest.mark.slow
 def test_task_of_a_killed_worker_runs_again(site):
     configure(site, CLAIM_TTL=2 * BUSY)
     first = worker(site)

@@ -90,6 +90,7 @@ def test_loopback_port_with_tls_serves_any_host_name(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_tls12_needs_the_option_which_the_log_names(tmp_path, caplog):
     async def main():
         tls, old = write(tmp_path / "tls", names_of("a")), ssl.TLSVersion.TLSv1_2

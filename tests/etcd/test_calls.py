@@ -182,6 +182,7 @@ def test_unread_results_of_writes_hold_back_only_writes_that_return_data(tmp_pat
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps_per_slice", [1, 30])
 def test_slicer_fills_one_slice_per_loop_iteration(monkeypatch, steps_per_slice):
     monkeypatch.setattr(budget, "SLICE_SECONDS", steps_per_slice)
@@ -205,6 +206,7 @@ def test_slicer_fills_one_slice_per_loop_iteration(monkeypatch, steps_per_slice)
     assert set(Counter(slices).values()) == {steps_per_slice}
 
 
+@pytest.mark.slow
 def test_renewals_on_one_stream_share_log_entries_and_keep_their_order(tmp_path, monkeypatch):
     monkeypatch.setattr(leases, "RENEWALS_BYTES", leases.MAX_RENEWALS * leases.RENEWAL_BYTES)
 
@@ -270,6 +272,7 @@ def test_watch_that_requires_a_leader_survives_an_election(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_member_that_has_long_had_no_leader_refuses_a_watch_that_requires_one(tmp_path):
     def member(name):
         return Store(name, members=members, directory=tmp_path / name, settings=FAST)
@@ -336,6 +339,7 @@ def boundary_fields(descriptor, rng, member, depth=0):
     return fields
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_boundary_values_in_any_field_cause_no_internal_error(tmp_path, caplog):
     async def main():

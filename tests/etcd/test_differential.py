@@ -165,6 +165,7 @@ async def responses_of_etcd(scenario, base):
     pytest.fail(f"etcd stopped responding twice, the second time after {steps[-1:]}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", [edge_cases, wait_queues])
 def test_scenario_gives_the_same_responses_as_etcd(tmp_path, scenario):
     async def main():

@@ -70,6 +70,7 @@ async def told(side):
     return found
 
 
+@pytest.mark.slow
 def test_watches_deliver_the_same_events_as_etcd(tmp_path):
     async def main():
         async with ours(tmp_path) as here, theirs(tmp_path) as there:

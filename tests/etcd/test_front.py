@@ -4,6 +4,7 @@ import asyncio
 import time
 
 import aiohttp
+import pytest
 
 from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.front import EtcdFront
@@ -42,6 +43,7 @@ def test_response_header_shows_a_new_term_at_once():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_follower_serves_reads_that_include_the_writes_it_acknowledged(tmp_path):
     async def main():
         ports = Ports()
@@ -68,6 +70,7 @@ def test_follower_serves_reads_that_include_the_writes_it_acknowledged(tmp_path)
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_without_a_majority_local_reads_succeed_and_other_requests_fail(tmp_path):
     async def main():
         ports = Ports()

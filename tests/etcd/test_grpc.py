@@ -54,6 +54,7 @@ async def failures(address):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.needs("etcd")
 def test_failing_calls_return_same_errors_as_etcd(tmp_path):
     async def main():
@@ -64,6 +65,7 @@ def test_failing_calls_return_same_errors_as_etcd(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_concurrent_large_messages_succeed_and_oversized_ones_are_refused(tmp_path):
     async def main():
         async with ours(tmp_path) as here, channel_to(here.address) as channel:
@@ -171,6 +173,7 @@ async def secured(directory, names):
     ports.close()
 
 
+@pytest.mark.slow
 def test_read_certificate_allows_range_but_not_put(tmp_path):
     async def main():
         names = [CLIENT_NAME.format(permission="read")]

@@ -121,6 +121,7 @@ async def talking(seed):
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("seed", combined(range(12), [2]))
 def test_bodies_arrive_intact_with_any_framing_and_window_size(seed):

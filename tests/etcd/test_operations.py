@@ -23,6 +23,7 @@ from tests.support.documents import example
 from tests.support.patience import eventually, until
 
 
+@pytest.mark.slow
 @needs_etcd
 def test_backup_saved_by_etcdctl_is_restored_unless_corrupt(tmp_path):
     ports, backup = Ports(), tmp_path / "backup"

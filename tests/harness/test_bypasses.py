@@ -75,6 +75,7 @@ def dotted(node, aliases):
     return aliases.get(node.id, node.id) if isinstance(node, ast.Name) else "?"
 
 
+@pytest.mark.slow
 def test_only_the_listed_modules_start_processes_without_the_harness():
     found = {
         (path.relative_to(ROOT).with_suffix("").as_posix().removeprefix("tests/"), name)

@@ -169,6 +169,7 @@ def test_bind_to_a_released_port_is_noticed(bind_watch, monkeypatch):
     assert (unaware.released, bind_watch.released) == ([port, port], [])
 
 
+@pytest.mark.slow
 def test_harness_needs_only_the_standard_library():
     modules = "async_processes, commands, forks, members, ports, processes, waiting"
     command = [sys.executable, "-S", "-c", f"from tests.harness import {modules}"]

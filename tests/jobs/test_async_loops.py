@@ -302,6 +302,7 @@ async def by_hand(schedule, form, job):
                     await job(tick)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["for", "claim"])
 @at_levels(3, 5)
 async def test_close_at_any_moment_records_the_success_of_a_short_tick_block(cluster, form):

@@ -46,6 +46,7 @@ async def test_running_tasks_beyond_a_batch_are_listed_after_postponed_ones(clus
         assert ids(await jobs.results("waiting")) == ids(added[:4])
 
 
+@pytest.mark.slow
 @at_levels(9)
 async def test_failed_tasks_beyond_a_page_are_listed_and_requeued(cluster):
     jobs, task = app(cluster, fail)

@@ -88,6 +88,7 @@ async def check_enqueues(store, requests):
         assert sent() == [(b"jobs-tasks:own", 100, 0)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", [check_puts, check_enqueues])
 def test_options_of_a_call_reach_an_async_and_a_blocking_store(check):
     run(lambda cluster: check(store := cluster.process(), Requests(store)))

@@ -21,6 +21,7 @@ from tests.store.virtual import at_levels, hold, only_at_levels, started, stop
 from tests.sync.helpers import served
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["take", pytest.param("jobs", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("processes", "max_tries", "culprits"),
@@ -53,6 +54,7 @@ async def test_slow_culprit_does_not_bury_long_jobs(cluster):
     assert workers.runs[b"50!"] <= workers.max_tries + 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [(4, 2), (2, 4)])
 @pytest.mark.parametrize("seconds", [100, 1500])
 @at_levels(6)
@@ -102,6 +104,7 @@ async def outage(store, seconds):
     await asyncio.sleep(20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [12, 100])
 @pytest.mark.parametrize("job_seconds", [1000, 1])
 @at_levels(6)

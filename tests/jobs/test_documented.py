@@ -53,7 +53,7 @@ def site(tmp_path):
         yield site
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("framework", ["flask", "fastapi"])
 def test_first_example_enqueues_a_task_and_serves_its_result(site, framework):
     def status(id):

@@ -22,6 +22,7 @@ from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["run", "take", "jobs"])
 @pytest.mark.parametrize(("processes", "max_tries"), [(1, 2), (3, 2), (2, 5), (1, 12)])
 @at_levels(6)
@@ -295,6 +296,7 @@ def test_thread_takes_a_suspect_without_waiting_for_its_own_tick(outer, monkeypa
     assert seen == [3]
 
 
+@pytest.mark.essential
 @pytest.mark.costly(2)
 @pytest.mark.parametrize("kind", ["queue", "schedule"])
 @pytest.mark.parametrize("seconds", [5, 1000])

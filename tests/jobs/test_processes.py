@@ -161,6 +161,7 @@ def check_held_job_finishes_once(site):
 # -- time limits and crashes
 
 
+@pytest.mark.slow
 def test_stopped_job_ends_with_its_descendants_before_the_retry_and_spares_other_jobs(site):
     worker = start(site, 2, limit=0.3)
     hold(site)
@@ -380,6 +381,7 @@ def test_task_that_dies_in_its_last_try_is_named_and_is_a_dead_letter(site, how,
             assert re.match(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} [A-Z]+ clusterconsensus", line)
 
 
+@pytest.mark.slow
 def test_crash_uses_one_try_keeps_earlier_output_and_passes_the_turn_on(site):
     more = """
 @jobs.queue("prints")
@@ -401,6 +403,7 @@ def prints(_):
 # -- sharing the work
 
 
+@pytest.mark.slow
 def test_process_runs_one_job_at_a_time_and_the_sweep_gets_no_process(site):
     worker = start(site, 1, more="jobs.task(name='idle')(lambda: None)")
     hold(site)
@@ -452,6 +455,7 @@ signal.raise_signal(signal.SIGTERM)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "supervise",
     [
@@ -574,6 +578,7 @@ def test_idle_processes_write_nothing_and_make_one_claim_for_one_job(site):
     assert site.store.participant.status().applied_sequence - before < 10 * 4 + 4
 
 
+@pytest.mark.slow
 def test_concurrency_of_a_queue_limits_the_processes_that_run_it(site):
     more = """
 @jobs.queue("serial", concurrency=1)
@@ -840,6 +845,7 @@ def test_store_whose_member_runs_in_the_worker_is_refused(site, shared):
     assert site.logged('create it with shared="process"') == 1
 
 
+@pytest.mark.slow
 def test_threads_are_refused_together_with_processes(site):
     assert start(site, 2, "--threads", "2").wait(PATIENCE) == 2
     assert site.logged("not allowed with argument --processes")

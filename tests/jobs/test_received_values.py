@@ -114,6 +114,7 @@ def test_decorator_that_cannot_take_a_keyword_gets_it_by_position(jobs, wrapper)
     assert run(jobs, jobs.task(outer), user=7) == 7
 
 
+@pytest.mark.costly(7)
 @pytest.mark.parametrize(
     ("annotation", "sent", "arrived", "lost"),
     [

@@ -200,6 +200,7 @@ def test_thread_that_stays_is_logged_and_replaced_after_the_other_jobs(site):
     assert worker.wait(PATIENCE) == 0  # also if the successor is still starting
 
 
+@pytest.mark.slow
 def test_replacement_is_called_off_when_the_hang_ends(site):
     start(site, "--grace", "1h", limit=0.2)
     child = holding(site)
@@ -215,6 +216,7 @@ def test_replacement_is_called_off_when_the_hang_ends(site):
     assert noted(site, "done") == [(1, child)] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "limit"),
     [

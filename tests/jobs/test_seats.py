@@ -30,6 +30,7 @@ def available(file, name, limit):
             return divmod(child.wait() - 4, 2)
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("limit", [1, 2])
 def test_process_keeps_its_seat_until_the_job_ends_and_its_slot_while_it_claims(tmp_path, limit):
     has_room = limit > 1

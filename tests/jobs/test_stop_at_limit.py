@@ -65,6 +65,7 @@ def dead_errors(job, count=1):
     return [each.error for each in job.queue.dead_letters()]
 
 
+@pytest.mark.slow
 def test_each_try_is_ended_by_an_exception_that_is_no_exception(store, caplog, pass_time):
     jobs, ended = Jobs(store, concurrency=3), []
 
@@ -321,6 +322,7 @@ def test_hang_after_the_store_has_closed_is_only_logged(caplog):
     assert "hangs after its time limit" in caplog.text
 
 
+@pytest.mark.slow
 def test_only_a_limited_number_of_loops_is_replaced(store, soon_hanging, monkeypatch, caplog):
     monkeypatch.setattr(runner, "MAX_HANGING", 2)
     jobs, woken = Jobs(store), threading.Event()

@@ -101,6 +101,7 @@ async def test_cancelled_enqueue_adds_a_whole_task_or_nothing(jobs, task, point)
     return was_cancelled
 
 
+@pytest.mark.slow
 @at_every_point
 async def test_cancelled_enqueue_of_a_unique_task_can_be_repeated(jobs, task, point):
     was_cancelled = await cancel_at(point, task.using(unique="key").enqueue(7))
@@ -109,6 +110,7 @@ async def test_cancelled_enqueue_of_a_unique_task_can_be_repeated(jobs, task, po
     return was_cancelled
 
 
+@pytest.mark.slow
 @at_every_point
 async def test_cancelled_enqueue_many_adds_its_first_tasks_once(jobs, task, point):
     was_cancelled = await cancel_at(point, task.enqueue_many([(each,) for each in range(5)]))
@@ -117,6 +119,7 @@ async def test_cancelled_enqueue_many_adds_its_first_tasks_once(jobs, task, poin
     return was_cancelled
 
 
+@pytest.mark.slow
 @at_every_point
 async def test_cancelled_put_many_adds_its_first_values_and_gives_up_its_turn(jobs, task, point):
     queue = jobs.store.queue("q", int)
@@ -147,6 +150,7 @@ async def test_cancelled_read_of_an_abandoned_task_leaves_one_failure(jobs, task
     return was_cancelled
 
 
+@pytest.mark.slow
 @at_every_point
 async def test_cancelled_wait_and_reads_of_progress_leave_the_task_running(jobs, task, point):
     @jobs.task
@@ -183,6 +187,7 @@ async def test_cancelled_cancel_of_a_waiting_task_is_whole_or_has_no_effect(jobs
     return was_cancelled
 
 
+@pytest.mark.slow
 @at_every_point
 async def test_cancelled_cancel_of_a_running_task_can_be_repeated(jobs, task, point):
     @jobs.task
@@ -229,8 +234,8 @@ async def test_stop_during_a_write_of_progress_leaves_none_to_the_next_try(clust
 # -- many waits
 
 
+@pytest.mark.slow
 @at_levels(9)
-@pytest.mark.slow_with(count=[1000])
 @pytest.mark.parametrize("count", [100, 1000])
 async def test_many_waits_make_few_reads_each_and_few_at_once(cluster, count):
     async def counted(*args, **options):

@@ -136,7 +136,7 @@ class Trial:
                     self.never_again.add(result.id)
 
 
-@pytest.mark.sample(1, "seed")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [*range(3), *(pytest.param(x, marks=pytest.mark.slow) for x in range(3, 25))]
 )

@@ -49,6 +49,7 @@ async def test_tasks_of_one_queue_have_their_own_tries_and_backoff(cluster):
     assert (letters, len(times["once"])) == ([("OSError: many", 9), ("OSError: once", 1)], 1)
 
 
+@pytest.mark.slow
 @at_levels(6)
 async def test_retry_later_uses_no_try_and_no_room(cluster, caplog):
     async def limited():
@@ -66,6 +67,7 @@ async def test_retry_later_uses_no_try_and_no_room(cluster, caplog):
     assert "limited" not in caplog.text
 
 
+@pytest.mark.slow
 @at_levels(7)
 @pytest.mark.parametrize("lack", ["task", "parameter", "type"])
 async def test_worker_that_cannot_run_a_task_leaves_it_to_a_newer_one(cluster, lack):
@@ -261,6 +263,7 @@ async def test_task_that_ignores_a_request_to_cancel_succeeds_with_its_progress(
         )
 
 
+@pytest.mark.slow
 @at_levels(7)
 async def test_cancel_that_races_a_start_reports_whether_the_task_runs(cluster):
     async def note(step):
@@ -423,6 +426,7 @@ async def test_result_expires_after_its_ttl_or_is_not_kept(cluster):
     assert await keys(jobs) == []
 
 
+@pytest.mark.slow
 @at_levels(7)
 async def test_full_store_finishes_and_cancels_its_tasks(cluster):
     async def work(kind):
@@ -451,6 +455,7 @@ async def test_enqueue_many_keeps_the_order_in_few_changes(cluster):
     assert len(cluster.changes) <= 4
 
 
+@pytest.mark.slow
 @at_levels(7)
 async def test_reader_that_races_the_end_of_a_task_writes_nothing(cluster):
     (worker, _), (jobs, task) = app(cluster), app(cluster)

@@ -70,7 +70,7 @@ def on_each_kind(test):
     return run
 
 
-@pytest.mark.sample(1, "store")
+@pytest.mark.slow
 @on_each_kind
 async def test_task_retries_in_its_context_and_returns_its_value(app):
     @contextlib.contextmanager
@@ -99,7 +99,7 @@ async def test_task_retries_in_its_context_and_returns_its_value(app):
     assert seen == ["enter", 1, "exit", "enter", 1, "exit", "enter", 2, "exit"]
 
 
-@pytest.mark.sample(1, "store")
+@pytest.mark.slow
 @on_each_kind
 async def test_running_task_reports_progress_and_sees_its_cancellation(app):
     async def export() -> str:
@@ -118,7 +118,7 @@ async def test_running_task_reports_progress_and_sees_its_cancellation(app):
     assert (result.status, result.progress, result.error) == ("cancelled", "stopped", None)
 
 
-@pytest.mark.sample(1, "store")
+@pytest.mark.slow
 @on_each_kind
 async def test_each_try_that_exceeds_its_limit_fails(app):
     async def hang():
@@ -156,6 +156,7 @@ async def test_test_store_runs_a_task_and_its_requeued_dead_letter(app):
     assert (await app.call(result.wait, 0), await app.call(task.queue.dead)) == (7, [])
 
 
+@pytest.mark.slow
 def test_dead_letter_is_requeued_or_discarded_by_the_id_of_its_task(jobs, monkeypatch):
     monkeypatch.setattr("clusterconsensus.store.recipes.dead_letters.PAGE", 2)
     task = jobs.task(name="t", max_tries=1)(lambda: 1 / 0)
@@ -167,6 +168,7 @@ def test_dead_letter_is_requeued_or_discarded_by_the_id_of_its_task(jobs, monkey
     assert jobs.get_result(ids[3]).status == "waiting"
 
 
+@pytest.mark.slow
 def test_stop_at_limit_ends_a_blocking_task_but_no_job_beside_it(jobs):
     @jobs.task(time_limit=0.05, stop_at_limit=True, max_tries=2, backoff=0)
     def spin():

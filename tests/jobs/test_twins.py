@@ -153,6 +153,7 @@ def test_job_beyond_its_time_limit_fails(twin, caplog):
     assert not twin.works[0].held
 
 
+@pytest.mark.costly(9)
 @pytest.mark.parametrize("error", [KeyError, SystemExit, asyncio.CancelledError])
 def test_failure_is_logged_despite_dict_config_and_the_loop_continues(
     twin, error, caplog, monkeypatch

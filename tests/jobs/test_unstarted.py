@@ -117,6 +117,7 @@ async def test_entry_that_is_lost_after_its_start_does_not_run_again(cluster):
     await stop(loop)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("meanwhile", "count", "status"),
     [
@@ -203,6 +204,7 @@ async def test_take_back_outlasts_only_an_outage_of_an_open_store(
     assert (len(calls), "its try counts" in caplog.text) == (attempts, attempts == 1)
 
 
+@pytest.mark.slow
 @at_levels(7)
 async def test_tick_that_is_lost_during_its_claim_runs_once(cluster):
     ticks = []
@@ -232,6 +234,7 @@ async def test_death_keeps_its_documented_error_and_logs_the_doubt(cluster, capl
     assert f"{letter.error}; the job may not have started" in caplog.text
 
 
+@pytest.mark.slow
 @at_levels(9)
 async def test_only_try_of_a_task_counts_even_if_another_task_explains_the_death(cluster):
     async def pay():

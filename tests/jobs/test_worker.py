@@ -87,6 +87,7 @@ def test_second_signal_interrupts_the_job_without_using_a_try(site, is_async):
     assert (site.lines("done"), next_try(site)) == ([], (0, 1))
 
 
+@pytest.mark.slow
 def test_exit_of_a_program_waits_for_its_job(site):
     install(site)
     script = """

@@ -41,7 +41,7 @@ async def expect_wait_for_c(cluster, version):
     assert charges(cluster, "a")[0] == 1
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("version", CHANGED)
 def test_cluster_waits_for_a_master_that_stopped_without_a_successor(version):
     async def scenario(cluster):
@@ -52,7 +52,7 @@ def test_cluster_waits_for_a_master_that_stopped_without_a_successor(version):
     Deployment(1).run(scenario)
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("version", CHANGED)
 @pytest.mark.parametrize("order", ["abc", "acb"])
 def test_followers_that_stop_too_remember_that_they_differ(version, order):
@@ -136,6 +136,7 @@ def test_wait_ends_with_the_old_packages_or_with_the_crashed_master(returning):
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_clean_stop_does_not_revive_the_results_of_a_master_that_crashed_earlier():
     hidden = HIDDEN_CHANGES[0]
 
@@ -178,6 +179,7 @@ def test_only_voter_is_not_quarantined_for_results_that_it_was_allowed_to_recomp
     Deployment(1, "a").run(scenario)
 
 
+@pytest.mark.slow
 def test_operator_can_overrule_the_acknowledged_results():
     async def scenario(cluster):
         await call_unnoticed(cluster, CHARGING)

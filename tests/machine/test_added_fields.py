@@ -42,6 +42,7 @@ async def reach_second_version(shops, source, names="a", count=1, **fields):
         await shops.check(name)
 
 
+@pytest.mark.slow
 def test_old_orders_keep_their_currency_through_later_defaults():
     async def scenario(shops):
         await reach_second_version(
@@ -128,6 +129,7 @@ def test_random_default_is_saved_for_a_call_that_is_applied_only_after_the_elect
     Shops("a", shop(UNLOGGED["random"], 1)).run(scenario)
 
 
+@pytest.mark.slow
 def test_peers_restore_a_field_behind_a_type_variable_in_calls_of_an_older_member():
     async def scenario(shops):
         for number in (2, 3):
@@ -228,6 +230,7 @@ def test_recovered_directory_keeps_the_values():
     Shops("a", shop(ORDER, 1)).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_snapshot", [True, False])
 def test_replaced_members_get_the_values_of_the_others(has_snapshot):
     async def scenario(shops):
@@ -298,6 +301,7 @@ def test_rollback_can_load_the_snapshot_that_saved_an_added_field():
     Shops("a", shop(ORDER, 1)).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_data", [True, False], ids=["own data", "catches up"])
 @pytest.mark.parametrize("third", ["USD", "EUR"])
 def test_member_that_skips_a_version_gets_the_values_of_the_others(has_data, third):
@@ -318,6 +322,7 @@ def test_member_that_skips_a_version_gets_the_values_of_the_others(has_data, thi
     Shops("abc", shop(source, 1)).run(scenario)
 
 
+@pytest.mark.slow
 def test_rolling_deploys_that_add_and_remove_a_field_compare_no_whole_state(digests):
     async def scenario(shops):
         for name in "abc":
@@ -373,6 +378,7 @@ SEEDS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("kind", ["dataclass", "struct", "model"])
 @pytest.mark.parametrize("seed", SEEDS)

@@ -205,6 +205,7 @@ def test_three_thousand_orders_keep_their_currency_in_a_deploy_with_kills():
     Shops("abc", versions[1]).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("large_state")
 def test_members_that_are_all_killed_refuse_the_changed_default():
     async def scenario(shops):
@@ -222,6 +223,7 @@ def test_members_that_are_all_killed_refuse_the_changed_default():
     Shops("abc", versions[1]).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("large_state")
 @pytest.mark.parametrize("is_renamed", [False, True])
 def test_mark_of_a_changed_default_outlasts_restarts_until_its_version_is_in_force(
@@ -267,6 +269,7 @@ def test_backup_with_logged_calls_refuses_another_default(first):
     Shops("a", versions[first]).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("large_state")
 @pytest.mark.parametrize("name", ["c", "d"], ids=["catches up", "joins"])
 def test_reads_of_a_changed_class_wait_for_a_slow_comparison(name, monkeypatch):

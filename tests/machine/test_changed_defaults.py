@@ -249,7 +249,7 @@ def test_call_without_a_signature_refuses_the_start_with_another_default(define,
         new.check_call(*logged, has_checksum=False)
 
 
-@pytest.mark.slow_with(kind=["dataclass", "struct", "array", "attrs"])
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", RECORDS)
 def test_deploy_and_replay_fail_no_call_and_keep_each_value(define, tmp_path, kind):
     more = "    regions: list[str] = made({})"

@@ -213,6 +213,7 @@ def test_method_has_the_log_fields_of_the_start_and_none_of_an_earlier_call(tmp_
     run(main())
 
 
+@pytest.mark.slow
 def test_logs_spans_and_sentry_events_of_a_method_arrive(tmp_path, caplog):
     spans, provider, events = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False), []
     provider.add_span_processor(SimpleSpanProcessor(spans))

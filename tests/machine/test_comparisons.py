@@ -109,6 +109,7 @@ def test_transfer_to_other_packages_digests_a_state_if_that_is_quick_enough(
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_equal_results_make_a_copy_only_likely_right(monkeypatch):
     treat_as_large(monkeypatch)
 
@@ -142,7 +143,7 @@ def test_dict_order_causes_no_repair_and_few_digests(monkeypatch, digests):
     Deployment(1).run(scenario)
 
 
-@pytest.mark.slow_with(names=["abcde"])
+@pytest.mark.slow
 @pytest.mark.usefixtures("size")
 @pytest.mark.parametrize("names", ["abc", "abcde"])
 @pytest.mark.parametrize("victim", "ab")
@@ -158,6 +159,7 @@ def test_one_corrupt_copy_loses_under_steady_writes(names, victim):
     Deployment(1, names).run(scenario)
 
 
+@pytest.mark.slow
 def test_corrupt_former_master_loses_despite_its_rank(monkeypatch):
     treat_as_large(monkeypatch, 12)
 
@@ -172,6 +174,7 @@ def test_corrupt_former_master_loses_despite_its_rank(monkeypatch):
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_corrupt_former_master_loses_without_a_majority(monkeypatch):
     treat_as_large(monkeypatch, 12)
 
@@ -187,6 +190,7 @@ def test_corrupt_former_master_loses_without_a_majority(monkeypatch):
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_followers_whose_packages_were_rolled_back_do_not_outvote_the_master(monkeypatch):
     treat_as_large(monkeypatch, 12)
 
@@ -202,6 +206,7 @@ def test_followers_whose_packages_were_rolled_back_do_not_outvote_the_master(mon
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_follower_that_has_just_restarted_votes():
     async def scenario(cluster):
         await settle(cluster)
@@ -215,7 +220,7 @@ def test_follower_that_has_just_restarted_votes():
     Deployment(1).run(scenario)
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "note"), [(7, ""), (40, "corrupt")])
 def test_vote_waits_for_a_late_voter_but_not_forever(seconds, note):
     async def scenario(cluster):
@@ -230,6 +235,7 @@ def test_vote_waits_for_a_late_voter_but_not_forever(seconds, note):
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_master_wins_if_no_majority_can_vote():
     async def scenario(cluster):
         await settle(cluster)
@@ -242,6 +248,7 @@ def test_master_wins_if_no_majority_can_vote():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_followers_that_differ_from_each_other_do_not_outvote_the_master():
     async def scenario(cluster):
         await settle(cluster)
@@ -253,6 +260,7 @@ def test_followers_that_differ_from_each_other_do_not_outvote_the_master():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_followers_with_other_results_do_not_outvote_the_master():
     async def scenario(cluster):
         await settle(cluster)
@@ -295,6 +303,7 @@ def test_master_stays_if_a_voter_has_differed_since_the_vote():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_copy_that_a_changed_program_has_replayed_is_not_certain():
     async def scenario(cluster):
         await settle(cluster)

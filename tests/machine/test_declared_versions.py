@@ -126,6 +126,7 @@ async def rolled_out(cluster, version=2):
     assert in_force(cluster) == version
 
 
+@pytest.mark.slow
 def test_absent_member_holds_the_version_back_until_it_is_removed():
     async def scenario(cluster):
         await cluster.book("a")
@@ -166,6 +167,7 @@ def test_member_that_has_become_silent_is_not_counted():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_last_member_whose_start_fails_can_be_rolled_back():
     class Broken(Unloadable, version=2):
         pass
@@ -184,6 +186,7 @@ def test_last_member_whose_start_fails_can_be_rolled_back():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.essential
 def test_version_rises_only_to_the_lowest_that_a_member_has():
     async def scenario(cluster):
         await cluster.book("a")
@@ -240,6 +243,7 @@ def test_first_change_of_a_cluster_has_the_declared_version(tmp_path, names):
     run(main())
 
 
+@pytest.mark.slow
 def test_killing_the_master_during_a_declared_deploy_logs_no_doubt():
     async def scenario(cluster):
         await cluster.lead("c")
@@ -256,6 +260,7 @@ def test_killing_the_master_during_a_declared_deploy_logs_no_doubt():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_older_class_refuses_newer_data_at_once():
     async def scenario(cluster):
         await rolled_out(cluster)
@@ -273,6 +278,7 @@ def test_older_class_refuses_newer_data_at_once():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.essential
 def test_older_class_that_meets_the_version_votes_and_forwards_but_is_never_repaired():
     async def scenario(cluster):
         await cluster.book("a")
@@ -323,6 +329,7 @@ def test_old_branch_can_be_deleted_once_its_version_is_no_longer_needed():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_declared_version_whose_old_branch_differs_keeps_the_acknowledged_results():
     class Careless(Charging, version=2):
         pass
@@ -339,6 +346,7 @@ def test_declared_version_whose_old_branch_differs_keeps_the_acknowledged_result
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow
 def test_first_difference_logs_how_to_declare_a_version():
     async def scenario(cluster):
         await cluster.lead("c")

@@ -158,6 +158,7 @@ VARYING_HOOKS = [stamp, stamp_and_deduct]
 SENT = ["take", [{"price": 100}], {}]
 
 
+@pytest.mark.costly(20)
 @each_record
 @pytest.mark.parametrize("default", CONSTANT)
 def test_deterministic_record_arrives_as_without_logged_defaults(define, default):
@@ -166,6 +167,7 @@ def test_deterministic_record_arrives_as_without_logged_defaults(define, default
         assert repr(machine.apply(logged(machine, SENT[1]), NOW)) == repr(machine.apply(SENT, NOW))
 
 
+@pytest.mark.costly(16)
 @each_record
 @pytest.mark.parametrize("default", [*VARYING, "text", "not a number", "list of them"])
 def test_varying_record_is_the_same_on_a_later_day(define, default, monkeypatch):

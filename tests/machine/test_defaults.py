@@ -683,6 +683,7 @@ async def form(members):
         await members["a"].add_participant(members.member(name))
 
 
+@pytest.mark.slow
 def test_members_agree_and_apply_a_repeated_request_once(tmp_path):
     async def main():
         async with cluster(tmp_path) as members:

@@ -81,6 +81,7 @@ def test_lossy_version_is_refused_and_rollback_works(written, tmp_path, form, ed
     assert run(reopen(base, version().Shop())) == TRADED
 
 
+@pytest.mark.costly(6)
 @pytest.mark.parametrize("form", ["log", "snapshot"])
 @pytest.mark.parametrize(
     "edits",
@@ -139,6 +140,7 @@ def test_corrupt_records_are_ignored(written, tmp_path):
     assert run(reopen(base, version().Shop())) == TRADED
 
 
+@pytest.mark.slow
 def test_invalid_call_fails_only_for_its_client_and_is_never_applied_later(tmp_path):
     invalid = [["clear", [], {}], ["pay", ["x", 1], {}], ["count", [], {"\0": "x"}], 7, [[], 1, 2]]
 
@@ -187,6 +189,7 @@ def test_documented_procedure_replaces_a_method_and_admits_a_new_member(tmp_path
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshot", ["clean stop", "call"])
 def test_only_voter_can_remove_a_method_once_it_has_taken_a_snapshot(tmp_path, snapshot):
     app, removed = version(), version("(Machine", "(Machine, version=2", "def pay", "def _gone")
@@ -222,6 +225,7 @@ def test_old_member_is_repaired_after_a_call_of_a_newer_method(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_old_member_serves_nothing_rather_than_lose_a_newer_field(tmp_path):
     new = version(*NEW_FIELD)
 
@@ -239,7 +243,7 @@ def test_old_member_serves_nothing_rather_than_lose_a_newer_field(tmp_path):
     run(main())
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("master", "ac")
 def test_call_that_would_stop_the_majority_is_rejected(tmp_path, master):
     new = version(*NEW_METHOD, *NEW_FIELD, "rebate: int)", "rebate: int, tax: int = 0)")
@@ -357,6 +361,7 @@ def test_fingerprint_ignores_layout_and_comments():
     assert fingerprint(version().Shop()) == fingerprint(version("\n\n", "\n# remark\n\n").Shop())
 
 
+@pytest.mark.slow
 def test_feature_level_is_visible_and_allows_results_of_4_mib(tmp_path):
     async def main():
         async with cluster(tmp_path, "ab", state=returning(bytes)) as members:
@@ -369,6 +374,7 @@ def test_feature_level_is_visible_and_allows_results_of_4_mib(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_a_class_is_deployed_after_the_feature_level_has_risen(tmp_path, monkeypatch):
     async def main():
         app = version()

@@ -106,6 +106,7 @@ def instrumented(tmp_path, monkeypatch):
     handler.close()
 
 
+@pytest.mark.costly(8)
 @pytest.mark.parametrize("name", methods_of(Careful))
 def test_harmless_code_is_not_reported(name, unlimited, instrumented, monkeypatch):
     member = Member(Careful())
@@ -209,6 +210,7 @@ def test_later_checks_use_at_most_half_of_the_budget(monkeypatch):
     assert member.monitor.due_at["stamp"] < 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("methods", [1, 50])
 def test_busy_member_is_checked_ever_more_rarely_for_ten_years(methods, monkeypatch):
     detector = SimpleNamespace(run=lambda *_: None, seconds=0.0, calls=[], hints={})
@@ -329,6 +331,7 @@ def test_debugger_keeps_its_tracer(unlimited):
     assert len(member.errors) == 1
 
 
+@pytest.mark.slow
 def test_coverage_keeps_working(unlimited):
     member = Member(Worker())
     measured = coverage.Coverage(data_file=None, config_file=False, include=[__file__])

@@ -88,6 +88,7 @@ def unchecked_counts(caplog):
     return re.findall(r"replayed (\d+) call\(s\) that could not be checked", caplog.text)
 
 
+@pytest.mark.costly(5)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("edit", CARELESS)
 def test_killed_only_member_refuses_a_careless_edit(edit, kind):
@@ -102,6 +103,7 @@ def test_killed_only_member_refuses_a_careless_edit(edit, kind):
     Deploy("a", edit, kind).run(scenario)
 
 
+@pytest.mark.costly(8)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("edit", CORRECT)
 def test_killed_only_member_accepts_a_correct_edit(edit, kind, caplog):
@@ -115,7 +117,7 @@ def test_killed_only_member_accepts_a_correct_edit(edit, kind, caplog):
     Deploy("a", edit, kind).run(scenario)
 
 
-@pytest.mark.costly(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dataclass", "model"])
 @pytest.mark.parametrize("edit", CARELESS)
 def test_followers_with_a_careless_edit_get_the_values_of_the_master(edit, kind, caplog):
@@ -131,7 +133,7 @@ def test_followers_with_a_careless_edit_get_the_values_of_the_master(edit, kind,
     Deploy("abc", edit, kind).run(scenario)
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dataclass", "model"])
 @pytest.mark.parametrize("edit", CORRECT)
 def test_correct_edit_is_deployed_and_rolled_back_with_kills_and_no_repair(edit, kind):
@@ -147,6 +149,7 @@ def test_correct_edit_is_deployed_and_rolled_back_with_kills_and_no_repair(edit,
     Deploy("abc", edit, kind).run(scenario)
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("restarts", [False, True])
 def test_member_that_has_differed_applies_no_more_calls_of_that_master(restarts):
     async def scenario(deploy, master, *followers):
@@ -168,6 +171,7 @@ def test_member_that_has_differed_applies_no_more_calls_of_that_master(restarts)
     Deploy("abc", "constant").run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("edit", "divergences"), [("constant", 2), ("no version", 1)])
 def test_member_refuses_harmless_calls_only_of_another_version(edit, divergences):
     async def scenario(deploy, master, follower, _):
@@ -180,6 +184,7 @@ def test_member_refuses_harmless_calls_only_of_another_version(edit, divergences
     Deploy("abc", edit).run(scenario)
 
 
+@pytest.mark.slow
 def test_member_that_catches_up_with_the_new_class_of_its_master_is_compared():
     async def scenario(deploy, master, follower, absent):
         await deploy.update(follower)
@@ -192,6 +197,7 @@ def test_member_that_catches_up_with_the_new_class_of_its_master_is_compared():
     Deploy("abc", "constant").run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_brief", [True, False])
 def test_stopping_master_compares_its_whole_state_if_that_is_brief(is_brief, monkeypatch, digests):
     async def scenario(deploy, master, *followers):
@@ -208,6 +214,7 @@ def test_stopping_master_compares_its_whole_state_if_that_is_brief(is_brief, mon
     Deploy("abc", "outside the excerpt").run(scenario)
 
 
+@pytest.mark.slow
 def test_transfer_abandons_a_whole_comparison_that_is_slower_than_expected(monkeypatch):
     def endless_digests(machine):
         while True:
@@ -242,6 +249,7 @@ def test_refusal_names_the_path_although_an_older_checksum_differs_first(monkeyp
     Deploy("a", "constant").run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("edit", "rises"), [("added field", True), ("log line", False)])
 def test_matching_excerpt_raises_a_rank_only_in_a_declared_change(edit, rises):
     async def scenario(deploy, master, follower, _):
@@ -254,6 +262,7 @@ def test_matching_excerpt_raises_a_rank_only_in_a_declared_change(edit, rises):
     Deploy("abc", edit).run(scenario)
 
 
+@pytest.mark.slow
 def test_slow_excerpts_have_a_limited_pause_and_end_when_the_calls_do(monkeypatch):
     def slow(guard, take=Guard.excerpt):
         asyncio.get_running_loop().spend(0.02)
@@ -277,6 +286,7 @@ def test_slow_excerpts_have_a_limited_pause_and_end_when_the_calls_do(monkeypatc
     Deploy("abc", "added field").run(scenario)
 
 
+@pytest.mark.essential
 def test_excerpts_are_recorded_although_every_slice_would_end_inside_an_entry():
     def run_slowly(applier, entry_at, up_to, run=Applier.run):
         asyncio.get_running_loop().spend(0.05)
@@ -299,6 +309,7 @@ def test_excerpts_are_recorded_although_every_slice_would_end_inside_an_entry():
     Deploy("abc", "constant").run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "is_edited", "counts"), [("a", True, ["2"]), ("a", False, []), ("abc", True, [])]
 )
@@ -320,6 +331,7 @@ def test_changed_code_warns_once_of_calls_that_nothing_checked(names, is_edited,
     Deploy(names, "log line").run(scenario)
 
 
+@pytest.mark.slow
 def test_members_that_have_all_lost_their_checkpoints_warn(caplog):
     async def scenario(deploy, *names):
         await deploy.sell("a")

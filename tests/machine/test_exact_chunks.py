@@ -279,6 +279,7 @@ def test_every_chunk_of_another_type_is_decoded(annotation, values):
     assert compare_paths(values * 40, list[annotation]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("annotation", "values"), EXACT + ALWAYS_DECODED)
 def test_stray_value_in_a_later_chunk_has_the_same_outcome(annotation, values):
     for stray in STRAYS:
@@ -348,6 +349,7 @@ def test_inherited_defaults_leave_the_records_when_the_encoding_fails():
     assert vars(record) == {"note": "\ud800"}
 
 
+@pytest.mark.slow
 def test_nested_models_are_decoded_once_and_strays_have_the_same_outcome(monkeypatch):
     monkeypatch.setattr(encoder, "STEP_OBJECTS", 100)
     baskets = [Basket(tallies=[Tally()], inner=Basket()), Basket(tallies=[], inner=None)] * 9
@@ -447,6 +449,7 @@ def random_model(rng, depth):
     return model, make
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds", [range(30), pytest.param(range(30, 300), marks=pytest.mark.slow)], ids=["few", "many"]
 )
@@ -486,6 +489,7 @@ def random_type(rng, depth):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds", [range(40), pytest.param(range(40, 600), marks=pytest.mark.slow)], ids=["few", "many"]
 )

@@ -253,6 +253,7 @@ def test_plain_defaults_add_nothing_to_a_call(kind):
     assert screen(shop(order(kind, *fields), 1)(), CODEC, data) == data
 
 
+@pytest.mark.slow
 def test_equal_defaults_of_many_records_are_logged_once():
     data = CODEC.encode_change(["place", [[{"name": "x"}] * 100], {}])
     assert len(screen(shop(nested("model", FACTORY), 1)(), CODEC, data)) < 2 * len(data)
@@ -283,6 +284,7 @@ def test_default_that_cannot_be_logged_is_accepted_with_one_warning(
     assert reason in warning
 
 
+@pytest.mark.slow
 def test_each_way_to_submit_logs_the_default_and_callers_cannot_attach_one():
     async def submit(member):
         session = await member.open_session("client")
@@ -305,6 +307,7 @@ def test_each_way_to_submit_logs_the_default_and_callers_cannot_attach_one():
     Shops("abc", shop(source, 1)).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", [FEE, TRIES], ids=["attached", "recorded"])
 def test_burst_of_small_calls_leaves_room_for_their_defaults(field, monkeypatch):
     async def submit(member):

@@ -77,6 +77,7 @@ def test_looser_constraint_of_one_member_does_not_stop_the_others(tmp_path, mast
     run(main())
 
 
+@pytest.mark.slow
 def test_rejections_that_exceed_the_size_of_an_entry_omit_their_reasons(tmp_path):
     new, settings = (
         version(*NEW_METHOD),
@@ -95,6 +96,7 @@ def test_rejections_that_exceed_the_size_of_an_entry_omit_their_reasons(tmp_path
     run(main())
 
 
+@pytest.mark.slow
 def test_absent_member_does_not_count_as_accepting_a_call(tmp_path):
     old, new = version(), version(*NEW_METHOD)
 

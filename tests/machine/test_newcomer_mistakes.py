@@ -429,6 +429,7 @@ MISTAKES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize(("text", "act", "expected"), MISTAKES)
 def test_mistake_works_or_is_named_or_is_in_the_manual(

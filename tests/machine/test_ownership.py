@@ -245,6 +245,7 @@ def test_reads_run_once_and_return_real_objects(till, owner):
         owner.run_query(lambda s: s.orders[1])
 
 
+@pytest.mark.slow
 def test_read_of_computed_field_or_cycle_is_not_refused():
     @dataclass
     class Computed:
@@ -425,6 +426,7 @@ def test_read_during_a_long_write_runs_unchecked(till, owner):
         assert result.result(PATIENCE) == 2
 
 
+@pytest.mark.slow
 def test_concurrent_checks_undo_only_their_own_changes(till, owner, monkeypatch):
     for name in ("CHECK_WAIT_SECONDS", "WRITER_WAIT_SECONDS"):
         monkeypatch.setattr(write_access, name, PATIENCE)

@@ -128,6 +128,7 @@ async def refusals_of(send, method):
     return described([await error_of(send(method, number)) for number in NUMBERS])
 
 
+@pytest.mark.slow
 def test_master_and_follower_raise_the_class_in_calls_batches_reads_and_events(tmp_path, caplog):
     async def main():
         async with cluster(tmp_path, settings=STEADY) as members:
@@ -151,6 +152,7 @@ def test_master_and_follower_raise_the_class_in_calls_batches_reads_and_events(t
     run(main())
 
 
+@pytest.mark.slow
 def test_clients_raise_the_class_in_calls_and_queries(tmp_path, caplog):
     def block(address):
         with sync.Client(address, "shop", timeout=PATIENCE) as client:
@@ -309,6 +311,7 @@ def test_other_exception_of_an_awaited_query_is_a_query_error(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_retry_raises_the_class_without_calling_again(tmp_path):
     async def main():
         async with cluster(tmp_path, settings=STEADY) as members:

@@ -47,6 +47,7 @@ async def deploy(shops, names, version):
         await shops.check(name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["a", "abc"])
 @pytest.mark.parametrize("is_declared", [True, False])
 def test_deploy_that_changes_no_declaration_takes_no_snapshot(names, is_declared, captures):
@@ -65,6 +66,7 @@ def test_deploy_that_changes_no_declaration_takes_no_snapshot(names, is_declared
     Shops(names, shop(source, 1, more=more)).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_declared", [True, False])
 def test_added_field_is_saved_in_turns_and_then_no_more(is_declared, captures):
     async def scenario(shops):
@@ -83,6 +85,7 @@ def test_added_field_is_saved_in_turns_and_then_no_more(is_declared, captures):
     Shops("abc", shop(ORDER, 1)).run(scenario)
 
 
+@pytest.mark.slow
 def test_calls_of_older_members_are_saved_when_the_version_comes_into_force(captures):
     async def scenario(shops):
         await deploy(shops, "c", shop(ORDER, 2))
@@ -99,6 +102,7 @@ def test_calls_of_older_members_are_saved_when_the_version_comes_into_force(capt
     Shops("abc", shop(ORDER, 1)).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_saved", [True, False], ids=["saved", "before the snapshot"])
 def test_new_hosts_keep_the_values_of_a_renamed_record_and_an_attribute(is_saved, monkeypatch):
     async def scenario(shops):
@@ -155,6 +159,7 @@ def test_backup_that_is_older_than_fields_warns_once_with_their_values(is_fresh,
     Shops("a", shop(ORDER, 1)).run(scenario)
 
 
+@pytest.mark.slow
 def test_calls_of_older_members_in_an_undeclared_deploy_are_saved_at_a_limited_rate(captures):
     async def scenario(shops):
         await deploy(shops, "c", shop(ORDER, 2, is_declared=False))
@@ -172,6 +177,7 @@ def test_calls_of_older_members_in_an_undeclared_deploy_are_saved_at_a_limited_r
     Shops("abc", shop(ORDER, 1)).run(scenario)
 
 
+@pytest.mark.slow
 def test_copy_with_a_changed_default_is_saved_only_after_its_comparison(captures, monkeypatch):
     async def scenario(shops):
         is_slow.set()
@@ -218,6 +224,7 @@ def test_rollback_after_a_kill_drops_an_added_computed_default(kind, field):
     Shops("a", shop(source, 1)).run(scenario)
 
 
+@pytest.mark.slow
 def test_majority_with_an_added_computed_default_is_rolled_back_with_kills():
     async def scenario(shops):
         await shops.place("a")

@@ -323,6 +323,7 @@ SEEDS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("seed", SEEDS)
 def test_shown_values_change_only_by_calls(seed, monkeypatch, caplog):

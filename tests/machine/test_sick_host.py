@@ -102,6 +102,7 @@ class Hosts(Deployment):
             assert sorted(counts) == list(range(1, len(counts) + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["abc", pytest.param("abcde", marks=pytest.mark.slow)])
 def test_master_hands_over_after_one_failed_call(names):
     hosts = Hosts(names=names)
@@ -193,6 +194,7 @@ def test_exception_of_every_member_changes_nothing():
     hosts.play(scenario)
 
 
+@pytest.mark.slow
 def test_other_results_without_an_exception_keep_the_master():
     hosts = Hosts()
 

@@ -45,6 +45,7 @@ def test_deploys_with_crashes_keep_every_acknowledged_call(seed, scenario):
     Deployment(seed).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_deploys_end_in_the_acknowledged_state(monkeypatch, seed):
@@ -83,10 +84,12 @@ def test_simulator_finds_a_failed_replay_that_deposes_the_healthy_members():
         search()
 
 
+@pytest.mark.slow
 def test_killed_master_that_cannot_replay_a_removed_method_is_repaired():
     Deployment(1).run(removed_method)
 
 
+@pytest.mark.slow
 def test_operator_can_elect_a_diverged_member_if_the_master_is_lost():
     async def scenario(cluster):
         await crash_the_only_old_member(cluster)

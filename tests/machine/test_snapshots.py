@@ -168,6 +168,7 @@ def test_large_nested_container_is_split(annotation, make):
     assert len(list(steps())) > 30_000 / encoder.STEP_OBJECTS
 
 
+@pytest.mark.slow
 def test_calls_wait_for_a_sliced_snapshot_and_are_applied_once(tmp_path):
     settings = msgspec.structs.replace(STEADY, apply_slice_seconds=1e-6, snapshot_on_close=False)
 

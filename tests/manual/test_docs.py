@@ -160,6 +160,7 @@ def texts(node: ast.AST) -> Iterator[str]:
         yield re.sub(r"%[rsd]", "…", node.value)
 
 
+@pytest.mark.slow
 def test_troubleshooting_messages_exist_in_source() -> None:
     symptoms = [item.split("**")[1] for item in items(page("operating/troubleshooting"))]
     quoted = [text for symptom in symptoms for text in re.findall(r"`([^`]+)`", symptom)]
@@ -196,6 +197,7 @@ def members() -> Iterator[Path]:
     return (path for path in sources() if not any(map(path.is_relative_to, tries)))
 
 
+@pytest.mark.slow
 def test_every_rule_that_the_source_cites_is_on_the_protocol_page() -> None:
     defined = defined_rules()
     for path in sources():
@@ -203,6 +205,7 @@ def test_every_rule_that_the_source_cites_is_on_the_protocol_page() -> None:
         assert cited <= defined, f"{path} cites {sorted(cited - defined)}"
 
 
+@pytest.mark.slow
 def test_the_source_cites_every_rule() -> None:
     """The protocol page names no modules, so readers search the source for rule numbers."""
     cited = {rule for path in members() for rule in RULE.findall(read(path))}
@@ -303,6 +306,7 @@ def test_no_page_names_a_commit(path: Path) -> None:
     assert COMMIT.findall(read(path)) == []
 
 
+@pytest.mark.slow
 def test_paths_of_the_manual_in_other_files_exist() -> None:
     files = [*sources(), *TEXTS, *(ROOT / "examples").rglob("*.py")]
     for path in files:

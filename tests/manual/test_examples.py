@@ -96,6 +96,7 @@ async def background(coroutine):
         task.cancel()
 
 
+@pytest.mark.slow
 def test_listeners_on_network_addresses_have_tls_or_allow_plain_text():
     """The other tests move addresses to loopback, where this mistake would raise nothing."""
     listeners = [
@@ -221,6 +222,7 @@ async def serves_clients(page):
                 await asyncio.to_thread(page["client"].close)
 
 
+@pytest.mark.slow
 @examples_of("classes")
 def test_replicated_class_runs_in_each_way_of_the_guide(page, tls, capsys):
     page.names |= {name: getattr(clusterconsensus, name) for name in clusterconsensus.__all__}
@@ -241,6 +243,7 @@ def test_replicated_class_runs_in_each_way_of_the_guide(page, tls, capsys):
         assert shop.call(page["Till"].sell, -1) == 2
 
 
+@pytest.mark.slow
 @examples_of("changing")
 def test_each_version_of_the_shop_keeps_the_values_of_the_previous_one(page):
     options, currencies = one_member(page), []
@@ -264,6 +267,7 @@ def test_each_version_of_the_shop_keeps_the_values_of_the_previous_one(page):
                 assert shop.read(lambda state: (len(state.orders), state.limit_cents)) == (8, 10000)
 
 
+@pytest.mark.slow
 @examples_of("custom-state")
 async def test_custom_state_submits_and_restarts(page, capsys):
     page.run("class-stock")
@@ -323,6 +327,7 @@ async def test_notebook_cell_frees_the_directory_for_its_second_run(page):
         assert await second.submit(["pear", 1]) == 1
 
 
+@pytest.mark.slow
 @examples_of("sharing")
 def test_worker_setups_start_and_stop_their_member(page, monkeypatch, capsys):
     async def serve():
@@ -366,6 +371,7 @@ def test_worker_setups_start_and_stop_their_member(page, monkeypatch, capsys):
         assert page["participant"].submit(["apple", 1]) == 2
 
 
+@pytest.mark.slow
 @examples_of("http")
 async def test_http_client_uses_the_member(page, tls):
     """tests/transport/http/test_docs.py runs the curl commands."""
@@ -379,6 +385,7 @@ async def test_http_client_uses_the_member(page, tls):
     page.run("tls", Tls=Tls, address=address)
 
 
+@pytest.mark.slow
 @examples_of("grpc")
 async def test_grpc_client_changes_the_stock_and_reads_with_tls(page, tls, monkeypatch, capsys):
     def apples(channel):
@@ -419,6 +426,7 @@ async def test_embedded_etcd_port_responds(page):
     assert b"etcdserver" in page["got"]
 
 
+@pytest.mark.slow
 @examples_of("security")
 async def test_generated_certificates_start_a_member(page, tls):
     page.run("tcptransport")

@@ -65,6 +65,7 @@ def assert_stops_cleanly(process, folder):
     assert list(folder.rglob("snapshot-*.snap")), "a clean stop takes a snapshot"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path",
     [

@@ -95,6 +95,7 @@ def test_class_of_the_first_page_keeps_its_total_across_runs(ports, capsys):
     assert capsys.readouterr().out == stated_output(source) + "4\n"
 
 
+@pytest.mark.slow
 def test_class_of_the_tutorial_starts_with_its_certificates(ports, capsys):
     create_certificates()
     capsys.readouterr()
@@ -119,6 +120,7 @@ def test_class_of_the_tutorial_survives_a_kill_on_three_hosts_with_tls(ports):
     follow_the_steps(source, lambda name: [name, Path(name + folder).absolute()])
 
 
+@pytest.mark.slow
 def test_class_and_locks_start_and_restart_on_one_port(ports, capsys):
     sell_on_one_member(example("pysyncobj/one-port"), ports)
     assert capsys.readouterr().out == f"{READY}\nsold 2\n{READY}\nsold 4\n"

@@ -10,6 +10,7 @@ from tests.monitoring.alerts import problems
 from tests.store.virtual import stop
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("queue_names", [True, False])
 def test_an_entry_that_stays_ready_raises_an_alert(queue_names):
     async def main():
@@ -34,6 +35,7 @@ def test_an_entry_that_stays_ready_raises_an_alert(queue_names):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_failed_or_overdue_schedule_raises_an_alert():
     async def job(tick):
         if tick.previous is None:

@@ -33,6 +33,7 @@ def samples(text: str) -> dict[str, float]:
     return found
 
 
+@pytest.mark.slow
 def test_metrics_count_elections_submits_and_syncs(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
 from clusterconsensus.admin import Admin
@@ -30,6 +31,7 @@ def alerts_after(seconds, member):
     return [name for name, _ in alerts.sent if name == "VersionHeldBack"]
 
 
+@pytest.mark.slow
 def test_member_that_holds_the_version_back_is_named_until_it_is_updated(tmp_path, capsys):
     async def main():
         async with cluster(tmp_path, "abc", settings=STEADY) as members:

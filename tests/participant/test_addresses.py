@@ -138,6 +138,7 @@ async def until_told(b: Participant[Book], address: str, reason: str) -> None:
     raise AssertionError(f"{reason!r} is not in {found!r}")
 
 
+@pytest.mark.slow
 def test_join_error_distinguishes_causes_of_connection_failure(tmp_path: Path) -> None:
     """The cases: no listener, another cluster name, another protocol, a wrong advertised
     address."""
@@ -160,6 +161,7 @@ def test_join_error_distinguishes_causes_of_connection_failure(tmp_path: Path) -
     run(main())
 
 
+@pytest.mark.slow
 def test_tls_member_joining_plain_text_peer_reports_mismatch(tmp_path: Path) -> None:
     async def main() -> None:
         with closing(Ports()) as ports:

@@ -74,6 +74,7 @@ def test_single_member_list_forms_cluster(tmp_path: Path, members: Members) -> N
     run(main())
 
 
+@pytest.mark.slow
 def test_different_member_lists_prevent_bootstrap(tmp_path: Path, members: Members) -> None:
     async def main() -> None:
         short = {name: members[name] for name in "ab"}
@@ -150,6 +151,7 @@ def test_member_started_with_duplicate_name_is_reported(tmp_path: Path, members:
     run(main())
 
 
+@pytest.mark.slow
 def test_bootstrap_resumes_after_crash(tmp_path: Path, members: Members) -> None:
     """A crash came between the id of the cluster and its first entry."""
 
@@ -192,6 +194,7 @@ def test_losing_bootstrapping_member_early_requires_empty_directories(
     run(main())
 
 
+@pytest.mark.slow
 def test_surviving_member_prevents_second_bootstrap(tmp_path: Path, members: Members) -> None:
     """Two of three members have lost their disks, and must not bootstrap another cluster."""
 
@@ -218,6 +221,7 @@ def test_surviving_member_prevents_second_bootstrap(tmp_path: Path, members: Mem
     run(main())
 
 
+@pytest.mark.slow
 def test_new_member_of_existing_cluster_is_advised_to_join(
     tmp_path: Path, members: Members
 ) -> None:
@@ -272,6 +276,7 @@ def test_init_master_is_refused_when_member_list_is_given(tmp_path: Path, member
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits", [True, False])
 def test_wiped_first_member_does_not_bootstrap_second_cluster(
     tmp_path: Path, members: Members, waits: bool, monkeypatch: pytest.MonkeyPatch

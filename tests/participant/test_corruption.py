@@ -43,6 +43,7 @@ async def write(held: Cluster, by: str, count: int, size: int = 2_000) -> None:
         await held[by].submit("y" * size)
 
 
+@pytest.mark.slow
 def test_corrupt_journal_is_repaired_from_other_members(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=STEADY) as held:
@@ -92,6 +93,7 @@ def test_intact_member_is_elected_with_help_of_corrupt_member(tmp_path: Path) ->
     run(main())
 
 
+@pytest.mark.slow
 def test_corrupt_member_does_not_elect_candidate_missing_its_lost_entries(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=STEADY) as held:
@@ -130,6 +132,7 @@ def test_corrupt_single_member_fails_to_start_and_suggests_recover(tmp_path: Pat
     run(main())
 
 
+@pytest.mark.slow
 def test_corrupt_member_fails_to_start_if_repair_is_disabled(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=STEADY) as held:
@@ -145,6 +148,7 @@ def test_corrupt_member_fails_to_start_if_repair_is_disabled(tmp_path: Path) -> 
     run(main())
 
 
+@pytest.mark.slow
 def test_corrupt_snapshot_falls_back_to_older_one(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a", settings=SMALL) as held:
@@ -179,6 +183,7 @@ def test_member_with_both_snapshots_corrupt_is_repaired_from_others(tmp_path: Pa
     run(main())
 
 
+@pytest.mark.slow
 def test_journal_corruption_found_at_runtime_is_removed_by_snapshot(tmp_path: Path) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(
@@ -225,6 +230,7 @@ def test_follower_catches_up_although_masters_snapshot_is_corrupt(tmp_path: Path
     run(main())
 
 
+@pytest.mark.slow
 def test_disk_rolled_back_to_old_image_is_detected_and_repaired(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=STEADY) as held:

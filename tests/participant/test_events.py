@@ -37,6 +37,7 @@ from tests.participant.helpers import (
 from tests.support.patience import until
 
 
+@pytest.mark.slow
 def test_handler_on_every_member_receives_every_commit(tmp_path: Path) -> None:
     """The sequence, the changes and the results, once each, on all members."""
 
@@ -99,6 +100,7 @@ def test_result_of_wrong_type_stops_no_member(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_events_report_mastership_and_membership_changes(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, settings=FAST) as held:

@@ -14,6 +14,7 @@ from tests.participant.helpers import FAST, Told, cluster, error_of, run
 from tests.support.patience import until
 
 
+@pytest.mark.slow
 def test_another_master_takes_over_when_one_leaves(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -59,6 +60,7 @@ def test_partitioned_master_is_replaced_and_rejoins_as_follower(tmp_path: Path) 
     run(main())
 
 
+@pytest.mark.slow
 def test_changes_staged_on_partitioned_master_are_applied_once(tmp_path: Path) -> None:
     """Over and over."""
 
@@ -85,6 +87,7 @@ def test_changes_staged_on_partitioned_master_are_applied_once(tmp_path: Path) -
     run(main())
 
 
+@pytest.mark.slow
 def test_even_split_elects_no_master(tmp_path: Path) -> None:
     """Half is not a majority."""
 
@@ -174,6 +177,7 @@ def test_wait_for_master_returns_master_or_times_out(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_an_election_against_a_healthy_master_is_refused(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -190,6 +194,7 @@ def test_an_election_against_a_healthy_master_is_refused(tmp_path: Path) -> None
     run(main())
 
 
+@pytest.mark.slow
 def test_an_election_may_be_started_when_the_master_is_gone(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -221,6 +226,7 @@ def test_election_without_majority_times_out(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_handler_is_always_notified_of_lost_mastership(tmp_path: Path) -> None:
     """The causes: a partition, a higher ballot, and closing."""
 
@@ -250,6 +256,7 @@ def test_handler_is_always_notified_of_lost_mastership(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_status_reports_current_role_master_and_followers(tmp_path: Path) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(FAST, election_timeout_seconds=1.0)

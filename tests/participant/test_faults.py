@@ -75,7 +75,7 @@ def test_single_member_resumes_after_full_disk(tmp_path: Path) -> None:
     run(main())
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["master", "follower"])
 def test_full_disk_on_one_member_does_not_stop_cluster(tmp_path: Path, place: str) -> None:
     async def main() -> None:
@@ -166,6 +166,7 @@ def test_sync_failure_propagates_from_async_with(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["master", "follower"])
 def test_sync_failure_on_one_member_does_not_stop_cluster(tmp_path: Path, place: str) -> None:
     async def main() -> None:

@@ -137,6 +137,7 @@ def recover(source, target, member, function=disaster_recovery.recover):
     function(RealFiles(), str(source), str(target), cluster="shop", member=member, **ids)
 
 
+@pytest.mark.slow
 def test_recovered_directory_keeps_the_initial_state_of_its_source(tmp_path):
     async def main():
         async with cluster(tmp_path, settings=LOG_ONLY) as members:
@@ -308,6 +309,7 @@ def test_own_initial_state_is_not_installed_into_an_equal_object(tmp_path):
 # -- new members
 
 
+@pytest.mark.slow
 def test_new_member_gets_a_snapshot_and_not_the_log(tmp_path):
     async def main():
         # A new member's first read waits for a comparison, which must not wait for a timeout.
@@ -352,6 +354,7 @@ async def listed(base, states):
             ]
 
 
+@pytest.mark.slow
 @SIZES
 def test_preloaded_data_reaches_the_listed_members(tmp_path, size, caplog):
     async def main():

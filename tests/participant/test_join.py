@@ -90,6 +90,7 @@ def test_join_waits_while_target_is_unreachable_or_has_no_cluster(tmp_path: Path
     run(main())
 
 
+@pytest.mark.slow
 def test_join_of_wiped_member_is_refused_and_suggests_replace(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:

@@ -37,6 +37,7 @@ class MovableClock:
         return boot_seconds() + self.offset_seconds
 
 
+@pytest.mark.slow
 def test_lease_read_on_master_sends_no_messages(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=LEASES) as held:
@@ -71,6 +72,7 @@ def test_partitioned_master_stops_serving_reads_when_lease_expires(tmp_path: Pat
     run(main())
 
 
+@pytest.mark.slow
 def test_suspend_or_backward_clock_step_ends_lease(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, settings=SHORT) as held:
@@ -101,6 +103,7 @@ def len_of(book: object) -> int:
     return len(getattr(book, "history"))  # noqa: B009  # a query may be any callable
 
 
+@pytest.mark.slow
 def test_a_lease_ends_before_the_mastership_is_handed_over(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=LEASES) as held:
@@ -142,6 +145,7 @@ def test_follower_with_leases_disabled_grants_no_lease(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_local_read_respects_max_staleness(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=STEADY) as held:

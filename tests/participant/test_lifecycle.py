@@ -262,6 +262,7 @@ def test_init_master_creates_single_member_cluster(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_init_master_on_existing_cluster_directory_is_refused(tmp_path: Path) -> None:
     """I1."""
 
@@ -319,6 +320,7 @@ def test_init_master_completes_interrupted_bootstrap(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_initial_state_reaches_all_members_and_survives_restart(tmp_path: Path) -> None:
     async def main() -> None:
         begun = msgspec.msgpack.encode({"x": 40})
@@ -513,6 +515,7 @@ def test_state_survives_rolling_restart(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_state_survives_full_cluster_restart(tmp_path: Path) -> None:
 
     async def main() -> None:
@@ -562,6 +565,7 @@ def test_reserved_test_port_can_be_bound_repeatedly() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_restarted_member_contacts_its_peers_first(tmp_path: Path) -> None:
     """Peers that failed to reach it may still be in their reconnect backoff."""
 

@@ -36,6 +36,7 @@ from tests.participant.helpers import (
 from tests.support.patience import until
 
 
+@pytest.mark.slow
 def test_add_works_through_any_member_and_is_idempotent(tmp_path: Path) -> None:
     """M6."""
 
@@ -134,6 +135,7 @@ def test_add_without_master_fails(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_add_fails_if_different_member_is_at_address(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab") as held:
@@ -151,6 +153,7 @@ def test_add_fails_if_different_member_is_at_address(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_a_member_of_another_cluster_is_refused(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path / "one", "ab") as one, cluster(tmp_path / "two", "c") as two:
@@ -166,6 +169,7 @@ def test_a_member_of_another_cluster_is_refused(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_foreign_cluster_at_a_members_address_is_ignored(tmp_path: Path) -> None:
     """C-45: a cluster with the same name responds at a member's address."""
 
@@ -192,6 +196,7 @@ def test_foreign_cluster_at_a_members_address_is_ignored(tmp_path: Path) -> None
     run(main())
 
 
+@pytest.mark.slow
 def test_adding_a_member_again_that_lost_its_disk_is_refused(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -219,6 +224,7 @@ def test_adding_existing_stopped_member_succeeds(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_wiped_member_does_not_count_toward_majority(tmp_path: Path) -> None:
     """C-42, I2, W6: it never counts, however many requests it sends."""
 
@@ -318,6 +324,7 @@ def seats(held: Cluster, name: str) -> dict[str, str]:
     return {seat.id: str(seat.standing) for seat in held[name].status().members}
 
 
+@pytest.mark.slow
 def test_removed_follower_learns_of_its_removal(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -354,6 +361,7 @@ def test_removed_follower_learns_of_its_removal(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_removed_member_can_return_only_with_empty_directory(tmp_path: Path) -> None:
     """I3, M8."""
 
@@ -375,6 +383,7 @@ def test_removed_member_can_return_only_with_empty_directory(tmp_path: Path) -> 
     run(main())
 
 
+@pytest.mark.slow
 def test_a_member_removes_itself(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -495,6 +504,7 @@ def test_change_leaving_too_few_live_voters_is_refused(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_forced_removal_completes_when_stopped_voter_returns(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -607,6 +617,7 @@ def test_member_is_demoted_and_promoted_again(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_learner_cannot_lead_or_count_toward_majority(tmp_path: Path) -> None:
     """M4."""
 

@@ -109,6 +109,7 @@ def test_quorum_loss_reports_unreachable_members(tmp_path, log):
     run(main())
 
 
+@pytest.mark.slow
 def test_member_whose_peers_are_silent_does_not_suggest_recover(tmp_path):
     async def main():
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -125,6 +126,7 @@ def test_member_whose_peers_are_silent_does_not_suggest_recover(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_member_absence_and_return_are_logged(tmp_path, log):
     async def main():
         async with cluster(tmp_path, "abc") as held:
@@ -275,6 +277,7 @@ def test_wiped_member_without_member_list_suggests_replace(tmp_path, log):
     run(main())
 
 
+@pytest.mark.slow
 def test_status_names_full_disk_or_changed_address_as_obstacle(tmp_path, log):
     async def main():
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -295,6 +298,7 @@ def test_status_names_full_disk_or_changed_address_as_obstacle(tmp_path, log):
     run(main())
 
 
+@pytest.mark.slow
 def test_listed_members_in_separate_clusters_report_conflict(tmp_path):
     """As after restoring a backup on every host. A member that joins later stops being a
     conflict."""

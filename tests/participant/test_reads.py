@@ -23,6 +23,7 @@ def x_of(book: Book) -> int:
     return book.items.get("x", 0)
 
 
+@pytest.mark.slow
 def test_read_on_any_member_sees_acknowledged_writes(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -34,6 +35,7 @@ def test_read_on_any_member_sees_acknowledged_writes(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_partitioned_master_serves_no_stale_read(tmp_path: Path) -> None:
     """C-21."""
 
@@ -64,6 +66,7 @@ def test_partitioned_master_serves_no_stale_read(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_read_started_during_partition_returns_current_value_after_healing(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -77,6 +80,7 @@ def test_read_started_during_partition_returns_current_value_after_healing(tmp_p
     run(main())
 
 
+@pytest.mark.slow
 def test_ping_master_requires_quorum(tmp_path: Path) -> None:
 
     async def main() -> None:
@@ -98,6 +102,7 @@ def test_ping_master_requires_quorum(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_local_read_requires_prior_contact_with_master(tmp_path: Path) -> None:
     """C-24."""
 
@@ -188,6 +193,7 @@ def test_cancelled_reads_do_not_count_toward_pending_limit(tmp_path: Path) -> No
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a", "b"])
 def test_a_thousand_reads_cost_few_messages(tmp_path: Path, name: str) -> None:
     async def main() -> None:

@@ -78,7 +78,7 @@ async def form(members, *states, **options):
         await members["a"].add_participant(members.member(name))
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", [TcpTransport, HttpTransport, GrpcTransport])
 def test_followers_that_agree_with_each_other_are_repaired_from_the_master(tmp_path, transport):
     async def main():
@@ -190,6 +190,7 @@ def test_member_that_cannot_decode_a_change_is_repaired(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_elect_command_passes_over_a_member_without_a_copy_and_warns(tmp_path, capsys):
     async def main():
         async with cluster(tmp_path, settings=replace(FAST, hand_over_on_close=False)) as members:
@@ -229,7 +230,7 @@ def test_closing_master_repairs_its_successor(tmp_path):
     run(main())
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Digested, Till])
 @pytest.mark.parametrize("changed", "ac")
 def test_copy_that_was_changed_behind_the_log_is_repaired(tmp_path, kind, changed):
@@ -255,6 +256,7 @@ def test_copy_that_was_changed_behind_the_log_is_repaired(tmp_path, kind, change
     run(main())
 
 
+@pytest.mark.slow
 def test_failing_digest_is_logged_and_raises_no_alarm(tmp_path, caplog):
     class Failing(Book):
         def state_digest(self):
@@ -303,6 +305,7 @@ async def store_follower(tmp_path):
             yield store
 
 
+@pytest.mark.slow
 def test_store_is_repaired_and_its_watches_fail(tmp_path):
     async def main():
         async with store_follower(tmp_path) as store:
@@ -319,6 +322,7 @@ def test_store_is_repaired_and_its_watches_fail(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_bit_flip_in_a_store_master_is_outvoted_under_steady_writes(tmp_path):
     async def main():
         async with cluster(tmp_path) as ports, contextlib.AsyncExitStack() as stack:
@@ -374,6 +378,7 @@ def test_running_machine_changes_only_through_call(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_start_that_gets_no_repair_frees_the_directory(tmp_path, is_cancelled):
     async def main():
@@ -475,6 +480,7 @@ def test_states_are_not_digested_for_a_master_that_has_no_digest(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_offline_commands_warn_about_the_directory_of_a_diverged_member(tmp_path, capsys):
     async def main():
         async with cluster(tmp_path) as members:

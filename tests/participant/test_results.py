@@ -29,6 +29,7 @@ class Tags(Book):
         return [self.tags()]
 
 
+@pytest.mark.slow
 def test_members_agree_on_results_that_are_sets(tmp_path: Path) -> None:
     """R9; this holds even with a dead member that has never contacted the master."""
     assert len({tuple(Tags(name).tags()) for name in "abc"}) == 3, "nothing would be tested"

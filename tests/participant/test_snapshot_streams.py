@@ -71,6 +71,7 @@ class Formatted(Book):
         self.items = self._load(snapshot)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FORMATS)
 def test_install_gets_a_binary_file_on_every_path(tmp_path, name):
     async def main():
@@ -193,6 +194,7 @@ async def pair(members):
     return members["a"].state
 
 
+@pytest.mark.slow
 def test_digest_is_postponed_while_a_snapshot_is_read_and_changes_continue(tmp_path):
     async def main():
         async with cluster(tmp_path) as members:
@@ -215,6 +217,7 @@ def test_digest_is_postponed_while_a_snapshot_is_read_and_changes_continue(tmp_p
     run(main())
 
 
+@pytest.mark.slow
 def test_snapshot_waits_for_a_digest(tmp_path):
     async def main():
         async with cluster(tmp_path) as members:
@@ -232,6 +235,7 @@ def test_snapshot_waits_for_a_digest(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_repair_waits_for_a_running_snapshot(tmp_path):
     async def main():
         async with cluster(tmp_path, settings=replace(STEADY, snapshot_on_close=False)) as members:

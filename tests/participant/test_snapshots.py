@@ -65,6 +65,7 @@ def test_cluster_restarts_from_snapshot_and_compacted_log(tmp_path: Path) -> Non
     run(main())
 
 
+@pytest.mark.slow
 def test_member_behind_compacted_log_installs_snapshot(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=SMALL) as held:
@@ -127,6 +128,7 @@ def test_new_member_catches_up_by_snapshot_and_becomes_voter(tmp_path: Path) -> 
     run(main())
 
 
+@pytest.mark.slow
 def test_session_survives_log_compaction_and_restart(tmp_path: Path) -> None:
     """X1: what was applied once is not applied again, though only the snapshot knows of it."""
 
@@ -181,6 +183,7 @@ class Broken(Book):
         raise RuntimeError("not today")
 
 
+@pytest.mark.slow
 def test_snapshot_is_consistent_under_concurrent_changes(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, settings=STEADY) as held:

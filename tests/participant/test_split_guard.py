@@ -32,6 +32,7 @@ async def survives_contacts(a):
     assert await a.submit(["y", 1]) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("names", "young_seconds"), [("abc", 0), ("ab", 3600)])
 def test_second_cluster_stops_and_stays_stopped(tmp_path, monkeypatch, names, young_seconds):
     monkeypatch.setattr(split_guard, "YOUNG_SECONDS", young_seconds)
@@ -58,6 +59,7 @@ def test_second_cluster_stops_and_stays_stopped(tmp_path, monkeypatch, names, yo
     run(main())
 
 
+@pytest.mark.slow
 def test_lone_member_on_a_network_waits_and_can_be_replaced(tmp_path, monkeypatch):
     async def main():
         async with cluster(tmp_path, "abc", settings=FAST) as held:
@@ -85,6 +87,7 @@ def test_lone_member_bootstraps_after_the_wait(tmp_path, monkeypatch):
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("names", "young_seconds"), [("abc", 3600), ("ab", 0)])
 def test_stray_member_does_not_stop_a_lone_member(tmp_path, monkeypatch, names, young_seconds):
     monkeypatch.setattr(split_guard, "YOUNG_SECONDS", young_seconds)
@@ -100,7 +103,7 @@ def test_stray_member_does_not_stop_a_lone_member(tmp_path, monkeypatch, names, 
     run(main())
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("origin", ["restored", "grown"])
 def test_old_majority_does_not_stop_its_successor(tmp_path, origin):
     async def main():

@@ -85,6 +85,7 @@ def snapshots(members, name):
     return list(Path(members.directory(name)).glob("snapshot-*"))
 
 
+@pytest.mark.slow
 def test_next_master_answers_the_caller_and_failed_member_catches_up(tmp_path, caplog):
     async def main():
         async with cluster(tmp_path, settings=FAST) as members:

@@ -97,6 +97,7 @@ def test_handover_does_not_wait_for_election_timeout(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_transfer_to_ineligible_member_fails_with_reason(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "ab", settings=FAST) as held:
@@ -138,6 +139,7 @@ def test_transfer_to_partitioned_member_fails_without_losing_changes(tmp_path: P
     run(main())
 
 
+@pytest.mark.slow
 def test_a_master_that_closes_hands_over_first(tmp_path: Path) -> None:
     async def main() -> None:
         settings = msgspec.structs.replace(STEADY, election_timeout_seconds=60.0)
@@ -178,6 +180,7 @@ def test_no_handover_on_close_if_disabled(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_transfer_returns_only_after_new_master_is_elected(tmp_path: Path) -> None:
     """This holds even if another member makes the request and the master picks the target."""
 

@@ -53,6 +53,7 @@ def verify(disk, *servers):
 
 @pytest.mark.needs("cc")
 class TestSlowDisk:
+    @pytest.mark.slow
     @pytest.mark.parametrize("method", ["fsync", "fdatasync"])
     def test_sync_is_delayed_and_verified(self, start, method):
         before = dict(os.environ)
@@ -64,15 +65,18 @@ class TestSlowDisk:
             verify(disk, server)
         assert os.environ == before
 
+    @pytest.mark.slow
     def test_server_that_writes_with_o_dsync_is_refused(self, start):
         with slow_disk(0.1) as disk, pytest.raises(BenchError, match=r"made \[1\] delayed"):
             verify(disk, start("O_DSYNC"))
 
+    @pytest.mark.slow
     def test_one_server_without_the_library_is_refused(self, start):
         early = start("fsync")
         with slow_disk(0.1) as disk, pytest.raises(BenchError, match=r"made \[0, 40, 40\]"):
             verify(disk, early, start("fsync"), start("fsync"))
 
+    @pytest.mark.slow
     def test_library_that_cannot_be_preloaded_is_refused(self, tmp_path, monkeypatch):
         (folder := tmp_path / "two words").mkdir()
         monkeypatch.setattr(tempfile, "tempdir", str(folder))

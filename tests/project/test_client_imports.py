@@ -102,6 +102,7 @@ def own_modules_printed_by(program, env=None):
     return {name.partition(".")[2] for name in names if name.startswith("clusterconsensus.")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -122,11 +123,13 @@ def test_client_loads_no_member_code(name, served):
     assert {each for each in loaded if each.startswith(MEMBER_PACKAGES)} <= DATA_TYPES
 
 
+@pytest.mark.slow
 def test_first_request_of_a_lazy_client_imports_nothing(served):
     variables = {"CLUSTERCONSENSUS_ADDRESS": served.clients["a"]}
     assert not own_modules_printed_by(FIRST_REQUEST.format(variables=variables, shared="process"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", [False, pytest.param("process", marks=pytest.mark.slow)])
 def test_first_request_of_a_lazy_member_imports_nothing(shared, tmp_path):
     variables = {"CLUSTERCONSENSUS_DIRECTORY": str(tmp_path)}

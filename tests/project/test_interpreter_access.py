@@ -135,6 +135,7 @@ def test_access_is_recognized(source, kinds):
     assert access_of(source) == kinds
 
 
+@pytest.mark.slow
 def test_only_the_listed_modules_reach_into_the_interpreter():
     package = Path(clusterconsensus.__path__[0])
     found = {

@@ -39,6 +39,7 @@ def build(checkout: Path, target: str = "wheel", **environment: str) -> tuple[in
     return found.returncode, found.stderr, [*checkout.glob("made/*.whl")]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="nothing is compiled elsewhere")
 @pytest.mark.needs("cc")
 def test_wheel_includes_compiled_library_and_platform_tag(checkout: Path) -> None:
@@ -66,6 +67,7 @@ def test_wheel_is_pure_python_if_the_compiler_fails(checkout: Path, compiler: st
         assert LIBRARY not in archive.namelist()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="nothing is compiled elsewhere")
 def test_build_fails_with_reason_if_required_compilation_fails(checkout: Path) -> None:
     status, trouble, wheels = build(checkout, CC="/missing/cc", CLUSTERCONSENSUS_COMPILED="1")

@@ -85,6 +85,7 @@ def store():
         yield store
 
 
+@pytest.mark.slow
 @STRATEGIES
 def test_concurrent_requests_to_three_flask_workers_get_exactly_the_limit(store, strategy):
     apps = [flask_app(store, strategy=strategy) for _ in range(3)]

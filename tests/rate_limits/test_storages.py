@@ -72,6 +72,7 @@ def set_clock(store, *times):
     wrapped(store).internals.wall_clock = lambda: next(remaining, times[-1])
 
 
+@pytest.mark.slow
 @STRATEGIES
 def test_concurrent_hits_of_three_hosts_get_exactly_the_limit(limiter_of, strategy, tmp_path):
     with served(tmp_path) as (_, address), contextlib.ExitStack() as stack:
@@ -110,6 +111,7 @@ def test_clear_affects_one_key_and_reset_all_limits(limiter_of, strategy, store,
     assert [kv.key for kv in store.range("counter/").kvs] == [b"counter/limits"]
 
 
+@pytest.mark.slow
 @STRATEGIES
 def test_keys_of_any_text_and_length_are_distinct_and_short(limiter_of, strategy, store):
     limiter, once = limiter_of(store, strategy), parse("1 per hour")

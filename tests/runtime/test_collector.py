@@ -74,6 +74,7 @@ def test_many_keys_and_short_lived_garbage_cause_no_full_collection():
     """)
 
 
+@pytest.mark.slow
 def test_long_lived_cyclic_garbage_is_bounded():
     run_alone("""
         collector.SPARE_OBJECTS = 10_000
@@ -149,6 +150,7 @@ def test_young_collection_visits_a_bounded_part_of_new_lists():
     """)
 
 
+@pytest.mark.slow
 def test_young_objects_are_collected_while_as_many_old_ones_are_freed():
     """As in a full cache. The interpreter's own count of young objects stays near 0."""
     run_alone("""
@@ -180,6 +182,7 @@ def test_state_is_counted_once_after_it_is_loaded():
     """)
 
 
+@pytest.mark.slow
 def test_little_garbage_is_collected_once_a_day():
     run_alone("""
         loop = asyncio.get_running_loop()
@@ -290,6 +293,7 @@ def test_full_collection_does_not_visit_lists_of_keys_but_frees_cycles_through_l
     """)
 
 
+@pytest.mark.slow
 def test_loading_a_state_interrupts_a_full_collection():
     run_alone("""
         from clusterconsensus.util.memory import long_lived_allocations
@@ -454,7 +458,7 @@ def test_cost_of_returning_memory_sets_its_interval(frozen, interval):
     """)
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("ctypes", ["None", "types.SimpleNamespace(pythonapi=object())"])
 def test_collections_continue_without_ctypes_or_glibc(ctypes):
     scenario = """

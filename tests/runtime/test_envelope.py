@@ -313,6 +313,7 @@ def test_cached_header_is_rebuilt_when_cluster_id_changes() -> None:
     assert own.header("b", DISK_B) is after, "and are made once"
 
 
+@pytest.mark.slow
 def test_header_and_address_caches_are_bounded() -> None:
     own = gate()
     for number in range(3 * MAX_KNOWN_HEADERS):

@@ -554,7 +554,7 @@ class World:
             bench.lead(rng.choice([NO_MEMBER, B]))
 
 
-@pytest.mark.sample(1, "seed")
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(5, 25)))
 def test_random_schedules_apply_changes_at_most_once_with_correct_outcomes(seed: int) -> None:

@@ -335,6 +335,7 @@ def test_silent_follower_is_asked_once_per_heartbeat_until_its_round_times_out()
     run(main())
 
 
+@pytest.mark.slow
 def test_repeated_divergence_is_logged_once_per_period_and_repaired_after_growing_pauses():
     async def main():
         def diverge():

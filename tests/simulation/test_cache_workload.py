@@ -144,6 +144,7 @@ def test_deliberate_bug_fits_the_source(name):
     assert changed(hunks)
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize(
     "name", combined(BUGS, ("eviction order of 0.6.0", "add is granted twice"))

@@ -95,6 +95,7 @@ def test_corrupt_last_remaining_voter_refuses_to_start() -> None:
     play(story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True])
 def test_corrupt_restored_voter_fails_instead_of_waiting_for_old_cluster(is_old: bool) -> None:
     async def story(cluster: Cluster) -> None:
@@ -126,6 +127,7 @@ def test_corrupt_restored_voter_fails_instead_of_waiting_for_old_cluster(is_old:
     play(story)
 
 
+@pytest.mark.slow
 def test_two_voters_elect_master_after_restart_with_one_corrupt_log() -> None:
     async def story(cluster: Cluster) -> None:
         await cluster.found("ab")

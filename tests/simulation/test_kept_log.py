@@ -82,6 +82,7 @@ def test_transfer_that_the_log_would_outgrow_speeds_up(limit):
     assert (installed, lag) == (1, 0)
 
 
+@pytest.mark.slow
 def test_receiver_that_cannot_keep_up_does_not_make_the_log_grow():
     largest, installed, _ = catch_up(disk_seconds=0.4, max_kept_log_bytes=120 * KIB)
     assert 100 * KIB < largest < 140 * KIB

@@ -110,7 +110,7 @@ def test_failover_after_power_failure_waits_for_election_timeout() -> None:
     assert 1.0 <= cluster.run(main()) < 3.0  # only E tells
 
 
-@pytest.mark.sample(1, "seed")
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(2, 8)))
 def test_acknowledged_writes_survive_power_failure_of_all_members(seed: int) -> None:
@@ -237,6 +237,7 @@ def test_checker_flags_corruption_that_was_not_injected() -> None:
         cluster.run(main())
 
 
+@pytest.mark.slow
 def test_member_with_unrecoverable_promise_is_replaced() -> None:
     cluster = make()
     operators = Operators(cluster, 10.0)
@@ -286,6 +287,7 @@ async def leave_behind(cluster: Cluster) -> Machine:
     return c
 
 
+@pytest.mark.slow
 def test_member_behind_compacted_log_installs_snapshot() -> None:
     cluster = make(settings=SMALL)
 
@@ -318,6 +320,7 @@ def test_checker_detects_snapshot_with_wrong_sequence(monkeypatch: pytest.Monkey
         cluster.run(leave_behind(cluster))
 
 
+@pytest.mark.slow
 def test_checker_detects_wrong_state_after_snapshot_install(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -469,6 +472,7 @@ def test_wiped_member_restarts_unjoined() -> None:
     cluster.run(main())
 
 
+@pytest.mark.slow
 def test_durable_view_matches_journal_state() -> None:
     cluster = make()
 

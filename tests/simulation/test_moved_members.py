@@ -103,6 +103,7 @@ async def replace(scenario, names):
     return names
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "moved", "is_listed", "has_snapshots", "change"),
     [
@@ -167,6 +168,7 @@ def test_member_that_moves_before_its_first_entry_joins():
     scenario.cluster.run(main())
 
 
+@pytest.mark.slow
 def test_member_that_moves_while_its_addition_waits_joins():
     scenario = Scenario(is_listed=True)
     network = scenario.cluster.network

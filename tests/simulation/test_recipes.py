@@ -34,6 +34,7 @@ PROGRESS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("workload", combined(RECIPES, ("lock", "store-queue")))
 def test_recipe_makes_progress_on_members_and_clients_under_faults(workload):

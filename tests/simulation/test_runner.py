@@ -211,6 +211,7 @@ def test_summary_lists_unreached_paths_as_missing() -> None:
     assert summary.missing == ("adoption",)
 
 
+@pytest.mark.slow
 def test_recovery_time_is_measured_in_election_timeouts() -> None:
     summary = Summary(QUICK)
     result = run_seed(1, QUICK)

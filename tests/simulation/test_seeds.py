@@ -119,6 +119,7 @@ def test_omitting_a_fault_keeps_timing_of_other_faults() -> None:
     assert one < both
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("workload", BUILT_IN)
 def test_every_workload_is_used_and_checked(workload: str) -> None:
@@ -127,6 +128,7 @@ def test_every_workload_is_used_and_checked(workload: str) -> None:
     assert result.sometimes["call ok"] > 5
 
 
+@pytest.mark.slow
 def test_existing_clients_continue_against_restored_cluster() -> None:
     found: Counter[str] = Counter()
     for seed in (10, 13):
@@ -204,6 +206,7 @@ def test_core_mutants_are_caught_by_cluster_simulation(mutant: str, first: int) 
         assert any(each is not None and each.kind == "safety" for each in violations)
 
 
+@pytest.mark.slow
 def test_election_during_active_lease_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -228,6 +231,7 @@ def test_voting_before_recovery_completes_is_caught(monkeypatch: pytest.MonkeyPa
     assert any(rule in {"W5", "I-19", "I-4", "I-10", "E5"} for rule in found)
 
 
+@pytest.mark.slow
 def test_a_change_that_is_applied_twice_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     real = Applier._apply_one
 
@@ -293,6 +297,7 @@ def test_a_snapshot_that_does_not_restore_is_caught() -> None:
     assert violation.rule == "I-14"
 
 
+@pytest.mark.slow
 def test_custom_state_machine_passes_under_faults() -> None:
     own = OwnWorkload(MapState, lambda rng: ["put", "x", rng.randrange(10)])
     result = run(draw(28), workload=own)

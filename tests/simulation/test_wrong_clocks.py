@@ -109,6 +109,7 @@ async def test_time_is_right_after_a_month_without_power(clocks, up, seconds):
     assert abs(await clocks.error()) < 0.1
 
 
+@pytest.mark.slow
 @on("abc")
 async def test_lost_month_returns_with_a_majority_of_right_clocks(clocks):
     clocks.machines["a"].wall_skew = -YEAR
@@ -134,6 +135,7 @@ def test_cluster_that_forms_with_one_clock_ahead_has_the_right_time(wrong):
     clocks.cluster.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_saved", [False, True])
 @on("abc")
 async def test_reset_undoes_the_jump_of_a_majority_also_on_an_absent_member(clocks, is_saved):
@@ -176,6 +178,7 @@ async def test_reset_is_refused_below_its_feature_level(clocks, monkeypatch):
         await clocks.reset("a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [90, -90])
 @on("abc")
 async def test_skew_is_logged_and_raises_the_alert_until_it_ends(clocks, caplog, seconds):

@@ -462,6 +462,7 @@ def failing_at(operation: int, error: BaseException) -> Callable[[str, str], Non
     return before
 
 
+@pytest.mark.slow
 def test_io_error_at_any_step_of_restore_leaves_empty_directory() -> None:
     failures = 0
     while True:
@@ -480,6 +481,7 @@ def test_io_error_at_any_step_of_restore_leaves_empty_directory() -> None:
     assert failures > 15
 
 
+@pytest.mark.slow
 def test_crash_during_restore_leaves_complete_rejected_or_empty_directory() -> None:
     outcomes = {"finished": 0, "refused": 0, "empty": 0}
     operation = 0

@@ -93,6 +93,7 @@ def used(files: Disk, path: str) -> int:
     return next(segment.used_bytes for segment in scan.segments if segment.path == path)
 
 
+@pytest.mark.slow
 def test_bit_flip_in_last_write_counts_as_torn_unless_paranoid() -> None:
     files = made(close=False)
     end = used(files, SECOND)
@@ -401,6 +402,7 @@ def test_first_segment_must_start_at_batch_zero(
         assert open_journal(forged).recovered.promised == ballot(1)
 
 
+@pytest.mark.slow
 def test_bit_flip_in_compacted_journal_never_yields_wrong_data() -> None:
     files = Disk()
     make_directory(files)

@@ -182,7 +182,7 @@ def test_directory_cannot_be_opened_twice(tmp_path: Path) -> None:
     open_directory(files, path, "shop", "a", DISK).close()
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM, None])
 def test_directory_lock_is_released_when_process_exits(
     tmp_path: Path, how: signal.Signals | None

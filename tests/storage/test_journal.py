@@ -516,6 +516,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @settings(max_examples=how_many(30, 80), deadline=None)
 @given(steps, st.integers(0, 1 << 30))

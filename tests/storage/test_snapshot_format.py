@@ -47,6 +47,7 @@ def test_the_golden_file_is_written_and_read_byte_for_byte() -> None:
     assert kept == list(entries(8, 2, 2))
 
 
+@pytest.mark.slow
 def test_any_flipped_byte_and_any_truncation_is_found() -> None:
     data = GOLDEN.read_bytes()
     files = disk()
@@ -112,6 +113,7 @@ def test_encoding_is_independent_of_input_chunk_sizes() -> None:
     assert b"".join(encode(head(7), [], memoryview(b""))) == b"".join(encode(head(7), [], []))
 
 
+@pytest.mark.slow
 def test_large_sessions_and_entries_are_split_and_joined() -> None:
     files = disk()
     path = f"{PATH}/some.snap"

@@ -60,6 +60,7 @@ async def test_failed_attempt_writes_nothing_once_the_cluster_supports_that(clus
     await hold(store.lock("x", timeout=0), 0)
 
 
+@pytest.mark.slow
 @at_levels(5)
 async def test_overlapping_attempts_fail_only_while_the_lock_is_held(cluster):
     store = cluster.process()

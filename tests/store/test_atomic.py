@@ -75,7 +75,7 @@ def outcome(state, change, step):
         return repr(error)
 
 
-@pytest.mark.sample(1, "seed")
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(4, 200)))
 def test_members_with_and_without_indexes_agree(seed, monkeypatch):

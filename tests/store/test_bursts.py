@@ -29,6 +29,7 @@ async def idle_consumers(cluster, processes, count, timeout=None):
     return tasks, starts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("processes", "count"), [(1, 128), (4, 32)])
 @at_levels(9)
 async def test_idle_consumers_start_a_burst_within_a_few_commits(cluster, processes, count):
@@ -41,6 +42,7 @@ async def test_idle_consumers_start_a_burst_within_a_few_commits(cluster, proces
     await stop(*tasks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("entries", "most_claims"), [(1, 2), (2, 4), (20, 41)])
 @at_levels(9)
 async def test_few_entries_do_not_make_all_idle_consumers_claim(cluster, entries, most_claims):

@@ -44,7 +44,7 @@ async def test_oversized_key_or_value_among_many_writes_nothing(setup):
         assert await cache.get(["a"]) == {}
 
 
-@pytest.mark.sample(1, "kind")
+@pytest.mark.slow
 @contract.on("embedded", "remote", "shared", *contract.BLOCKING)
 async def test_cache_works_on_every_kind_of_store(setup):
     cache, other = cache_of(setup.store), cache_of(setup.other)
@@ -406,6 +406,7 @@ def test_each_call_ends_at_its_timeout():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_increments_count_once_across_lost_responses_and_a_failover():
     async def main(rig):
         await rig.cluster("abc")
@@ -436,6 +437,7 @@ def random_change(rng, state):
     return CacheWrite(name, action, entries, rng.choice([None, 0.0, 2.5, 90.0]), 12, 9000, 3)
 
 
+@pytest.mark.essential
 @pytest.mark.sample(1, "seed")
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(3, 100)))

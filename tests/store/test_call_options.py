@@ -151,6 +151,7 @@ async def check(store, innermost, select=none_and_all):
     assert await done(store.map("empty", int).get("key", default=7)) == 7
 
 
+@pytest.mark.slow
 def test_every_combination_of_options_reaches_the_store():
     async def main(cluster):
         store = cluster.process()
@@ -159,6 +160,7 @@ def test_every_combination_of_options_reaches_the_store():
     run(main)
 
 
+@pytest.mark.slow
 def test_options_pass_through_a_lazy_client():
     async def main(rig):
         await rig.cluster("a")
@@ -170,11 +172,13 @@ def test_options_pass_through_a_lazy_client():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_options_pass_through_a_blocking_store():
     with BlockingTemporaryStore() as store:
         finish(check(store, wrapped(store)))
 
 
+@pytest.mark.slow
 def test_options_pass_through_a_blocking_lazy_shared_store(tmp_path, monkeypatch):
     monkeypatch.setenv("CLUSTERCONSENSUS_DIRECTORY", str(tmp_path))
     with sync.Store.from_env(shared=True, lazy=True) as store:

@@ -117,6 +117,7 @@ async def test_concurrent_calls_count_each_entry_once(cluster):
     assert (sum(await asyncio.gather(*calls)), await keys(store)) == (4, [])
 
 
+@pytest.mark.slow
 @at_levels(5)
 async def test_clear_takes_small_steps_and_ends_beside_faster_producers(cluster):
     store, added = cluster.process(), 0

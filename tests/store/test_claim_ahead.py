@@ -37,6 +37,7 @@ def claims(cluster):
     return cluster.state.space.keys.count(b"queue/x/claims/", b"queue/x/claims0")
 
 
+@pytest.mark.slow
 @at_levels(5)
 async def test_backlog_costs_one_change_for_each_entry(cluster):
     await fill(cluster, 50)
@@ -147,6 +148,7 @@ async def test_loop_that_is_stopping_does_not_claim(cluster):
     assert kinds(cluster) == {"Take": 1, "Settle": 1}
 
 
+@pytest.mark.slow
 @at_levels(5)
 async def test_cancelled_loop_of_takes_loses_no_entry_and_leaves_no_lease(cluster):
     async def consume():

@@ -111,6 +111,7 @@ async def test_entry_delayed_before_the_upgrade_keeps_the_rest_of_its_delay(clus
     assert await waiting == (b"old", 100)
 
 
+@pytest.mark.slow
 @at_levels(5)
 async def test_many_timers_are_moved_in_steps_and_other_keys_stay(cluster):
     store, count = cluster.process(), 2 * STEP_KEYS

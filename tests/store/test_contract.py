@@ -72,7 +72,7 @@ async def test_readers_share_until_a_writer_waits(setup):
     await asyncio.gather(writer, reader)
 
 
-@pytest.mark.sample(1, "kind")
+@pytest.mark.slow
 @on(*contract.ALL)
 async def test_every_wait_times_out(setup):
     store = setup.store
@@ -92,7 +92,7 @@ async def test_every_wait_times_out(setup):
     await store.barrier("x").wait(timeout=0)
 
 
-@pytest.mark.sample(2, "kind")
+@pytest.mark.slow
 @on(*contract.ALL)
 async def test_holder_is_notified_of_a_forced_release(setup):
     async def work(block, prefix, revokes):
@@ -333,7 +333,7 @@ async def test_closed_store_refuses_locks_while_its_participant_runs(setup):
         await setup.store.lock("x", ttl=TTL).acquire()
 
 
-@pytest.mark.sample(1, "kind")
+@pytest.mark.slow
 @on(*contract.ASYNCHRONOUS)
 async def test_uncontended_blocks_can_be_cancelled_anywhere(setup):
     for make in (

@@ -202,6 +202,7 @@ async def test_age_counts_from_when_an_entry_became_ready(cluster):
     await stop(taken)
 
 
+@pytest.mark.slow
 def test_age_is_found_after_many_delayed_entries_in_few_steps():
     state = StoreState()
     for step in range(1, 3001):

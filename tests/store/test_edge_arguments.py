@@ -43,6 +43,7 @@ def test_wrong_argument_is_named_and_changes_nothing():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_long_name_and_large_dead_letters_stay_within_the_size_of_a_change():
     async def main(rig):
         [store] = await rig.cluster("a", max_change_bytes=MAX_VALUE_BYTES)

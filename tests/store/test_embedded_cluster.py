@@ -45,6 +45,7 @@ def stores(tmp_path):
         yield start
 
 
+@pytest.mark.slow
 def test_quota_is_replicated_survives_a_restart_and_raises_the_alert(stores):
     async def main():
         async with stores("ab", quota_bytes=10_000) as (_, follower):
@@ -63,6 +64,7 @@ def test_quota_is_replicated_survives_a_restart_and_raises_the_alert(stores):
     run(main())
 
 
+@pytest.mark.slow
 def test_concurrent_large_results_are_all_returned(stores, monkeypatch):
     monkeypatch.setattr(limits, "MAX_ENTRY_RESULT_BYTES", 2 * limits.MIB)
 
@@ -142,6 +144,7 @@ def test_rise_of_the_feature_level_is_logged_once_per_member(stores, monkeypatch
     assert caplog.text.count("rose from") == caplog.text.count("rose from 3 to 4") == 2
 
 
+@pytest.mark.slow
 def test_members_with_tls_replicate_over_encrypted_connections(stores, tmp_path):
     async def main():
         tls = write(tmp_path / "certificates", names_of("a", "b"))

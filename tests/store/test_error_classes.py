@@ -46,6 +46,7 @@ def fail_once(store, method, error, is_wanted=lambda request: True):
     return pending
 
 
+@pytest.mark.costly(3)
 @pytest.mark.parametrize("kind", BLOCKS)
 @at_levels(FEATURE_LEVEL)
 async def test_error_in_a_block_reaches_its_caller_and_ends_the_lease(cluster, kind):
@@ -65,6 +66,7 @@ async def test_error_in_a_block_reaches_its_caller_and_ends_the_lease(cluster, k
         ]
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("time_limit", [None, 5])
 @at_levels(FEATURE_LEVEL)
 async def test_error_of_a_job_fails_only_its_entry(cluster, time_limit, caplog):
@@ -127,6 +129,7 @@ async def test_release_is_repeated_after_transient_errors_only(cluster):
         assert bool(await store.lock(name).contenders()) != is_transient(kind), kind
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["queue", "schedule"])
 @at_levels(FEATURE_LEVEL)
 async def test_loop_outlasts_the_errors_that_may_pass_and_raises_the_others(cluster, source):

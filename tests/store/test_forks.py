@@ -2,6 +2,8 @@
 
 import sys
 
+import pytest
+
 from tests.harness.commands import run_process
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import served
@@ -38,6 +40,7 @@ run(parent())
 """
 
 
+@pytest.mark.slow
 def test_child_neither_holds_nor_releases_the_locks_and_leases_of_its_parent(tmp_path):
     with served(tmp_path) as (store, address):
         run_process([sys.executable, "-c", PROGRAM, address], check=True, timeout=PATIENCE)

@@ -60,6 +60,7 @@ def test_waiter_on_lagging_member_acquires_in_order_and_unblocks_its_successor()
     assert len(set(tokens)) == 3
 
 
+@pytest.mark.slow
 def test_holder_on_lagging_member_is_interrupted_when_its_key_is_deleted():
     keys = []
 
@@ -79,6 +80,7 @@ def test_holder_on_lagging_member_is_interrupted_when_its_key_is_deleted():
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_party_on_lagging_member_passes_a_double_barrier():
     entered = []
 

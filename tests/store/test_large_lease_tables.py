@@ -61,6 +61,7 @@ def test_no_dict_holds_all_leases_through_a_restart_a_restore_and_expiry(crowded
     assert not crowded.leases
 
 
+@pytest.mark.slow
 def test_restore_rebuilds_leases_in_slices_and_shows_nothing_before_the_last(crowded):
     state = crowded.state
     crowded.run(0, until=2, step=0.5)
@@ -75,6 +76,7 @@ def test_restore_rebuilds_leases_in_slices_and_shows_nothing_before_the_last(cro
     assert (len(state.leases.undated), state.space.revision) == (COUNT, 10**6)
 
 
+@pytest.mark.slow
 def test_snapshot_sorts_leases_in_short_runs_and_misses_later_changes(crowded, monkeypatch):
     def measured(items, key):
         lengths.append(len(items))
@@ -90,6 +92,7 @@ def test_snapshot_sorts_leases_in_short_runs_and_misses_later_changes(crowded, m
     assert lengths == [500] * 3
 
 
+@pytest.mark.slow
 def test_former_master_frees_its_heap_over_several_iterations(crowded, monkeypatch):
     async def main():
         expiry = crowded.members[0][1]
@@ -107,6 +110,7 @@ def test_former_master_frees_its_heap_over_several_iterations(crowded, monkeypat
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("digest", [legacy_digest, level_4_digest, level_5_digest, level_6_digest])
 def test_results_and_snapshots_do_not_depend_on_the_division(digest, monkeypatch):
     expected = digest(3, reloaded)

@@ -88,9 +88,8 @@ def test_creating_recipes_and_jobs_reads_no_variable_and_starts_no_thread(kind, 
     assert (reads, set(threading.enumerate()) - threads) == ([], set())
 
 
-@pytest.mark.sample(1, "role")
+@pytest.mark.slow
 @ROLES
-@pytest.mark.slow_with(role=["shared"])
 def test_blocking_store_fails_without_variables_and_then_starts_once(role, configure, reads):
     module = Module(lazy(sync.Store, role))
     try:
@@ -117,9 +116,8 @@ def test_blocking_store_fails_without_variables_and_then_starts_once(role, confi
         module.store.close()
 
 
-@pytest.mark.sample(1, "role")
+@pytest.mark.slow
 @ROLES
-@pytest.mark.slow_with(role=["shared"])
 def test_async_store_fails_without_variables_and_then_starts_once(role, configure, reads):
     async def main():
         uses = [module.counter.add() for _ in range(1000)]
@@ -175,6 +173,7 @@ def test_async_store_closed_before_use_does_not_start(reads):
     assert reads == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["own"])
 @pytest.mark.parametrize("kind", [Store, sync.Store])
 def test_lifespan_starts_the_store_each_time(kind, configure, tmp_path):

@@ -12,6 +12,7 @@ from clusterconsensus.store.model.operations import RevokeLease
 from tests.store.virtual import at_levels, hold, only_at_levels, started
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ttl", [1, 10])
 @at_levels(3, 4)
 async def test_lock_survives_an_outage_of_two_thirds_of_its_ttl(cluster, ttl):

@@ -29,11 +29,13 @@ def snapshot_format(state):
     return whole(state.snapshot())[5]
 
 
+@pytest.mark.slow
 def test_random_changes_have_the_results_of_the_release_even_across_snapshots():
     printed_by_911e203 = "aae01f4b08b9e5a4e4bc5399777f369e4e767d2afed6535f29ca4849cbd4e894"
     assert legacy_digest(40, reloaded) == printed_by_911e203
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("digest", "printed_by_its_release"),
     [
@@ -78,6 +80,7 @@ def test_random_changes_of_level_8_have_the_results_and_snapshots_of_the_release
     assert level_8_digest(20, reloaded) == printed_by_a0852116
 
 
+@pytest.mark.slow
 def test_random_changes_of_level_9_have_the_results_and_snapshots_of_the_release():
     printed_by_7be35e00 = "2b4f9875c69a6b0976d1fa6d642f8d8ade08a48c3bcf01a48b8213f3150a283e"
     assert level_9_digest(20, reloaded) == printed_by_7be35e00

@@ -68,6 +68,7 @@ def test_result_limit_counts_the_exact_encoding():
     assert_refused(store, Delete(b"k", b"l", True), errors.CostLimitError, "limit of 4194304")
 
 
+@pytest.mark.slow
 def test_limits_count_nested_operations_for_reads_and_writes():
     store = filled(1_000)
     comparisons = [txn(*[txn(compare=(ALL_DELETED,))] * 10)] * 127

@@ -92,6 +92,7 @@ def test_watch_on_a_follower_starts_after_its_own_changes(tmp_path, addresses):
     run(main())
 
 
+@pytest.mark.slow
 def test_retry_resolves_an_unknown_outcome_embedded_and_remote(tmp_path, addresses):
     """A change that a master could not commit is made once its majority is back."""
 

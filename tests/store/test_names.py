@@ -86,7 +86,7 @@ async def test_locks_exclude_only_their_own_name(cluster, seed, kind):
         assert await holder.contenders() == []
 
 
-@pytest.mark.sample(1, "seed")
+@pytest.mark.slow
 @at_levels(*LEVELS)
 async def test_long_wait_queues_do_not_count_the_waiters_of_other_names(cluster, seed):
     """A member indexes these, and again when it loads a snapshot."""
@@ -126,7 +126,7 @@ async def test_counters_are_separate(cluster, seed):
         assert (await counter.value(), await counter.seconds_left()) == (0, 0)
 
 
-@pytest.mark.sample(1, "seed")
+@pytest.mark.slow
 @at_levels(*LEVELS)
 async def test_queues_deliver_only_their_own_entries(cluster, seed):
     store = cluster.process()
@@ -155,7 +155,7 @@ async def test_queues_deliver_only_their_own_entries(cluster, seed):
         assert await take(queue) == name + b"-late"
 
 
-@pytest.mark.sample(1, "seed")
+@pytest.mark.slow
 @at_levels(FEATURE_LEVEL)
 async def test_clearing_a_queue_leaves_the_others(cluster, seed):
     store = cluster.process()
@@ -220,7 +220,7 @@ async def test_caches_keep_and_evict_only_their_own_entries(cluster, seed, caplo
     assert warned == [display(name.partition(b"://")[0]) for name in every]
 
 
-@pytest.mark.sample(1, "seed")
+@pytest.mark.slow
 @at_levels(FEATURE_LEVEL)
 async def test_schedules_claim_each_tick_separately(cluster, seed):
     async def run(name):
@@ -240,6 +240,7 @@ async def test_schedules_claim_each_tick_separately(cluster, seed):
     ]
 
 
+@pytest.mark.essential
 @at_levels(FEATURE_LEVEL)
 async def test_clock_reset_keeps_the_delays_and_running_jobs_of_all_names(cluster, seed):
     async def run(name):

@@ -92,6 +92,7 @@ def test_garbage_collector_visits_neither_keys_nor_leases(prepare, monkeypatch):
     assert large - small < 2048 / 4
 
 
+@pytest.mark.slow
 def test_first_waiter_after_a_restart_does_not_index_the_wait_queue():
     states = [reloaded(filled(waiters(count))) for count in SIZES]
     assert_constant(states, *waiters(1, first=10**6))

@@ -86,6 +86,7 @@ async def test_delayed_entry_of_one_of_many_queues_is_taken_over_when_it_is_due(
     await stop(*frozen, *live)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("legacy", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_more_queues_than_fit_into_one_read_are_taken_over_in_time(legacy):
     async def main(rig):

@@ -62,6 +62,7 @@ async def test_release_wakes_a_bounded_number_of_waiters(cluster, kind, limit):
     await stop(*tasks)
 
 
+@pytest.mark.slow
 @competitors
 @at_levels(4)
 async def test_entry_costs_four_changes_with_many_idle_consumers(cluster, kind):
@@ -156,6 +157,7 @@ async def test_refreshed_key_keeps_one_lease(cluster):
         assert set(cluster.state.leases) == {lease.id, (await store.entry("x")).lease}
 
 
+@pytest.mark.slow
 @at_levels(3, 4)
 async def test_release_of_a_large_semaphore_does_not_make_every_process_read(cluster):
     async def enter(number):

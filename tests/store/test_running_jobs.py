@@ -86,6 +86,7 @@ async def test_pages_and_prefixes_find_each_running_job_once(cluster):
     await stop(*holders)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("priority", "most_steps"), [(0, 6), (999, 14)])
 @at_levels(9)
 async def test_waiting_entries_cost_the_listing_few_steps(cluster, priority, most_steps):

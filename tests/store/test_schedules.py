@@ -78,6 +78,7 @@ async def test_most_of_a_thousand_runners_write_nothing_for_a_tick(cluster):
     assert len(cluster.changes) < 100
 
 
+@pytest.mark.slow
 @at_levels(3, 4)
 async def test_a_long_job_delays_the_next_and_ticks_coalesce(cluster):
     runners = Runners(cluster, seconds=130)
@@ -132,6 +133,7 @@ async def test_the_loop_survives_an_outage_during_its_job(cluster):
     assert [time for time, _ in runners.runs] == [60, 780, 840]
 
 
+@pytest.mark.slow
 @at_levels(4)
 async def test_ticks_follow_the_cluster_clock_when_it_is_set(cluster):
     cluster.epoch += 3000  # the runners' own clocks are behind

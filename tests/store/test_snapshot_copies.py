@@ -38,6 +38,7 @@ def freed_by(function):
     return before - last, most
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_history", [False, True])
 @pytest.mark.parametrize("chunks_read", [0, 2, None], ids=["unread", "abandoned", "complete"])
 def test_copy_of_deleted_keys_is_freed_in_steps(monkeypatch, has_history, chunks_read):

@@ -66,6 +66,7 @@ async def fill(store, name, leases):
         await store.queue(name).put("delayed", delay=WEEK)
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("prefix", [b"", b"queue/", b"queue/q", b"queue/q/", b"queue/q/d/"])
 @at_levels(3)
 async def test_no_entry_can_run_between_two_steps(cluster, prefix):

@@ -102,8 +102,7 @@ def test_ended_single_key_watches_leave_no_index_entries():
     asyncio.run(main())
 
 
-@pytest.mark.sample(1, "seed")
-@pytest.mark.slow_with(seed=range(4, 10))
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(how_many(10, 300)))
 def test_watches_report_exactly_their_revisions_across_installs_and_compactions(seed, monkeypatch):

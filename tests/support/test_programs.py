@@ -80,6 +80,7 @@ def test_other_platform_or_user_is_skipped_in_ci(monkeypatch, platform, user, ho
     assert found == (hosts, library)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("bare_ci")
 def test_marker_is_checked_after_skips_and_before_fixtures(tmp_path, monkeypatch):
     (tmp_path / "test_marked.py").write_text(MARKED)
@@ -129,6 +130,7 @@ def test_sample_divides_the_cases_between_the_quick_and_the_slow_tests(
     assert cases("slow") == {(seed, case) for seed in "012345678" for case in "abc"} - quick
 
 
+@pytest.mark.slow
 def test_no_test_skips_by_itself_for_a_missing_program():
     sources = {path: read(path) for path in (ROOT / "tests").rglob("*.py")}
     skips = [

@@ -62,6 +62,7 @@ def test_interrupted_acquire_holds_nothing():
             wait_until_idle(store)
 
 
+@pytest.mark.slow
 def test_interrupted_take_counts_only_tries_that_reached_the_block():
     with BlockingTemporaryStore() as store:
         queue, tries = store.queue("x", ttl=600, max_tries=1000), []
@@ -112,6 +113,7 @@ def test_client_works_after_an_interrupted_first_call(tmp_path):
             client = sync.StoreClient([address])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "take", "barrier", "double_barrier"])
 def test_interrupted_wait_leaves_nothing(kind, monkeypatch):
     monkeypatch.setattr("clusterconsensus.store.caller.waiting.ATTEMPT_SECONDS", PATIENCE)

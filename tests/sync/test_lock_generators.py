@@ -486,6 +486,7 @@ def test_finished_request_is_freed_without_a_collection(store, form):
         gc.enable()
 
 
+@pytest.mark.slow
 @each_form
 @pytest.mark.parametrize("path", ["/dependency", "/stream"])
 def test_overlapping_fastapi_requests_hold_the_lock_in_turn(store, form, path):

@@ -48,6 +48,7 @@ def loop_threads() -> list[threading.Thread]:
     return [each for each in started if each.name == "clusterconsensus-loop"]
 
 
+@pytest.mark.slow
 def test_three_members_in_one_loop_serve_many_threads(tmp_path: Path) -> None:
     ports = Ports()
     a, b, c = members = [make(tmp_path, ports, name) for name in "abc"]

@@ -34,6 +34,7 @@ def start(what: str, base: Path, *addresses: str) -> Process:
     )
 
 
+@pytest.mark.slow
 def test_forked_child_cannot_use_parents_participant_or_sockets(
     tmp_path: Path, ports: Ports
 ) -> None:
@@ -63,6 +64,7 @@ def test_forked_child_cannot_use_parents_participant_or_sockets(
     assert complaints == "" or sys.version_info >= (3, 12)  # which warns of each such fork
 
 
+@pytest.mark.slow
 def test_exit_without_close_loses_no_writes(tmp_path: Path, ports: Ports) -> None:
     address = ports.take()
     with start("ends", tmp_path, address) as process:

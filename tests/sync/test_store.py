@@ -34,6 +34,7 @@ def test_blocking_participant_calls_machine_methods(tmp_path):
     ports.close()
 
 
+@pytest.mark.slow
 def test_lock_excludes_threads(tmp_path):
     with served(tmp_path) as (store, address), sync.StoreClient([address]) as outside:
         inside, most = [], []

@@ -19,7 +19,7 @@ def enter(block):
         pass
 
 
-@pytest.mark.sample(1, "store")
+@pytest.mark.slow
 def test_every_wait_times_out_and_leaves_nothing(store):
     store.barrier("gate").raise_()
     with (

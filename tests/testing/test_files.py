@@ -21,6 +21,7 @@ from clusterconsensus.storage.files import (
 from clusterconsensus.testing import FilesSuite, examine
 
 
+@pytest.mark.essential
 class TestRealFiles(FilesSuite):
     files: Callable[[], Files] = RealFiles
 
@@ -28,6 +29,7 @@ class TestRealFiles(FilesSuite):
         return self.files()
 
 
+@pytest.mark.essential
 class TestSimulatedDisk(FilesSuite):
     disk: Callable[[], Disk] = Disk
 

@@ -177,7 +177,7 @@ async def exercise_async(app, temporary, number):
         await app.queue.stop()
 
 
-@pytest.mark.sample(1, "shared")
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", [False, True])
 def test_async_store_in_use_is_redirected_test_after_test_and_restored(tmp_path, shared):
     async def main():
@@ -220,7 +220,7 @@ def test_clock_of_the_test_store_expires_nothing_in_the_real_async_store():
     run(main())
 
 
-@pytest.mark.sample(1, "kind")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["member", "shared", "client"])
 def test_lifespan_opens_the_test_store_instead_of_the_real_one(tmp_path, kind):
     with closing(Ports()) as ports:

@@ -8,6 +8,8 @@ from contextlib import asynccontextmanager, contextmanager
 from random import Random
 from typing import Any
 
+import pytest
+
 from clusterconsensus import Member, Transport
 from clusterconsensus.settings import MIB
 from clusterconsensus.simulation import Network, SimulatedTransport, World
@@ -50,6 +52,7 @@ class Garbling:
         return not self.network.garble
 
 
+@pytest.mark.slow
 class TestSimulatedNetwork(TransportSuite):
     world: World
     network: Network

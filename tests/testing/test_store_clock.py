@@ -68,6 +68,7 @@ def test_keys_and_counters_expire_and_holders_do_not(store):
     assert queue.size() == 0
 
 
+@pytest.mark.slow
 @in_store
 async def test_many_held_leases_outlive_many_expiring_keys(store):
     await asyncio.gather(*(store.put(f"key/{n}", "", ttl=100) for n in range(300)))
@@ -107,6 +108,7 @@ async def test_running_consumers_follow_delays_and_backoff(store):
     await stop(*loops)
 
 
+@pytest.mark.slow
 @in_store
 async def test_schedules_run_their_last_ticks_on_time_and_in_order(store):
     async def run(name, **rule):
@@ -164,6 +166,7 @@ def test_a_job_that_the_test_blocks_keeps_its_entry(store, monkeypatch):
     assert (tries, job.queue.size()) == ([1], 0)
 
 
+@pytest.mark.slow
 def test_run_until_empty_retries_in_the_calling_thread(store):
     def job(entry):
         calls.append((entry.value, threading.current_thread(), store.advance(DAY)))

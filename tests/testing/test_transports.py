@@ -20,6 +20,7 @@ from tests.testing import wrong_transports as wrong
 from tests.testing.helpers import SMALL
 
 
+@pytest.mark.essential
 class TestTcp(TransportSuite):
     max_waiting_bytes = 4 * MIB
     transport: type[TcpTransport] = TcpTransport
@@ -69,6 +70,7 @@ def found(suite: type[TransportSuite], check: str) -> str:
     return " ".join(finding.seen for finding in findings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("transport", "check", "said"),
     [
@@ -115,6 +117,7 @@ def test_suite_detects_transport_that_does_not_reconnect(monkeypatch: pytest.Mon
     assert "has not arrived" in found(Hasty, "test_a_member_that_comes_back_is_reached")
 
 
+@pytest.mark.slow
 def test_suite_detects_blocked_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     def patience_seconds(_: object) -> float:
         """Let the watchdog's short period begin only when the transport has blocked."""

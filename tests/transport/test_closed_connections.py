@@ -237,7 +237,7 @@ def shorten_timeouts(patch, ending, kind):
 KINDS = ["tcp", "http", "admin", "etcd json", "etcd grpc", "grpc", "line"]
 
 
-@pytest.mark.slow_with(kind=["admin", "etcd json"], is_encrypted=[True])
+@pytest.mark.slow
 @pytest.mark.usefixtures("each_loop")
 @pytest.mark.parametrize("is_encrypted", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
@@ -294,6 +294,7 @@ def test_closed_client_frees_its_tls_connections(tmp_path):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("each_loop")
 def test_member_frees_its_closed_tls_connection_to_another(tmp_path):
     tls, a, b = write(tmp_path, names_of("a", "b")), member("a"), member("b")

@@ -52,6 +52,7 @@ async def child(
         yield process
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dials_back", [False, True])
 def test_killed_peer_is_reported_lost(dials_back: bool) -> None:
     async def main() -> None:

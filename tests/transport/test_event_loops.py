@@ -188,6 +188,7 @@ def test_waiting_clients_are_accepted_in_few_iterations_and_none_is_evicted(tls)
     run(main())
 
 
+@pytest.mark.slow
 def test_listeners_stop_at_each_step_of_accepting(tls):
     async def main():
         before = open_sockets()

@@ -147,6 +147,7 @@ def test_new_ca_with_the_same_name_does_not_hide_the_issuer(tmp_path, clock, war
     assert any(f"the CA certificate {tls.authority} expires" in each for each in warnings())
 
 
+@pytest.mark.slow
 def test_member_warns_once_a_day_until_it_is_renewed(tmp_path, issue, clock, warnings):
     async def main():
         tls = issue("a", MEMBER, left=31)

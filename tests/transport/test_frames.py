@@ -66,6 +66,7 @@ def test_parsed_frames_are_independent_of_read_boundaries(
     assert feed(FrameParser(9_000), stream(frames), sizes) == frames
 
 
+@pytest.mark.slow
 @given(data=st.binary(max_size=300), begun=st.booleans(), sizes=st.lists(st.integers(1, 50)))
 def test_arbitrary_bytes_raise_only_frame_error(data: bytes, begun: bool, sizes: list[int]) -> None:
     parser = FrameParser(200)
@@ -76,6 +77,7 @@ def test_arbitrary_bytes_raise_only_frame_error(data: bytes, begun: bool, sizes:
     assert sum(len(body) for _, body in frames) <= len(data)
 
 
+@pytest.mark.slow
 @given(frames=FRAMES.filter(bool), data=st.data())
 @settings(max_examples=60)
 def test_flipped_bit_never_yields_corrupt_frame(frames: list[Frame], data: st.DataObject) -> None:

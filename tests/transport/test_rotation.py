@@ -15,7 +15,7 @@ from tests.transport.grpc.helpers import sealed
 from tests.transport.helpers import Recorder, member, run
 
 
-@pytest.mark.slow_with(transport=[HttpTransport, GrpcTransport])
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", [TcpTransport, HttpTransport, GrpcTransport])
 def test_ca_is_rotated_while_members_run(
     transport: type[TcpTransport | HttpTransport | GrpcTransport], tmp_path: Path

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,6 +18,7 @@ def filled(limit: int, sizes: list[int]) -> tuple[SendQueue, Counters]:
     return queue, counters
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 500), min_size=1, max_size=50), st.integers(1, 5_000))
 def test_full_queue_keeps_newest_messages_within_limit(sizes: list[int], limit: int) -> None:
     queue, counters = filled(limit, sizes)

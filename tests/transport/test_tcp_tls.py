@@ -41,6 +41,7 @@ async def raw_secured(to: Member, tls: Tls) -> AsyncIterator[RawPeer]:
             await writer.wait_closed()
 
 
+@pytest.mark.slow
 def test_messages_carry_authenticated_sender(tmp_path: Path) -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
@@ -66,6 +67,7 @@ def test_messages_carry_authenticated_sender(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_join_by_address_connects_only_to_member_certificate(tmp_path: Path) -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
@@ -84,6 +86,7 @@ def test_join_by_address_connects_only_to_member_certificate(tmp_path: Path) -> 
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("each_loop")
 def test_certificate_not_issued_to_claimed_member_is_refused(tmp_path: Path) -> None:
     async def main() -> None:
@@ -129,6 +132,7 @@ def test_impostor_stays_refused_after_cluster_is_attached(tmp_path: Path) -> Non
     run(main())
 
 
+@pytest.mark.slow
 def test_join_by_address_rejects_admin_client_certificate(tmp_path: Path) -> None:
     """A joining member (I1) must not accept a client certificate."""
 
@@ -185,6 +189,7 @@ def test_nothing_is_sent_to_peer_with_wrong_certificate(
     assert reason in caplog.text
 
 
+@pytest.mark.slow
 def test_certificate_is_checked_per_member_on_shared_connection(tmp_path: Path) -> None:
     """Two clusters share a connection. Messages for an unauthenticated member are not sent, even if
     the peer would accept them."""
@@ -299,6 +304,7 @@ asyncio.run(main())
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("each_loop")
 def test_unauthenticated_connections_are_limited_and_time_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -448,6 +454,7 @@ def test_connection_renewal_loses_no_message_and_reports_no_disconnect(
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("withdrawn_at", ["a", "b"])
 def test_removing_ca_ends_existing_connections(
     withdrawn_at: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

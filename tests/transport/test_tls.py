@@ -75,6 +75,7 @@ def test_custom_member_name_template_is_used() -> None:
     assert not tls.speaks_for(names_of("a"), "a")
 
 
+@pytest.mark.slow
 def test_replaced_files_are_reloaded_and_old_ca_is_distrusted(tmp_path: Path) -> None:
     old = write(tmp_path / "old", names_of("a"))
     new = write(tmp_path / "new", names_of("b"))

@@ -79,6 +79,7 @@ def named(name):
     return Member(name, f"localhost:{free_port()}")
 
 
+@pytest.mark.slow
 @each_transport
 @pytest.mark.parametrize("wrong", ["member", "cluster", "member of the same certificate"])
 def test_messages_arrive_once_the_name_is_corrected(names, tmp_path, kind, wrong):
@@ -105,6 +106,7 @@ def test_messages_arrive_once_the_name_is_corrected(names, tmp_path, kind, wrong
     run(main())
 
 
+@pytest.mark.slow
 @each_transport
 def test_former_member_at_a_shared_address_disturbs_its_successor_rarely(names, monkeypatch, kind):
     monkeypatch.setattr(peer, "RENEW_SHARED_SECONDS", PATIENCE)

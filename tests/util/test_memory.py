@@ -43,6 +43,7 @@ def run_alone(program):
     run_process(command, check=True, timeout=PATIENCE)
 
 
+@pytest.mark.slow
 def test_install_triggers_no_full_collection():
     run_alone("""
         gc.collect()
@@ -53,6 +54,7 @@ def test_install_triggers_no_full_collection():
     """)
 
 
+@pytest.mark.slow
 def test_install_leaves_the_collector_as_it_was():
     run_alone("""
         def settings():
@@ -68,6 +70,7 @@ def test_install_leaves_the_collector_as_it_was():
     """)
 
 
+@pytest.mark.slow
 def test_sliced_steps_that_leave_many_objects_trigger_no_full_collection():
     run_alone("""
         from clusterconsensus.runtime.sliced_steps import SlicedSteps
@@ -82,6 +85,7 @@ def test_sliced_steps_that_leave_many_objects_trigger_no_full_collection():
     """)
 
 
+@pytest.mark.slow
 def test_server_does_not_collect_its_imported_modules():
     run_alone("""
         import sys
@@ -94,6 +98,7 @@ def test_server_does_not_collect_its_imported_modules():
     """)
 
 
+@pytest.mark.slow
 def test_objects_frozen_during_an_install_stay_frozen():
     run_alone("""
         with long_lived_allocations():
@@ -104,6 +109,7 @@ def test_objects_frozen_during_an_install_stay_frozen():
     """)
 
 
+@pytest.mark.slow
 def test_child_forked_during_an_install_collects_normally():
     run_alone("""
         with long_lived_allocations():

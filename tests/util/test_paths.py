@@ -58,6 +58,7 @@ def participant(kind):
     return lambda name, **options: kind(cluster="c", member=name, state=StoreState(), **options)
 
 
+@pytest.mark.costly(5)
 @pytest.mark.parametrize(
     "create",
     [

@@ -11,6 +11,7 @@ from tests.harness.processes import ROOT
 from tests.verification.bugs import BUGS
 
 
+@pytest.mark.slow
 def test_every_bug_fits_the_source_and_names_a_test():
     for bug in BUGS.values():
         path, _, test = bug.drill.partition("::")

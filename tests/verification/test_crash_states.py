@@ -71,6 +71,7 @@ def live_quickly(number: int) -> JournalScenario:
     return life
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_random_crash_scenarios_keep_acknowledged_data() -> None:
     lives = [live_quickly(number) for number in range(2, how_many(6, 14))]
@@ -79,6 +80,7 @@ def test_random_crash_scenarios_keep_acknowledged_data() -> None:
     assert min(life.states for life in lives) >= 100
 
 
+@pytest.mark.slow
 def test_report_describes_failing_crash_state(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journals, "every_cut", whole_writes)
     monkeypatch.setattr(Scan, "_find_later_write", lambda *_: "taken for damage whatever it is")

@@ -479,6 +479,7 @@ PLANTED: list[tuple[Plant, Bounds, str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "within", "rule"), PLANTED, ids=[plant.__name__ for plant, _, _ in PLANTED]
 )

@@ -9,6 +9,7 @@ import pytest
 from clusterconsensus.verification.mutants import MUTANTS, kill
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "fault", "seed", "rule"),
     [

@@ -39,6 +39,7 @@ def test_random_schedules_violate_no_invariant(first: int) -> None:
         run(seed)
 
 
+@pytest.mark.slow
 def test_regression_seeds_pass() -> None:
     for seed in REGRESSIONS:
         run(seed)

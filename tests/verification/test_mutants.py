@@ -102,6 +102,7 @@ def passes(mutant: Mutant) -> None:
     assert not found.is_dead, f"{found.how}: {found.text}"
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize(
     "name", [name for name in CHOSEN if named(name).core_seeds is not None and named(name).story]

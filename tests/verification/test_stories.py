@@ -18,6 +18,7 @@ from clusterconsensus.verification.cores.story import StoryError, tell
 STORIES = Path(stories.__file__).parent
 
 
+@pytest.mark.costly(14)
 @pytest.mark.parametrize("path", sorted(STORIES.glob("*.txt")), ids=lambda path: path.stem)
 def test_scenario_output_matches_recording(path: Path) -> None:
     recorded = path.read_text()

@@ -70,6 +70,7 @@ def any_change(rng: random.Random) -> Any:
 
 
 @pytest.mark.search
+@pytest.mark.slow
 class TestStates(StateSuite):
     state = Together
     change = any_change

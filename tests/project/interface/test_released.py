@@ -17,6 +17,7 @@ FORWARDED_OPTIONS = {
 """The arguments that ``**options`` of these classes accepted in the release."""
 
 
+@pytest.mark.essential
 def test_released_interface_is_still_available() -> None:
     now = asyncio.run(offered(released_names()))
     parts = RELEASED.read_text().strip().split("\n\n")

@@ -179,6 +179,7 @@ def test_quarantined_copy_is_not_resumed(tmp_path, caplog):
     run(main())
 
 
+@pytest.mark.essential
 def test_member_with_a_corrupt_journal_rebuilds_until_it_has_recovered(tmp_path, caplog):
     async def main():
         async with running(tmp_path, "abc") as members:
@@ -231,6 +232,7 @@ def test_rebuild_removes_a_symbolic_link_and_not_its_target(tmp_path, caplog, li
     assert [(each.name, each.read_text()) for each in outside.iterdir()] == [("precious", "kept")]
 
 
+@pytest.mark.slow
 def test_log_growth_counts_across_restarts(tmp_path):
     settings = replace(STEADY, snapshot_log_bytes=1024)
 

@@ -287,6 +287,7 @@ def test_start_that_cannot_listen_keeps_the_files_usable(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_start_cancelled_in_open_closes_the_state_before_it_unlocks(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(custodian, "SLOW_SECONDS", 0.01)
 
@@ -337,6 +338,7 @@ def test_failed_close_leaves_no_bookmark(tmp_path, caplog, error):
     run(main())
 
 
+@pytest.mark.slow
 def test_full_disk_at_the_stop_only_costs_a_rebuild(tmp_path, caplog):
     async def main():
         async with stopped(tmp_path) as members:
@@ -364,6 +366,7 @@ def test_failed_member_closes_the_state_and_leaves_no_bookmark(tmp_path, caplog,
     run(main())
 
 
+@pytest.mark.essential
 def test_quarantined_member_leaves_no_bookmark(tmp_path):
     async def main():
         async with running(tmp_path, "abc") as members:
@@ -378,6 +381,7 @@ def test_quarantined_member_leaves_no_bookmark(tmp_path):
     run(main())
 
 
+@pytest.mark.essential
 def test_installing_member_closes_after_an_aborted_install_and_leaves_no_bookmark(tmp_path):
     async def main():
         async with running(tmp_path, "abc", make_state=Hooked) as members:
@@ -478,6 +482,7 @@ def test_pending_callback_can_read_the_state_during_the_stop(tmp_path):
     assert seen == [[*AMOUNTS, 4]]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_forked_child_neither_closes_nor_reuses_the_state(tmp_path):
     async def main():

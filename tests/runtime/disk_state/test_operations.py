@@ -84,6 +84,7 @@ def test_rolling_deploy_of_a_declared_version_resumes_every_member(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_class_without_the_version_in_force_is_refused_and_loses_nothing(tmp_path):
     async def main():
         async with stopped(tmp_path) as members:
@@ -99,6 +100,7 @@ def test_class_without_the_version_in_force_is_refused_and_loses_nothing(tmp_pat
     run(main())
 
 
+@pytest.mark.slow
 def test_repaired_member_resumes(tmp_path):
     async def main():
         async with running(tmp_path, "abc") as members:
@@ -119,6 +121,7 @@ def new_cluster(members):
     return {"cluster": "shop", "member": members.member("b"), "cluster_id": "c", "disk_id": "d"}
 
 
+@pytest.mark.slow
 def test_backup_and_inspection_cover_the_log_and_keep_the_bookmark(tmp_path, caplog):
     async def main():
         async with stopped(tmp_path) as members:

@@ -238,6 +238,7 @@ def restart(seed, names, failing):
     return cluster.run(restart_with_power_failure(cluster, names, failing))
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize(
     ("seed", "names"),
     [(0, "a"), *(pytest.param(*each, marks=pytest.mark.slow) for each in [(1, "a"), (2, "abc")])],

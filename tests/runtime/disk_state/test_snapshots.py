@@ -75,6 +75,7 @@ def test_start_reads_only_the_beginning_of_the_snapshots(tmp_path, slow_verifica
     run(main())
 
 
+@pytest.mark.slow
 def test_corrupt_snapshot_is_found_and_replaced_after_resuming(tmp_path, caplog):
     async def main():
         async with stopped(tmp_path, make_state=Padded, settings=SHORT_LOG) as members:
@@ -93,6 +94,7 @@ def test_corrupt_snapshot_is_found_and_replaced_after_resuming(tmp_path, caplog)
     run(main())
 
 
+@pytest.mark.slow
 def test_files_that_fail_to_open_are_rebuilt_without_a_corrupt_snapshot(tmp_path, caplog):
     class Picky(Padded):
         def open(self, directory):
@@ -133,6 +135,7 @@ def test_nothing_is_compacted_until_the_snapshots_are_verified(
     run(main())
 
 
+@pytest.mark.slow
 def test_new_snapshot_hurries_the_verification(tmp_path, slow_verification):
     async def main():
         async with stopped(tmp_path, make_state=Padded, settings=slow_verification) as members:
@@ -147,6 +150,7 @@ def test_new_snapshot_hurries_the_verification(tmp_path, slow_verification):
     run(main())
 
 
+@pytest.mark.essential
 def test_log_is_kept_if_the_newest_snapshot_turns_out_corrupt(tmp_path, caplog, compactions):
     class Unsavable(Padded):
         def snapshot(self):
@@ -198,6 +202,7 @@ def test_changed_class_takes_a_snapshot_before_its_start_returns(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_crash_during_that_snapshot_does_not_let_the_class_rewrite_results(tmp_path, monkeypatch):
     reached, release, write = threading.Event(), threading.Event(), SnapshotStore.write
 

@@ -45,6 +45,7 @@ def test_state_on_a_mounted_volume_finds_only_its_own_files(tmp_path, monkeypatc
     run(main())
 
 
+@pytest.mark.slow
 def test_files_in_the_root_of_a_volume_resume_until_a_rebuild_deletes_them(tmp_path, monkeypatch):
     async def main():
         async with running(tmp_path) as members:

@@ -9,6 +9,7 @@ from tests.store.client import rig as rig_module
 from tests.store.virtual import stop
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("addresses", "error"),
     [("a", ParticipantClosedError), ("ab", RemovedError), ("ab", WrongClusterError)],

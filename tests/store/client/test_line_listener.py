@@ -95,6 +95,7 @@ def start(tmp_path):
 # -- permissions
 
 
+@pytest.mark.essential
 def test_each_frame_needs_the_permissions_of_its_content(start):
     member = start(has_tls=True)
     session, read, submit = member.session(), {Permission.READ}, {Permission.SUBMIT}
@@ -126,6 +127,7 @@ def test_session_of_another_certificate_is_refused(start):
     assert results_in(member.connect(tuple(Permission), "owner").ask(write), 1)
 
 
+@pytest.mark.slow
 def test_client_takes_no_line_from_a_server_without_the_certificate_of_a_member(start):
     member = start(has_tls=True)
     client = member.client()
@@ -211,6 +213,7 @@ def test_requests_in_flight_are_limited(start, monkeypatch):
     assert b"secret" in raw.ask(member.read)
 
 
+@pytest.mark.slow
 @both_kinds
 def test_flood_of_requests_is_served_in_slices(start, monkeypatch, has_tls):
     def count(self, id, body):
@@ -229,7 +232,7 @@ def test_flood_of_requests_is_served_in_slices(start, monkeypatch, has_tls):
     assert b"secret" in raw.ask(member.read)
 
 
-@pytest.mark.slow_with(has_tls=[True])
+@pytest.mark.slow
 @both_kinds
 def test_clients_that_do_not_read_are_dropped_above_the_budget(start, monkeypatch, caplog, has_tls):
     monkeypatch.setattr(admission, "MAX_UNREAD_BYTES", 3 * MAX_VALUE_BYTES)
@@ -320,6 +323,7 @@ def test_ending_line_responds_to_a_change_in_flight_and_refuses_others(start, mo
     assert ending.outcome() is None
 
 
+@pytest.mark.slow
 def test_client_loses_its_lines_with_its_certificate_and_returns_with_a_new_one(start, monkeypatch):
     monkeypatch.setattr(line_dialer, "RECONNECT_SECONDS", 0.0)
     member, http = start(has_tls=True), record_http(monkeypatch)
@@ -338,6 +342,7 @@ def test_client_loses_its_lines_with_its_certificate_and_returns_with_a_new_one(
     wait_for_line(client, http)
 
 
+@pytest.mark.slow
 @both_kinds
 def test_change_for_a_member_that_has_stopped_is_not_applied(start, monkeypatch, has_tls):
     member, http = start(has_tls), record_http(monkeypatch)
@@ -350,6 +355,7 @@ def test_change_for_a_member_that_has_stopped_is_not_applied(start, monkeypatch,
     assert raised.value.outcome.name == "NOT_APPLIED"
 
 
+@pytest.mark.slow
 @both_kinds
 def test_largest_request_and_response_use_the_line(start, monkeypatch, has_tls):
     member, http = start(has_tls), record_http(monkeypatch)

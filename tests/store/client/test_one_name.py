@@ -242,6 +242,7 @@ def test_closing_ends_a_call_that_waits_for_the_first_lookup(dns):
     run(main())
 
 
+@pytest.mark.slow
 def test_resolved_addresses_get_the_name_in_tls_and_must_be_members(tmp_path, dns):
     async def main():
         tls = write(tmp_path / "client", [CLIENT_NAME.format(permission=p) for p in Permission])

@@ -77,6 +77,7 @@ async def find_cluster(addresses, store):
         assert await admin.cluster() == "store"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "use", [write, read, watch, status, administer, follow_events, find_cluster]
 )
@@ -93,6 +94,7 @@ def test_client_moves_on_from_another_server(tmp_path, use):
     run(main())
 
 
+@pytest.mark.slow
 def test_change_whose_response_a_proxy_replaces_is_applied_once(tmp_path, caplog):
     async def main():
         async with member(tmp_path) as (store, address):

@@ -71,6 +71,7 @@ class Scripted(Client):
         return self.members
 
 
+@pytest.mark.slow
 def test_the_outcome_is_unknown_exactly_if_an_attempt_may_have_been_applied():
     async def main(rig):
         for script in itertools.product([LOST, UNKNOWN, DOWN, BUSY, DENIED], repeat=3):

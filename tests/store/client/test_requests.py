@@ -102,6 +102,7 @@ def test_a_bad_call_does_not_fail_its_batch():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_large_results_of_concurrent_changes_all_arrive():
     async def main(rig):
         await rig.cluster("a")
@@ -164,6 +165,7 @@ def test_retry_sends_a_change_whose_batch_never_left():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_cancellation_at_any_moment_spares_the_rest_of_the_batch():
     async def main(rig):
         [store] = await rig.cluster("a")
@@ -184,6 +186,7 @@ def test_cancellation_at_any_moment_spares_the_rest_of_the_batch():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_renewals_and_reads_overtake_stuck_writes():
     async def main(rig):
         await rig.cluster("a")
@@ -314,6 +317,7 @@ def test_permissions_follow_from_the_content():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_the_operations_of_a_whole_submit_are_limited():
     async def main(rig):
         [store] = await rig.cluster("a")

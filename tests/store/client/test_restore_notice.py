@@ -111,6 +111,7 @@ def test_a_task_of_an_on_lost_callback_gets_the_error(replace_cluster):
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("behind", ["session", "batches", "watch"])
 def test_waiting_calls_do_not_reach_the_restored_cluster(replace_cluster, behind):
     async def main(rig):

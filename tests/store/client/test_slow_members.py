@@ -84,6 +84,7 @@ def test_a_later_session_has_none_of_the_names_that_a_frozen_member_holds():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_a_slow_member_wins_against_frozen_ones_and_a_fast_one_against_it():
     async def main(rig):
         await rig.cluster("abc")
@@ -126,6 +127,7 @@ def test_a_slow_refusal_is_not_an_unknown_outcome(addresses):
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("addresses", ["a", "abc"])
 def test_a_change_without_a_master_is_known_not_to_be_applied(addresses):
     async def main(rig):
@@ -192,6 +194,7 @@ def test_a_call_that_ends_early_leaves_no_attempt_open(ending):
     simulate(main)
 
 
+@pytest.mark.slow
 @any_addresses
 @pytest.mark.parametrize("seconds", [1.3, 3.4])
 def test_a_lease_survives_slow_renewals(addresses, seconds):

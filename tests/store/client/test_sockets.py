@@ -65,6 +65,7 @@ def python(program, *arguments, **environment):
     return async_process(command, is_group=True, env=os.environ | environment, **PIPES)
 
 
+@pytest.mark.slow
 def test_a_client_works_over_tls(tmp_path):
     async def main():
         tls = write(
@@ -81,6 +82,7 @@ def test_a_client_works_over_tls(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_a_client_works_over_a_private_unix_socket(tmp_path):
     async def main():
         with tempfile.TemporaryDirectory() as short:

@@ -79,7 +79,7 @@ def limit_for(others):
     return 1.0 if others == "unjoined" else 3 * SILENCE_SECONDS
 
 
-@pytest.mark.slow_with(timeout=[500])
+@pytest.mark.slow
 @pytest.mark.parametrize("others", OTHERS)
 @pytest.mark.parametrize("timeout", [0.5, None, 500])
 @pytest.mark.parametrize("call", ["get", "delete"])
@@ -132,6 +132,7 @@ def test_mirror_shows_the_restored_cluster(others, monkeypatch):
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", OTHERS)
 def test_holder_and_waiter_learn_of_the_restore_long_before_their_ttl(others, monkeypatch):
     async def hold(client):
@@ -152,6 +153,7 @@ def test_holder_and_waiter_learn_of_the_restore_long_before_their_ttl(others, mo
     simulate(main)
 
 
+@pytest.mark.slow
 def test_many_concurrent_calls_fail_together_and_write_nothing(monkeypatch):
     async def main(rig):
         client = await running(rig)
@@ -181,6 +183,7 @@ def test_loop_ends_if_a_restore_is_undone_or_keeps_its_tokens(keeps_tokens):
     simulate(main)
 
 
+@pytest.mark.slow
 def test_loop_outlasts_a_restored_member_that_has_no_snapshot_yet(monkeypatch):
     def keep_late(*arguments):
         asyncio.get_running_loop().call_later(3, keep, *arguments)
@@ -329,6 +332,7 @@ def test_client_stays_if_the_copy_stops_during_the_pause():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_client_stays_while_only_its_watch_stream_hears_the_cluster():
     async def main(rig):
         client = await beside_stray_copy(rig)
@@ -358,6 +362,7 @@ def test_one_short_call_moves_the_client_after_a_real_restore(others, is_cancell
     simulate(main)
 
 
+@pytest.mark.slow
 def test_client_that_may_not_read_follows_a_restore(monkeypatch):
     async def main(rig):
         client = await running(rig, permissions={Permission.SUBMIT})

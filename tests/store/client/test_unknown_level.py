@@ -50,6 +50,7 @@ async def open_session(rig):
     return await store.participant.open_session("client")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("knows", [OLDEST_LEVEL, 3])
 @pytest.mark.parametrize("way", SUBMITS)
 def test_change_waits_until_the_level_is_known(no_fallback, way, knows):
@@ -109,6 +110,7 @@ def test_closing_a_member_ends_the_wait_for_the_level():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_change_is_refused_once_the_level_turns_out_to_be_old(monkeypatch):
     async def main(rig):
         monkeypatch.setattr(REPORTED, 3)
@@ -127,6 +129,7 @@ def test_change_is_refused_once_the_level_turns_out_to_be_old(monkeypatch):
     simulate(main)
 
 
+@pytest.mark.slow
 def test_session_opened_after_a_restart_belongs_to_its_certificate():
     async def main(rig):
         await rig.cluster("abc")
@@ -140,6 +143,7 @@ def test_session_opened_after_a_restart_belongs_to_its_certificate():
     simulate(main)
 
 
+@pytest.mark.slow
 def test_client_does_not_fall_back_on_the_report_of_a_member_without_master(no_fallback):
     async def main(rig):
         await rig.cluster("abc")

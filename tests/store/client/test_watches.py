@@ -201,8 +201,7 @@ def test_a_watch_above_a_limit_fails_alone(monkeypatch, module, limit):
     simulate(main)
 
 
-@pytest.mark.sample(1, "seed")
-@pytest.mark.slow_with(seed=range(2, 6))
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_watches_match_the_history_behind_a_faulty_load_balancer(monkeypatch, seed):
     async def main(rig):
@@ -262,6 +261,7 @@ def test_heartbeats_do_not_advance_a_watch_that_the_member_has_not_received():
     simulate(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("addresses", ["a", "abc"])
 def test_watches_work_behind_a_proxy_that_buffers_responses(addresses):
     async def main(rig):

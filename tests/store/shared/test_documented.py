@@ -53,6 +53,7 @@ def test_two_workers_share_a_store(worker):
         assert second.get("key", timeout=PATIENCE) == b"value"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("worker")
 def test_blocking_and_async_workers_return_the_stated_responses():
     async def post_to_fastapi(app):
@@ -92,6 +93,7 @@ def test_expiring_key_and_rate_limit(store):
     assert (store.get("session/42"), is_allowed()) == (None, True)
 
 
+@pytest.mark.slow
 def test_see_and_break_a_lock(worker, capsys):
     def operate(lock):
         for command in short(example("web/break-lock"), 2).splitlines():

@@ -92,6 +92,7 @@ CHILDREN = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "target", "is_used"), combined(CHILDREN, [CHILDREN[2]]))
 def test_multiprocessing_child_releases_locks_after_its_threads(
     site, tmp_path, method, target, is_used
@@ -110,6 +111,7 @@ SERVERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", combined(SERVERS, ["uvicorn"]))
 def test_uvicorn_releases_locks_after_the_lifespan(site, tmp_path, name):
     store, head = site

@@ -16,7 +16,7 @@ from tests.support.patience import PATIENCE
 WORKER = Path(__file__).with_name("forking_worker.py")
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", ["process", True])
 @pytest.mark.parametrize("role", ["starts", "attaches"])
 def test_child_drops_the_connections_of_its_parent_and_leaves_its_locks(tmp_path, role, shared):

@@ -79,6 +79,7 @@ store = sync.Store("a", **{given!r} | dict(settings=Settings(submit_timeout_seco
     return Process([sys.executable, "-c", program], text=True, **pipes, **more)
 
 
+@pytest.mark.slow
 def test_one_detached_process_serves_racing_workers_and_outlives_them(
     options, directory, monkeypatch, caplog
 ):
@@ -153,6 +154,7 @@ def test_suspended_worker_that_started_the_process_stops_nobody(options):
             assert store.counter("n").add() == 1
 
 
+@pytest.mark.slow
 def test_new_settings_apply_once_the_old_workers_have_gone(options, directory, ports):
     admin = ports.take()
     with sync.Store("a", **options) as old, sync.Store("a", **options, admin=admin) as new:
@@ -284,6 +286,7 @@ def test_error_after_a_start_that_timed_out_is_logged_and_retried(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.search
 def test_directory_that_is_removed_under_a_worker_is_reported(options, directory, caplog):
     with sync.Store("a", **options):
@@ -343,6 +346,7 @@ def test_member_that_cannot_listen_makes_way_only_for_a_worker_that_can(
     assert caplog.text.count("restarts, because it cannot listen") == 1
 
 
+@pytest.mark.slow
 def test_cancelled_start_leaves_nothing_behind_in_the_worker(options, monkeypatch):
     children, real_spawn = [], posix.posix_spawn
 

@@ -39,6 +39,7 @@ SERVERS = {
 CASES = [(name, mode) for name in SERVERS for mode in ("process", "other")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "mode"), combined(CASES, [("gunicorn-preload", "process")]))
 def test_workers_exclude_each_other_across_restarts(name, mode, tmp_path):
     """The other mode is ``shared=True``, or under gevent a client."""

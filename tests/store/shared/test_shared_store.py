@@ -37,6 +37,7 @@ def options(tmp_path):
         yield {"members": {"a": ports.take()}, "directory": tmp_path / "a", "shared": True}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["a", "long" * 40])
 def test_lock_watch_and_service_survive_a_takeover(options, tmp_path, folder):
     services = []
@@ -87,6 +88,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 def test_idle_child_takes_over_and_a_kill_loses_or_repeats_nothing(options):
     arguments = [sys.executable, "-c", FORKING, options["members"]["a"], options["directory"]]
     with Process(arguments, is_group=True, **PIPES) as process:
@@ -110,6 +112,7 @@ def test_idle_child_takes_over_and_a_kill_loses_or_repeats_nothing(options):
             assert store.entry(lock.key)
 
 
+@pytest.mark.slow
 def test_failed_member_is_started_again(options, caplog):
     disk = FaultyFiles()
     with sync.Store("a", environment=Environment(files=disk), **options) as store:
@@ -122,6 +125,7 @@ def test_failed_member_is_started_again(options, caplog):
         assert store.get("key", timeout=PATIENCE) == b"kept"
 
 
+@pytest.mark.slow
 def test_directory_works_shared_and_unshared_but_not_for_another_member(options):
     for count, shared in enumerate((False, True, False), 1):
         with sync.Store("a", **{**options, "shared": shared}) as store:

@@ -213,6 +213,7 @@ def test_every_change_has_the_result_of_the_state_machine(options, route, take_r
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @both_routes
 @both_styles
 def test_only_a_local_read_succeeds_without_a_majority(options, tmp_path, style, take_route):

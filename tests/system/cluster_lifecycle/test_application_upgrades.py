@@ -45,8 +45,7 @@ async def assert_changed_classes_are_refused(group):
     assert content(group.base) == before
 
 
-@pytest.mark.costly(1)
-@pytest.mark.slow_with(has_snapshot=[False])
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["store", "machine"])
 @pytest.mark.parametrize("has_snapshot", [False, True])
 def test_released_directory_opens_with_all_its_data(tmp_path, released, level, kind, has_snapshot):

@@ -112,6 +112,7 @@ DEEDS = [
 CYCLES = how_many(3, 20, "CLUSTERCONSENSUS_KILL_CYCLES")
 
 
+@pytest.mark.essential
 @pytest.mark.search
 @pytest.mark.timeout((2 + CYCLES / 2) * PATIENCE)
 def test_no_acknowledged_write_is_lost_when_members_are_killed(tmp_path: Path) -> None:
@@ -143,6 +144,7 @@ def test_single_member_loses_no_writes_when_killed(tmp_path: Path) -> None:
     run(tmp_path, "a", story)
 
 
+@pytest.mark.slow
 def test_member_process_exits_cleanly_when_stdin_closes(tmp_path: Path) -> None:
     """The process must exit cleanly."""
 

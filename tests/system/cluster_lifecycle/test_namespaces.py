@@ -42,6 +42,7 @@ def held_in_a_container(path: str) -> Iterator[None]:
         assert holder.finish(20) == 0
 
 
+@pytest.mark.slow
 def test_directory_lock_held_in_another_container_is_respected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -89,6 +89,7 @@ def test_processes_agree_on_a_class_that_calls_compiled_functions():
     assert identity(SOURCE, COMPILED.replace("duckdb.connect", "duckdb.sql")) != first
 
 
+@pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("release", releases_from(6))
 def test_unchanged_class_has_the_program_that_a_release_gave_it(release, tmp_path_factory):

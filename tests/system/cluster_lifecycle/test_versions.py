@@ -55,6 +55,7 @@ async def reaches_level(group: Mixed, name: str, level: int) -> None:
     await eventually(is_reached)
 
 
+@pytest.mark.slow
 def test_an_old_cluster_is_upgraded_one_member_at_a_time(
     tmp_path: Path, released: Path, level: int
 ) -> None:
@@ -237,6 +238,7 @@ def test_client_sessions_survive_upgrade(tmp_path: Path, released: Path, level: 
     run(tmp_path, "ab", released, story)
 
 
+@pytest.mark.essential
 def test_data_written_by_released_version_is_readable(
     tmp_path: Path, released: Path, level: int
 ) -> None:
@@ -295,6 +297,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_a_client_of_the_released_version_works(released: Path, tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held, Admin(held["a"], address="127.0.0.1:0") as admin:

@@ -18,6 +18,7 @@ ROOM_BYTES = 1024 * 1024
 """The peak allowance for an input of at most ``MOST_BYTES``."""
 
 
+@pytest.mark.costly(5)
 @pytest.mark.search
 @pytest.mark.parametrize("name", TARGETS)
 def test_corrupt_input_causes_no_crash_or_excessive_memory_use(name: str) -> None:

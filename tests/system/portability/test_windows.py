@@ -246,6 +246,7 @@ def test_every_command_has_a_row():
     assert tested == {name for names in PARSERS.values() for name in names}
 
 
+@pytest.mark.slow
 def test_commands_that_need_unix_are_refused(windows):
     for command, output in outputs_of(windows, REFUSED):
         message, status = output.splitlines()
@@ -270,6 +271,7 @@ def test_other_commands_work(windows, store):
 # -- clients and workers
 
 
+@pytest.mark.slow
 def test_client_without_a_member_names_the_address(windows):
     program = """
 import sys

@@ -306,6 +306,7 @@ def test_client_certificate_determines_permitted_methods(held: Permission, tmp_p
     run(main())
 
 
+@pytest.mark.slow
 def test_response_over_client_size_limit_has_no_failure_metadata() -> None:
     async def main() -> None:
         large = "x" * 5_000_000

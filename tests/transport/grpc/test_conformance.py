@@ -16,6 +16,7 @@ from tests.testing.helpers import SMALL
 from tests.transport.certificates import names_of, write
 
 
+@pytest.mark.slow
 class TestGrpc(TransportSuite):
     max_waiting_bytes = 4 * MIB
 

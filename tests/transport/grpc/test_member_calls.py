@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import pytest
 
 from clusterconsensus.transport.grpc import members_pb2 as pb
 from clusterconsensus.transport.grpc.members_pb2_grpc import MembersStub
@@ -13,6 +14,7 @@ from tests.transport.grpc.helpers import bank, participant
 from tests.transport.helpers import member, run
 
 
+@pytest.mark.slow
 def test_protocol_requests_get_responses_as_unary_calls(tmp_path: Path) -> None:
     async def main() -> None:
         async with (

@@ -91,6 +91,7 @@ def test_protobuf_numbers_match_protocol_tags_and_enums() -> None:
         assert {f"{prefix}_{item.name}": int(item) for item in enum} == dict(theirs.items())
 
 
+@pytest.mark.slow
 def test_generated_code_is_up_to_date(tmp_path: Path) -> None:
     """``make protocol`` regenerates it. Another generator version may produce different text, but
     the same descriptor."""

@@ -19,6 +19,7 @@ from tests.transport.grpc.helpers import bank, participant, sealed
 from tests.transport.helpers import Recorder, member, run
 
 
+@pytest.mark.slow
 def test_peer_that_rejects_our_certificate_is_not_reported_lost(tmp_path: Path) -> None:
     async def main() -> None:
         a, b = member("a"), member("b")
@@ -78,6 +79,7 @@ def test_member_joins_over_tls_with_only_an_address(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_unauthorized_request_is_denied_without_reading_body(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

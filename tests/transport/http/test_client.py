@@ -461,7 +461,7 @@ def test_error_gives_reason_when_no_member_can_serve_request(
     run(main())
 
 
-@pytest.mark.costly(1)
+@pytest.mark.slow
 @pytest.mark.usefixtures("each_loop")
 def test_client_submits_exactly_once_across_master_failover(tmp_path: Path) -> None:
     async def main() -> None:

@@ -127,6 +127,7 @@ async def stalled_line(folder, address, has_tls):
             yield raw, read, budget
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("each_loop")
 @pytest.mark.parametrize("has_tls", [False, True])
 def test_large_response_counts_until_it_is_read(tmp_path, address, has_tls):
@@ -144,6 +145,7 @@ def test_large_response_counts_until_it_is_read(tmp_path, address, has_tls):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_tls", [False, True])
 @pytest.mark.parametrize("scarce", ["line", "listener"])
 def test_large_read_without_room_is_left_to_http(tmp_path, address, monkeypatch, has_tls, scarce):

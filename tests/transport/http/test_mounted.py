@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from pathlib import Path
 
+import pytest
 import uvicorn
 
 from clusterconsensus import Participant
@@ -55,6 +56,7 @@ async def mounted(name: str, directory: Path) -> AsyncIterator[Participant[Stock
         await serving
 
 
+@pytest.mark.slow
 def test_cluster_replicates_through_mounted_asgi_apps(tmp_path: Path) -> None:
     async def main() -> None:
         async with AsyncExitStack() as stack:

@@ -41,6 +41,7 @@ SMALL = Settings(
 )
 
 
+@pytest.mark.slow
 class TestHttp(TransportSuite):
     max_waiting_bytes = 4 * MIB
     silence_seconds = 0.2
@@ -187,6 +188,7 @@ def test_invalid_member_request_is_rejected_with_reason(
     run(main())
 
 
+@pytest.mark.slow
 def test_client_certificate_is_forbidden_on_member_endpoint(tmp_path: Path) -> None:
     """Its request is refused before the body has come, and the next one is answered."""
 
@@ -258,6 +260,7 @@ def test_peer_closing_idle_connection_is_not_reported_lost() -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_tls_connection_renewal_does_not_report_peer_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

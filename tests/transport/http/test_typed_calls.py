@@ -174,6 +174,7 @@ async def test_untyped_calls_and_reads_still_work(member, client):
     assert await client.call(calls.Read(question=["total", [], {"factor": 3}])) == 2
 
 
+@pytest.mark.slow
 @scenario
 async def test_errors_are_those_of_a_participant(member, client):
     class Newer(Till):
