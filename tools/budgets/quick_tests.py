@@ -15,7 +15,7 @@ from tests.support.costs import QUICK_SECONDS, cpu_seconds, must_be_quick
 from tools.mutation.runner import forked, run_tests
 
 RUNS = 4
-REFERENCE_SECONDS = 0.02
+REFERENCE_SECONDS = 0.03
 """The time of the work in ``slowness`` on an idle 2 GHz Xeon."""
 
 
