@@ -6,6 +6,7 @@ import signal
 import sys
 import threading
 import time
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -61,6 +62,7 @@ def certificates(home):
 @pytest.mark.timeout(900)
 def test_deploys_and_a_killed_member_fail_no_request_and_lose_no_lock(tmp_path):
     responses, durations, is_done = [], [], threading.Event()
+    workers = defaultdict(set)
 
     def load(address):
         while not is_done.is_set():
@@ -68,6 +70,8 @@ def test_deploys_and_a_killed_member_fail_no_request_and_lose_no_lock(tmp_path):
             body = get(address)
             durations.append(time.monotonic() - began)
             responses.append(body)
+            if body:
+                workers[address].add(body.split()[-1])
 
     def serve_with_new_workers(count):
         def pids():
@@ -106,6 +110,9 @@ def test_deploys_and_a_killed_member_fail_no_request_and_lose_no_lock(tmp_path):
                 with Client(list(admins.values()), "store", **remote) as observer:
                     observer.ping_master()
                     master = (observer.status()["master"] or {"id": "a"})["id"]
+                # Only a worker reports the death, and a host can recycle all of them at once.
+                known = len(workers[fronts[master]])
+                until(lambda: len(workers[fronts[master]]) > known)
                 killed = member_pid(directories[master])
                 os.kill(killed, signal.SIGKILL)
                 until(lambda: member_pid(directories[master]) not in (None, killed))

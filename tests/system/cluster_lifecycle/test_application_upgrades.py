@@ -60,7 +60,7 @@ def test_released_directory_opens_with_all_its_data(tmp_path, released, level, k
         before = await ask(group, "a", "dump")
         assert await group.level("a") == level
         await group.kill("a")
-        assert any(name.endswith(".snap") for name in content(tmp_path)) == has_snapshot
+        assert any("snapshot-" in name for name in content(tmp_path)) == has_snapshot
         if kind == "machine":
             await assert_changed_classes_are_refused(group)
         group.sources["a"] = SOURCE
