@@ -96,6 +96,7 @@ def test_closed_input_is_an_invalid_option(monkeypatch):
     assert main(["kv", "put", "key", "-"]) == 2
 
 
+@pytest.mark.slow
 def test_certs_show_refuses_a_huge_file_a_device_and_a_pipe_without_a_writer(huge, pipe, capsys):
     for path, text in (huge, LIMIT), ("/dev/zero", LIMIT), (pipe, "the file is empty"):
         assert main(["certs", "show", path]) == 2
@@ -116,6 +117,7 @@ def test_certs_show_reads_a_pipe(files, pipe, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize("name", ["authority.pem", "authority.key"])
+@pytest.mark.slow
 def test_huge_authority_issues_nothing(files, tmp_path, capsys, name):
     make_huge(tmp_path / name)
     assert main(["certs", "member", str(tmp_path), "b"]) == 2
@@ -158,6 +160,7 @@ def test_tls_accepts_an_authority_of_several_megabytes(files):
     assert Tls(**files).pem() == expected
 
 
+@pytest.mark.slow
 def test_file_that_grows_beyond_the_limit_leaves_the_loaded_certificate_in_use(files):
     tls = Tls(**files)
     loaded = tls.pem()

@@ -280,6 +280,7 @@ def test_follower_with_other_results_takes_no_part_in_a_vote():
     assert not takes_part(local, own, local, Summary(2, 0, {"x": 2}))
 
 
+@pytest.mark.essential
 def test_master_stays_if_a_voter_has_differed_since_the_vote():
     """Otherwise every copy would be in quarantine."""
 

@@ -26,7 +26,10 @@ def in_store(test):
             await store.advance(START)
             await test(store)
 
-    return lambda: asyncio.run(main())
+    def run():
+        asyncio.run(main())
+
+    return run
 
 
 @pytest.fixture(autouse=True)
