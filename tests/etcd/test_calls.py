@@ -190,7 +190,8 @@ def test_slicer_fills_one_slice_per_loop_iteration(monkeypatch, steps_per_slice)
     monkeypatch.setattr(budget, "time", SimpleNamespace(monotonic=lambda: len(slices)))
 
     async def main():
-        slicer, iteration = budget.TimeSlicer(), 0
+        slicer = budget.TimeSlicer()
+        iteration = 0
 
         async def work():
             for _ in range(3):

@@ -53,7 +53,8 @@ def test_clients_send_changes_on_lines_to_the_master(monkeypatch):
             routes.add((is_own, connection.is_at_follower))
         return response
 
-    ask, routes = Lines.ask, set()
+    ask = Lines.ask
+    routes = set()
     monkeypatch.setattr(Lines, "ask", record)
     for seed in (1, 3):
         options = {"members": 3, "seconds": 2.0, "faults": FAULTS, "workload": "store-counter"}

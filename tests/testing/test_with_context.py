@@ -41,7 +41,8 @@ def test_context_has_the_given_time_and_version():
 def test_default_context_is_current_and_new_for_each_call():
     began = time.time()
     stamp = with_context(Office().stamp)
-    first, second = stamp(), stamp()
+    first = stamp()
+    second = stamp()
     assert began <= first.time <= time.time()
     assert first.version == 3
     assert first.token < second.token
@@ -49,7 +50,8 @@ def test_default_context_is_current_and_new_for_each_call():
 
 
 def test_arguments_and_results_are_copies_and_may_have_any_name():
-    office, numbers = Office(), [1]
+    office = Office()
+    numbers = [1]
     with_context(office.keep, time=5)(time=numbers, version=7).clear()
     assert (numbers, office.kept) == ([1], [1, 7])
 

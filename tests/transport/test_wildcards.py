@@ -193,7 +193,8 @@ def test_explicit_ipv4_listener_gets_ipv4_and_peers_are_not_mapped(hosts, runner
 
 
 def test_port_zero_is_free_in_both_families(monkeypatch):
-    listening, rivals = addresses._open_listener, []
+    listening = addresses._open_listener
+    rivals = []
 
     def with_rival(family, sockaddr, backlog):
         if family == socket.AF_INET and not rivals:

@@ -197,7 +197,8 @@ class Tls:
         This runs an in-memory handshake between the two contexts, and so assumes that peers have
         the same CAs and ``member_name``.
         """
-        to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+        to_server = ssl.MemoryBIO()
+        to_client = ssl.MemoryBIO()
         dialer = dialing.wrap_bio(to_client, to_server)
         sides = (dialer, accepting.wrap_bio(to_server, to_client, server_side=True))
         for side in (*sides, *sides):

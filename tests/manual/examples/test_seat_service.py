@@ -60,7 +60,8 @@ def test_service_refuses_expires_deploys_and_reports_an_outage(tmp_path):
         members = ",".join(f"{name}={ports.take()}" for name in "abc")
         admins = {name: ports.take() for name in "abc"}
         listeners = ",".join(map("=".join, admins.items()))
-        servers, webs = {}, {}
+        servers = {}
+        webs = {}
 
         def start(name, directory):
             port = ports.take().rpartition(":")[2]

@@ -91,7 +91,8 @@ def test_tables_migrate_when_the_version_comes_into_force(opened):
 
 
 def test_snapshot_shows_the_moment_of_its_call(opened):
-    ledger, copy = opened(), opened("copy")
+    ledger = opened()
+    copy = opened("copy")
     for number in range(1, 200):
         ledger.apply(["deposit", f"account {number % 7}", number, "line\nbreak"], at())
     digest, chunks = whole(ledger.state_digest()), ledger.snapshot()
@@ -135,7 +136,8 @@ def test_refused_migration_is_skipped_reported_and_corrected_later(opened, monke
     monkeypatch.setitem(example.MIGRATIONS, 3, [*notes, UNIQUE])
     monkeypatch.setitem(example.MIGRATIONS, 4, ["UPDATE entries SET memo = id", *notes, UNIQUE])
     monkeypatch.setattr(example.Ledger, "__state_version__", 4)
-    ledger, copy = opened(), opened("copy")
+    ledger = opened()
+    copy = opened("copy")
     assert [ledger.apply(TEA, at(version)) for version in (2, 2, 3, 3)] == [5, 10, 15, 20]
     (message,) = caplog.messages
     assert "migration 3 failed: UNIQUE constraint" in message

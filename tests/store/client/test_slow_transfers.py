@@ -145,7 +145,8 @@ def test_response_that_outlasts_the_limit_of_one_attempt(stalls, monkeypatch):
         monkeypatch.setattr(
             failover.http, "check", lambda address, endpoint, response, content: content
         )
-        began, post = now(), failover.http.post("a", "watch", {}, b"", 1.0, now() + 100)
+        began = now()
+        post = failover.http.post("a", "watch", {}, b"", 1.0, now() + 100)
         [found] = await asyncio.gather(post, return_exceptions=True)
         assert isinstance(found, ResponseLostError) if stalls else found == b"".join(body)
         assert now() - began < 0.4 * PIECES + 1

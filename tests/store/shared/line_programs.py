@@ -42,7 +42,8 @@ def add(count):
 def wait_for_line():
     """Make calls until neither a change nor a read uses HTTP."""
     failover = store._async._channel.failover
-    sent, send = ["none yet"], failover.http.send
+    sent = ["none yet"]
+    send = failover.http.send
     failover.http.send = lambda *arguments: sent.append(arguments) or send(*arguments)
     while sent or store._async._lanes[0].expires_at < 0:
         sent.clear()

@@ -22,7 +22,8 @@ PROGRAMS = Path(__file__).with_name("line_programs.py")
 
 def record_http(monkeypatch):
     """Return a list that gets the endpoint of each HTTP request of this process."""
-    sent, send = [], HttpSender.send
+    sent = []
+    send = HttpSender.send
 
     def recording(self, address, endpoint, *rest):
         sent.append(endpoint)

@@ -1,4 +1,4 @@
-"""What limits or guards a client's HTTP requests also holds for a client that wants a line."""
+"""The limits and guards of HTTP requests also hold for a client that asks for a line."""
 
 import asyncio
 import logging
