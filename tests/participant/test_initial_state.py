@@ -245,10 +245,24 @@ class Zipped(Lines):
         super().install(io.BytesIO(gzip.decompress(snapshot.read())))
 
 
+class Wordy(Zipped):
+    """Its errors name a temporary file, and an address that is reused after the first."""
+
+    address = 0x7F10
+
+    def install(self, snapshot):
+        source = f"<File tmp{next(self.clock)} at {self.address:#x}>"
+        self.address = 0x7F20
+        try:
+            super().install(snapshot)
+        except ValueError as error:
+            raise ValueError(f"{source}: {error}") from None
+
+
 @pytest.mark.parametrize(
     ("kind", "parse"),
-    [(Lines, int), (Lines, str), (Zipped, int)],
-    ids=["raises", "misreads", "varies"],
+    [(Lines, int), (Lines, str), (Zipped, int), (Wordy, int)],
+    ids=["raises", "misreads", "varies", "error_varies"],
 )
 @pytest.mark.parametrize("names", ["a", "ab"], ids=["first_entry", "snapshot_for_a_join"])
 def test_state_that_cannot_install_its_empty_snapshot_restarts(tmp_path, kind, parse, names):
@@ -275,8 +289,8 @@ class Destructive(Zipped):
 
 @pytest.mark.parametrize(
     ("kind", "initial", "passed"),
-    [(Zipped, [], [7]), (Zipped, ["a"], []), (Destructive, [], [])],
-    ids=["object_has_data", "cluster_has_data", "object_is_damaged"],
+    [(Zipped, [], [7]), (Zipped, ["a"], []), (Wordy, ["a"], []), (Destructive, [], [])],
+    ids=["object_has_data", "cluster_has_data", "varying_error_differs", "object_is_damaged"],
 )
 def test_refused_initial_state_fails_the_start_if_the_object_differs(
     tmp_path, kind, initial, passed

@@ -1,15 +1,18 @@
 """A ``DiskState`` on a mounted or small volume, and one whose first ``install`` fails."""
 
+import asyncio
 import os
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from clusterconsensus import DiskFullError
 from clusterconsensus.storage.files import RealFiles
-from tests.participant.helpers import cluster, run
+from tests.participant.helpers import STEADY, cluster, run
 from tests.runtime.disk_state.helpers import AMOUNTS, has_resumed, running, stopped
 from tests.runtime.disk_state.states import Ledger
+from tests.support.patience import PATIENCE, until
 
 
 class Listing(Ledger):
@@ -57,17 +60,38 @@ def test_files_in_the_root_of_a_volume_resume_until_a_rebuild_deletes_them(tmp_p
     run(main())
 
 
+class SmallVolume(RealFiles):
+    spare_bytes = 1 << 40
+
+    def free_bytes(self, path):
+        return self.spare_bytes - sum(each.stat().st_size for each in Path(path).glob("sn*"))
+
+
+class Padded(Ledger):
+    def snapshot(self):
+        return [b" " * 900_000 if self.amounts() else b"", *super().snapshot()]
+
+
+@pytest.mark.slow
+def test_received_snapshot_waits_for_space_and_needs_no_reserve(tmp_path, caplog):
+    async def main():
+        settings = replace(STEADY, election_timeout_seconds=1.0)
+        async with running(tmp_path, "a", Padded, settings=settings) as members:
+            files = SmallVolume()
+            member = await members.start("n", state=Padded(), files=files)
+            files.spare_bytes = 800_000
+            join = asyncio.create_task(member.join(members.member("a").address, timeout=PATIENCE))
+            await until(lambda: "cannot be received" in caplog.text)
+            assert await members["a"].submit(1) == sum(AMOUNTS) + 1
+            assert not list((tmp_path / "n").glob("snapshot*"))
+            files.spare_bytes = 1_000_000
+            await join
+            assert await member.read(Ledger.amounts) == [*AMOUNTS, 1]
+
+    run(main())
+
+
 def test_snapshot_that_would_nearly_fill_the_volume_fails_and_the_member_serves(tmp_path):
-    class SmallVolume(RealFiles):
-        spare_bytes = 1 << 40
-
-        def free_bytes(self, path):
-            return self.spare_bytes - sum(each.stat().st_size for each in Path(path).glob("sn*"))
-
-    class Padded(Ledger):
-        def snapshot(self):
-            return [b" " * 900_000, *super().snapshot()]
-
     async def main():
         async with stopped(tmp_path) as members:
             files = SmallVolume()
