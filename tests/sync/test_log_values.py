@@ -2,6 +2,7 @@
 
 import dataclasses
 import logging
+import sys
 import threading
 from array import array
 from collections import ChainMap, Counter, OrderedDict, UserList, defaultdict, deque, namedtuple
@@ -9,6 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from uuid import UUID
 
+import pydantic
 import pytest
 from django.utils.functional import SimpleLazyObject
 
@@ -130,3 +132,38 @@ def test_event_without_fields_reaches_the_handler():
 def test_event_that_is_too_large_to_copy_is_formatted_at_once():
     event = Sale(["tea"] * MAX_VALUES, None)
     assert frozen(msg=event).msg == repr(event)
+
+
+class Visit(pydantic.BaseModel):
+    items: list
+    source: pydantic.HttpUrl
+
+
+@pytest.mark.parametrize("kind", [Visit, SimpleNamespace])
+def test_model_with_a_native_field_keeps_its_type_and_logged_data(kind):
+    event = kind(items=["tea"], source=pydantic.HttpUrl("http://localhost/"))
+    text = str(event)
+    record = frozen(msg=event)
+    event.items.clear()
+    assert (type(record.msg), record.getMessage()) == (kind, text)
+
+
+def python_calls(**fields):
+    record = logging.makeLogRecord(fields)
+    events = Counter()
+    former = sys.getprofile()
+    sys.setprofile(lambda frame, event, argument: events.update([event]))
+    try:
+        freeze_values(record)
+    finally:
+        sys.setprofile(former)
+    return events["call"]
+
+
+def test_scalars_are_copied_without_a_call_for_each():
+    row = {f"column{number}": number for number in range(1000)}
+    assert python_calls(msg="%s %s", args=(row, list(row)), row=SimpleNamespace(**row)) < 200
+
+
+def test_arguments_are_not_copied_beyond_the_first_object():
+    assert python_calls(msg="%s", args=([[Marker()] for _ in range(1000)],)) < 200

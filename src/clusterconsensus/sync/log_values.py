@@ -43,6 +43,8 @@ _TIMES = (date, time, timedelta, tzinfo)
 _STABLE_TYPES = (*_SCALARS, *_TIMES, type, BaseException, TracebackType, logging.Logger, Number)
 """The values that a handler gets as they are."""
 
+_COMMON_SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
+
 _CONTAINERS = (OrderedDict, defaultdict, dict, list, tuple, set, frozenset, deque)
 
 _VIEWS: dict[type, Callable[[Any], object]] = {
@@ -78,24 +80,22 @@ def _freeze_message(record: logging.LogRecord) -> None:
         if record.msg.get("exc_info") is True:  # its processors would look in the wrong thread
             record.msg["exc_info"] = sys.exc_info()
         return
-    argument_copier = _Copier(copies_objects=False)
-    arguments = argument_copier.copy(record.args)
     message = copier.copy_message(record.msg)
-    if copier.is_complete and argument_copier.is_complete:
-        record.msg = message
-        record.args = arguments
-    else:
-        record.msg = record.getMessage()
-        record.args = ()
+    if copier.is_complete:
+        with contextlib.suppress(Exception):
+            record.args = _Copier().copy_builtin(record.args)
+            record.msg = message
+            return
+    record.msg = record.getMessage()
+    record.args = ()
 
 
 class _Copier:
     """Copies the data in builtin containers. Any other object is copied entirely, or not at all."""
 
-    def __init__(self, *, copies_objects: bool = True) -> None:
+    def __init__(self) -> None:
         self.is_complete = True
         """Whether the copies share nothing that can change with their originals."""
-        self._copies_objects = copies_objects
         self._values_left = MAX_VALUES
         self._has_overflowed = False
         self._copies: dict[int, object] = {}
@@ -110,16 +110,25 @@ class _Copier:
         with contextlib.suppress(Exception):
             if kind in _CONTAINERS:
                 return self._rebuild(value, self.copy)
-            if self._copies_objects and self._values_left:
+            if self._values_left:
                 return self._copy_entirely(value)
         while len(self._copies) > known:  # these may be unfinished
             self._copies.popitem()
         self.is_complete = False
         return value
 
+    def copy_builtin(self, value: Any) -> Any:
+        """Return a copy of builtin containers. Raise if they are too large or hold an object."""
+        kind: type = type(value)
+        if kind in _CONTAINERS:
+            return self._rebuild(value, self.copy_builtin)
+        if not _is_stable(kind):
+            raise TypeError("the text of an object can depend on more than its fields")
+        return value
+
     def copy_message(self, message: Any) -> Any:
         """Like ``copy``, but an event may share its resources, because handlers read its fields."""
-        if not _is_event(type(message)):
+        if type(message) is str or not _is_event(type(message)):
             return self.copy(message)
         try:
             event = self._rebuild(message, self.copy)
@@ -149,8 +158,10 @@ class _Copier:
         if id(value) in self._copies:
             return self._copies[id(value)]
         kind = type(value)
-        base: Any = next(filter(_BASES.__contains__, kind.__mro__))
+        base: Any = kind if kind in _BASES else next(filter(_BASES.__contains__, kind.__mro__))
         self._count(base.__len__(value) if hasattr(base, "__len__") else 1)
+        if kind in (dict, list, tuple) and _has_only_scalars(value):
+            return value if kind is tuple else self._copies.setdefault(id(value), value.copy())
         if base in _VIEWS:
             return _VIEWS[base](map(copy_part, value))
         if base in (tuple, frozenset):
@@ -177,8 +188,10 @@ class _Copier:
         fields = object.__getattribute__(value, "__dict__") if kind.__dictoffset__ else {}
         slots = _slots_of(kind, base)
         self._count(len(fields) + len(slots))
-        for name, part in fields.items():
-            object.__getattribute__(result, "__dict__")[name] = copy_part(part)
+        if not _has_only_scalars(fields):
+            fields = {name: copy_part(part) for name, part in fields.items()}
+        if fields:
+            dict.update(object.__getattribute__(result, "__dict__"), fields)
         for slot in slots:
             # The slots of ``Machine`` belong to its member. Importing it would slow down clients.
             is_shared = slot.__objclass__.__module__.startswith("clusterconsensus.machine.")
@@ -199,11 +212,19 @@ def _is_stable(kind: type) -> bool:
     return issubclass(kind, _STABLE_TYPES) or kind is object
 
 
+def _has_only_scalars(container: Any) -> bool:
+    parts = dict.values(container) if issubclass(type(container), dict) else container
+    return _COMMON_SCALARS.issuperset(map(type, parts))
+
+
 def _is_event(kind: Any) -> bool:
     """Return whether a class of messages has fields, like a dataclass, but no text of its own."""
-    if kind.__str__ is not object.__str__ or hasattr(kind, "__del__"):
+    if hasattr(kind, "__del__"):
         return False
-    return hasattr(kind, "__match_args__") or kind.__repr__ is object.__repr__
+    if kind.__str__ is not object.__str__:
+        return getattr(kind.__str__, "__module__", "") == "pydantic.main"
+    has_standard_text = kind.__repr__ in (object.__repr__, SimpleNamespace.__repr__)
+    return has_standard_text or hasattr(kind, "__match_args__")
 
 
 @lru_cache(maxsize=256)
