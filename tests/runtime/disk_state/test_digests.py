@@ -54,6 +54,29 @@ def test_changes_pass_an_endless_digest_and_the_comparison_ends_later(tmp_path, 
     run(main())
 
 
+def test_owed_round_is_repeated_until_every_follower_has_reported(tmp_path):
+    async def main():
+        async with running(tmp_path, "abc", Slow, settings=BRISK) as members:
+            comparison = driver_of(members["a"]).reconciler._comparison
+            await members["b"].read(Ledger.amounts)
+            members["b"].state.held.add("state_digest")
+            owed_rounds = set()
+
+            def is_repeated():
+                if comparison._round and comparison._round.was_owed:
+                    owed_rounds.add(comparison._round)
+                return len(owed_rounds) > 1
+
+            await until(lambda: len(comparison._up_to_date_followers()) == 2)
+            comparison._schedule.owes_whole_round = True
+            comparison.plan()
+            await until(is_repeated)
+            members["b"].state.held.clear()
+            await until(lambda: not (comparison._round or comparison._schedule.owes_whole_round))
+
+    run(main())
+
+
 def test_quick_digest_repairs_a_successor_before_it_leads(tmp_path):
     async def main():
         async with running(tmp_path, "abc", Slow) as members:

@@ -8,6 +8,7 @@ from itertools import chain
 import pytest
 from msgspec.structs import replace
 
+from clusterconsensus.consensus.effects import Install
 from clusterconsensus.errors import MembershipPendingError, ParticipantClosedError, ReadFailedError
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.util.streams import BUFFER_BYTES
@@ -149,6 +150,53 @@ def test_stop_aborts_the_snapshot_of_a_changed_program_and_keeps_the_files(tmp_p
             member = await members.start("a", state=Edited())
             assert has_resumed(member)
             assert "snapshot" in member.state.calls
+            assert await member.read(Ledger.amounts) == AMOUNTS
+
+    run(main())
+
+
+def test_aborted_start_does_not_keep_files_that_failed_to_close(tmp_path):
+    class Unflushed(Large):
+        def close(self):
+            super().close()
+            raise OSError("failed to flush")
+
+    async def main():
+        async with running(tmp_path, "a", Large) as members:
+            await members.stop("a")
+            await interrupt_start(members, "a", Unflushed("snapshot"), "close")
+            assert not (tmp_path / "a" / "bookmark").exists()
+
+    run(main())
+
+
+def test_install_is_not_kept_if_a_stop_aborts_the_next_one(tmp_path):
+    async def main():
+        async with installing(tmp_path, "index", learner=True) as members:
+            state = members["n"].state
+            driver = driver_of(members["n"])
+            driver.snapshots.transfers.install(Install(driver.parts.store.ids[0]))
+            stop = asyncio.create_task(members.stop("n"))
+            await until(driver.parts.store.stopping.is_set)
+            state.held.clear()
+            await stop
+            assert not (tmp_path / "n" / "bookmark").exists()
+
+    run(main())
+
+
+def test_files_of_an_aborted_install_are_not_resumed(tmp_path):
+    async def main():
+        async with running(tmp_path, "a", Large) as members:
+            member = members["a"]
+            await member.snapshot()
+            member.state.held.add("install")
+            driver = driver_of(member)
+            driver.snapshots.transfers.install(Install(driver.parts.store.ids[0]))
+            await until(lambda: member.state.working)
+            await members.stop("a")
+            member = await members.start("a", state=Large())
+            assert not has_resumed(member)
             assert await member.read(Ledger.amounts) == AMOUNTS
 
     run(main())

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from clusterconsensus import DiskFullError
 from clusterconsensus.storage.files import RealFiles
+from clusterconsensus.storage.snapshot_store import SnapshotStore
 from tests.participant.helpers import STEADY, cluster, run
 from tests.runtime.disk_state.helpers import AMOUNTS, has_resumed, running, stopped
 from tests.runtime.disk_state.states import Ledger
@@ -104,6 +105,21 @@ def test_snapshot_that_would_nearly_fill_the_volume_fails_and_the_member_serves(
             assert await member.submit(1) == sum(AMOUNTS) + 2
 
     run(main())
+
+
+def test_chunk_that_would_use_the_reserve_is_never_written(tmp_path):
+    sizes = []
+
+    class Watched(RealFiles):
+        def free_bytes(self, path):
+            sizes.append(sum(each.stat().st_size for each in tmp_path.iterdir()))
+            return 100_000 - sizes[-1]
+
+    store = SnapshotStore(Watched(), str(tmp_path))
+    store.reserve_bytes = 40_000
+    with pytest.raises(DiskFullError, match="must stay free"):
+        store.write_initial([bytes(70_000)])
+    assert max(sizes) <= 60_000
 
 
 def test_install_that_fails_for_the_empty_state_is_reported_at_the_first_start(tmp_path, caplog):
