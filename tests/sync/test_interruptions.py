@@ -52,6 +52,12 @@ def test_interrupted_block_leaves_nothing_and_can_be_reused(kind):
             assert store.range().kvs == ()
 
 
+def test_runtime_error_of_a_signal_handler_is_not_mistaken_for_a_closed_loop():
+    with BlockingTemporaryStore() as store:
+        errors = list(interrupt_everywhere(lambda: store.get("x"), RuntimeError))
+        assert errors.count(None) == 1
+
+
 def test_interrupted_acquire_holds_nothing():
     with BlockingTemporaryStore() as store:
         lock = store.lock("x", ttl=600)

@@ -8,7 +8,6 @@ sleep and the loop one task, and the loop wakes once per batch.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import contextvars
 import os
 from collections import deque
@@ -18,6 +17,7 @@ from typing import Any, Generic, TypeVar
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.sync.log_relay import RELAY
 from clusterconsensus.sync.threads import Latch
+from clusterconsensus.util.affinity import call_soon_if_open
 
 ResultT = TypeVar("ResultT")
 
@@ -101,8 +101,7 @@ class Call(Generic[ResultT]):
         """Run a callback in the event loop if the call is running. Never blocks."""
         task = self._task
         if task is not None and not self.is_inherited:
-            with contextlib.suppress(RuntimeError):  # the loop has closed since
-                task.get_loop().call_soon_threadsafe(callback)
+            call_soon_if_open(task.get_loop(), callback)
 
     def cancel(self) -> None:
         """Cancel the call from any thread, even before it is posted. Idempotent; never blocks."""
@@ -191,8 +190,7 @@ class CallQueue:
 
     def _wake(self) -> None:
         if self._loop is not None:
-            with contextlib.suppress(RuntimeError):  # the loop has closed, and ``refuse`` follows
-                self._loop.call_soon_threadsafe(self._drain, context=self._context)
+            call_soon_if_open(self._loop, self._drain, self._context)  # or else ``refuse`` follows
 
     def _take(self) -> Call[Any] | None:
         try:

@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+from collections.abc import Callable
+from contextvars import Context
 from threading import get_ident
 from weakref import WeakSet
 
@@ -24,6 +26,19 @@ def is_in_event_loop() -> bool:
     try:
         asyncio.get_running_loop()
     except RuntimeError:
+        return False
+    return True
+
+
+def call_soon_if_open(
+    loop: asyncio.AbstractEventLoop, callback: Callable[[], object], context: Context | None = None
+) -> bool:
+    """Schedule a callback from any thread. Return False if the loop has closed."""
+    try:
+        loop.call_soon_threadsafe(callback, context=context)
+    except RuntimeError:
+        if not loop.is_closed():
+            raise  # it comes from a signal handler
         return False
     return True
 

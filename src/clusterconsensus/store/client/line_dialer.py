@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Any, Generic, TypeVar
@@ -19,7 +18,7 @@ from clusterconsensus.client.failover import Failover
 from clusterconsensus.client.upgrade import NoUpgradeError, Upgraded, Upgrader
 from clusterconsensus.store.client.line_connections import IDLE_SECONDS, LineConnection
 from clusterconsensus.transport import paths
-from clusterconsensus.util.affinity import is_in_event_loop
+from clusterconsensus.util.affinity import call_soon_if_open, is_in_event_loop
 
 ConnectionT = TypeVar("ConnectionT", bound=LineConnection)
 
@@ -81,8 +80,7 @@ class Dialer:
         if is_in_event_loop():
             self._start(owner, work)
         elif (loop := self.loop) is not None:
-            with suppress(RuntimeError):  # the loop has closed
-                loop.call_soon_threadsafe(self._start, owner, work, context=Context())
+            call_soon_if_open(loop, partial(self._start, owner, work), Context())
 
     def _start(self, owner: object, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         if not self.is_closed and owner not in self._tasks:
