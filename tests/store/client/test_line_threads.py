@@ -1,6 +1,7 @@
 """The rows of ``test_line_rule`` and ``test_lost_responses`` for threads, on real sockets."""
 
 import asyncio
+import itertools
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from itertools import product
@@ -10,15 +11,21 @@ import pytest
 from clusterconsensus import OutcomeUnknownError, sync
 from clusterconsensus.client import failover, names
 from clusterconsensus.store import line
+from clusterconsensus.store.client import line_client
+from clusterconsensus.store.client.line_connections import GuestRequest, LoopConnection
 from clusterconsensus.transport.address import parse_address
 from tests.store.client.fronts import Front, member, page
 from tests.store.client.losses import LOSSES, PAGES
 from tests.support.patience import PATIENCE, until
 from tests.sync.helpers import Background
+from tests.sync.helpers import until as blocking_until
+from tests.sync.interruptions import interrupt_everywhere
 from tests.transport.helpers import free_port, run
 from tests.transport.names import NameServer
 
 pytestmark = pytest.mark.slow
+
+FIRST_GUEST_ID = 2**40
 
 
 class Relay(Front):
@@ -59,8 +66,18 @@ class Relay(Front):
 
 
 def is_of_thread(data):
-    """Return whether data is a frame on a thread's line, where the id is always 0."""
-    return data[0] == 0 and line.HEAD.unpack_from(data)[1] == 0
+    """Return whether data is a thread's frame. On the thread's own line, the id is always 0."""
+    return data[0] == 0 and not 0 < line.HEAD.unpack_from(data)[1] < FIRST_GUEST_ID
+
+
+@pytest.fixture(params=["own line", "guest"])
+def _each_kind_of_lane(request, monkeypatch):
+    if request.param == "guest":
+        ids = itertools.count(FIRST_GUEST_ID)
+        monkeypatch.setattr(line_client, "TCP_LANES_WITH_LINES", 0)
+        monkeypatch.setattr(
+            LoopConnection, "new_guest", lambda self: GuestRequest(self, next(ids), self._loop)
+        )
 
 
 @asynccontextmanager
@@ -106,6 +123,7 @@ def slow_down(relays):
     ("fault", "count"),
     [*product(["silent", "slow", "moved"], [1, 3]), ("refused", 3), ("frozen", 3)],
 )
+@pytest.mark.usefixtures("_each_kind_of_lane")
 def test_thread_survives_a_fault_with_and_without_lines(
     tmp_path, monkeypatch, request, fault, count
 ):
@@ -147,6 +165,7 @@ def test_thread_survives_a_fault_with_and_without_lines(
 
 
 @pytest.mark.parametrize("loss", LOSSES)
+@pytest.mark.usefixtures("_each_kind_of_lane")
 def test_outcome_of_a_thread_stays_unknown_after_any_later_failure(tmp_path, loss):
     async def check(store, address, later):
         def lose(writer, data):
@@ -160,7 +179,7 @@ def test_outcome_of_a_thread_stays_unknown_after_any_later_failure(tmp_path, los
                     writer.write(data[:-1])
                 elif loss != "silent":
                     body = line.UNKNOWN if loss == "unknown" else b"text"
-                    writer.write(line.HEAD.pack(len(body), 0) + body)
+                    writer.write(line.HEAD.pack(len(body), line.HEAD.unpack_from(data)[1]) + body)
 
         lost = []
         async with Relay(address) as relay, AsyncExitStack() as stack:
@@ -186,6 +205,58 @@ def test_outcome_of_a_thread_stays_unknown_after_any_later_failure(tmp_path, los
     run(main())
 
 
+@pytest.mark.usefixtures("_each_kind_of_lane")
+def test_interrupted_addition_counts_at_most_once_and_frees_its_number(tmp_path):
+    def check(client):
+        counter = client.counter("n")
+        completed = 0
+        for calls, error in enumerate(interrupt_everywhere(counter.add, RuntimeError), 1):
+            completed += error is None
+            blocking_until(lambda: not client._async._lanes[0].session.taken)
+            assert client.get("k") is None  # it must not get the interrupted call's response
+            assert completed <= counter.value() <= calls
+        assert completed == 1
+
+    async def main():
+        async with (
+            member(tmp_path) as (_, address),
+            Relay(address) as relay,
+            warm_client(relay.address, relay) as client,
+        ):
+            await asyncio.to_thread(check, client)
+
+    run(main())
+
+
+def test_eight_threads_write_without_batches_and_count_once_when_lines_break(tmp_path, monkeypatch):
+    async def main():
+        def break_lines_once_all_lanes_write(writer, data):
+            if len(taken) == line_client.LANES and data[0] == 0:
+                broken.append(writer)
+                writer.transport.abort()
+            else:
+                writer.write(data)
+
+        def work():
+            return [client.counter("n").add() for _ in range(20)]
+
+        async with (
+            member(tmp_path) as (_, address),
+            Relay(address) as relay,
+            warm_client(relay.address, relay) as client,
+            asyncio.timeout(PATIENCE),
+        ):
+            taken = client._async._lanes[0].session.taken
+            relay.on_response = break_lines_once_all_lanes_write
+            while len(broken) < 3:
+                sums.extend(itertools.chain(*await together(8, work)))
+
+    broken, sums = [], []
+    monkeypatch.setattr(failover, "HEAD_START_SECONDS", PATIENCE)
+    run(main())
+    assert sorted(sums) == list(range(1, len(sums) + 1))
+
+
 def test_eight_threads_keep_two_sessions_and_few_connections(tmp_path, monkeypatch):
     async def main():
         def work():
@@ -199,8 +270,8 @@ def test_eight_threads_keep_two_sessions_and_few_connections(tmp_path, monkeypat
             warm_client(relay.address, relay) as client,
         ):
             assert await together(8, work) == [None] * 8
-            # Another member as the master would add two lines.
-            await until(lambda: len(relay.open) <= 6)
+            # Another member as the master would add three lines.
+            await until(lambda: len(relay.open) <= 5)
             sessions = store.participant._driver.parts.applier.sessions._sessions.values()
             assert sum(each.owner.startswith("client:") for each in sessions) == 2
 

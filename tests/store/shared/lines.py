@@ -42,7 +42,7 @@ def wait_for_line(store, http):
 
     def is_direct():
         lane = store._async._lanes[0]
-        has_session = lane.expires_at > 0  # it is opened in the background
+        has_session = lane.session.expires_at > 0  # it is opened in the background
         http.clear()
         # The read comes first, because it shows that the thread has its own line. Until then, a
         # change may use the event loop's line, which leaves the thread's session unopened.

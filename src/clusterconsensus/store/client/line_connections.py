@@ -8,19 +8,23 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
 import math
 import select
 import socket
 import ssl
+import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Self, cast
 
 from clusterconsensus.client.upgrade import CHUNK_BYTES, Cipher, Upgraded, UpgradedSocket
 from clusterconsensus.store import line
 from clusterconsensus.transport.paths import UNIX_PREFIX
+from clusterconsensus.util.affinity import call_soon_if_open
 
 IDLE_SECONDS = 30.0
 """A TCP connection that was idle for longer is not used: a server or a proxy may be closing it."""
@@ -94,7 +98,7 @@ class LineConnection(ABC):
 
 
 class LoopConnection(LineConnection, asyncio.Protocol):
-    """A connection that the tasks of an event loop share."""
+    """A connection that the tasks of an event loop share. A thread needs a ``GuestRequest``."""
 
     _transport: asyncio.Transport
 
@@ -110,7 +114,9 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         """By id, the requests that have outlasted their wait."""
         self._wait_ids: list[int] = []
         """The requests that wait for events, so that their silence is normal."""
-        self._last_id = 0
+        self._guests: dict[int, GuestRequest] = {}
+        """By id, the requests of threads that have no response yet."""
+        self._ids = itertools.count(1)
         self._is_retired = False
         """Whether the connection closes once no request is in flight."""
 
@@ -130,6 +136,7 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         self._is_retired = True
         while self._wait_ids:
             self._on_response(self._wait_ids.pop(), line.REFUSED)
+        # Guests do not keep it open, because an interrupted thread never ends its request.
         if not (self._waiting or self._late):
             self._transport.abort()
 
@@ -138,30 +145,19 @@ class LoopConnection(LineConnection, asyncio.Protocol):
 
     async def ask(self, request: line.Request, seconds: float) -> bytes | OpenRequest:
         """Send a request, and wait ``seconds`` for its response."""
-        id = self._last_id + 1
-        self._last_id = id
-        transport = self._transport
+        id = next(self._ids)
         began = self._loop.time()
         # The caller reads these two after the call: its duration, and whether a follower responded.
         self.waited_seconds = 0.0
         self.is_at_follower = False
-        # ``line.frame`` returns no bytes if the request is too large or cannot be encoded.
-        if transport.is_closing() or not (data := line.frame(id, request)):
-            return line.REFUSED
-        try:
-            transport.write(self._cipher.encrypt(data) if self._cipher else data)
-        except ssl.SSLError:
-            transport.abort()
-            return line.REFUSED
         response: asyncio.Future[tuple[bool, bytes | OpenRequest]] = self._loop.create_future()
         self._waiting[id] = response
         if isinstance(request, line.Wait):
             self._wait_ids.append(id)
         timer = self._loop.call_later(seconds, self._on_timeout, id)
         try:
-            # A member that leaves this much unread is frozen. Aborting ends the wait below.
-            if transport.get_write_buffer_size() > line.MAX_RESPONSE_BYTES:
-                transport.abort()
+            if not self._send(line.frame(id, request)):
+                return line.REFUSED
             self.is_at_follower, body = await response
             self.waited_seconds = self._loop.time() - began
             return body
@@ -178,16 +174,50 @@ class LoopConnection(LineConnection, asyncio.Protocol):
             if self._is_retired:
                 self.retire()  # closes the connection if this was its last request
 
+    def _send(self, frame: bytes) -> bool:
+        """Return whether a frame was sent. It is empty if its request is too large or malformed."""
+        transport = self._transport
+        if transport.is_closing() or not frame:
+            return False
+        try:
+            transport.write(self._cipher.encrypt(frame) if self._cipher else frame)
+        except ssl.SSLError:
+            transport.abort()
+            return False
+        if transport.get_write_buffer_size() > line.MAX_RESPONSE_BYTES:
+            transport.abort()  # a member that leaves this much unread is frozen
+        return True
+
+    def new_guest(self) -> GuestRequest:
+        """Return the means for one request of the calling thread."""
+        return GuestRequest(self, next(self._ids), self._loop)
+
+    def send_for_guest(self, id: int, guest: GuestRequest, frame: bytes) -> None:
+        """Send a thread's request, and complete ``guest`` with its response."""
+        self._guests[id] = guest
+        if not self._send(frame):
+            self._on_response(id, line.REFUSED)
+
+    def on_guest_timeout(self, id: int) -> None:
+        """Mark the connection as overdue, unless the response has arrived meanwhile."""
+        if id in self._guests:
+            self.is_overdue = not self.is_local
+
+    def keep_open(self, id: int, request: _LoopRequest) -> None:
+        """Wait for the response to an open request until ``forget``, even after ``retire``."""
+        self._late[id] = request
+
     def _on_timeout(self, id: int) -> None:
         response = self._waiting.get(id)
         if response is not None and not response.done():
             self.is_overdue = not self.is_local
-            self._late[id] = _LoopRequest(self, id)
+            self._late[id] = _LoopRequest(self, id, self._loop)
             response.set_result((False, self._late[id]))
 
     def forget(self, id: int) -> None:
         """Stop waiting for the response to an open request."""
         self._late.pop(id, None)
+        self._guests.pop(id, None)
         if self._is_retired:
             self.retire()
 
@@ -202,7 +232,7 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        for id in (*self._waiting, *self._late):
+        for id in (*self._waiting, *self._guests, *self._late):
             self._on_response(id, line.UNKNOWN)
 
     def data_received(self, data: bytes) -> None:
@@ -226,13 +256,17 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         response = self._waiting.pop(id & ~line.FROM_FOLLOWER, None)
         if response is not None and not response.done():
             response.set_result((id >= line.FROM_FOLLOWER, body))
+        elif guest := self._guests.pop(id & ~line.FROM_FOLLOWER, None):
+            guest.complete(body, is_at_follower=id >= line.FROM_FOLLOWER)
         elif (late := self._late.get(id & ~line.FROM_FOLLOWER)) and not late.body.done():
             late.body.set_result(body)
 
 
 class _LoopRequest(OpenRequest):
-    def __init__(self, connection: LoopConnection, id: int) -> None:
-        self.body: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+    def __init__(
+        self, connection: LoopConnection, id: int, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self.body: asyncio.Future[bytes] = loop.create_future()
         self.on_progress: Callable[[], None] = lambda: None
         self._connection = connection
         self._id = id
@@ -246,6 +280,48 @@ class _LoopRequest(OpenRequest):
 
     def close(self) -> None:
         self._connection.forget(self._id)
+
+
+class GuestRequest(_LoopRequest):
+    """A thread's request on the event loop's connection. It needs callbacks there, but no task.
+
+    Only the loop uses the socket, so an exception in the thread leaves nothing to undo.
+    """
+
+    def __init__(
+        self, connection: LoopConnection, id: int, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        super().__init__(connection, id, loop)
+        self.waited_seconds = 0.0
+        self.is_at_follower = False
+        self._loop = loop
+        self._pending = threading.Lock()
+        self._pending.acquire()
+
+    async def ask(self, request: line.Request, seconds: float) -> bytes | OpenRequest:
+        """Send the request, and block for up to ``seconds`` until its response arrives."""
+        began = time.monotonic()
+        frame = line.frame(self._id, request)
+        send = partial(self._connection.send_for_guest, self._id, self, frame)
+        if not call_soon_if_open(self._loop, send):
+            return line.UNKNOWN
+        has_response = self._pending.acquire(timeout=seconds)
+        self.waited_seconds = time.monotonic() - began
+        if has_response:
+            return self.body.result()
+        call_soon_if_open(self._loop, partial(self._connection.on_guest_timeout, self._id))
+        return self
+
+    def complete(self, body: bytes, *, is_at_follower: bool) -> None:
+        """Pass the response to the thread, or to the task that has taken over its wait."""
+        self.is_at_follower = is_at_follower
+        if not self.body.done():
+            self.body.set_result(body)
+        self._pending.release()
+
+    async def response(self, on_progress: Callable[[], None]) -> bytes:
+        self._connection.keep_open(self._id, self)
+        return await super().response(on_progress)
 
 
 class ThreadConnection(LineConnection):
