@@ -167,3 +167,10 @@ def test_scalars_are_copied_without_a_call_for_each():
 
 def test_arguments_are_not_copied_beyond_the_first_object():
     assert python_calls(msg="%s", args=([[Marker()] for _ in range(1000)],)) < 200
+
+
+def test_object_as_the_key_of_an_argument_shows_its_state_at_logging():
+    cart = type("Cart", (), {"size": 1, "__repr__": lambda self: f"Cart({self.size})"})()
+    record = frozen(msg="%s %s", args=("stock", {cart: 1}))
+    cart.size = 2
+    assert record.getMessage() == "stock {Cart(1): 1}"

@@ -121,7 +121,11 @@ class _Copier:
         """Return a copy of builtin containers. Raise if they are too large or hold an object."""
         kind: type = type(value)
         if kind in _CONTAINERS:
-            return self._rebuild(value, self.copy_builtin)
+            result = self._rebuild(value, self.copy_builtin)
+            if issubclass(kind, dict) and not _COMMON_SCALARS.issuperset(map(type, value)):
+                for key in value:
+                    self.copy_builtin(key)  # only a check: the copy shares its keys
+            return result
         if not _is_stable(kind):
             raise TypeError("the text of an object can depend on more than its fields")
         return value
