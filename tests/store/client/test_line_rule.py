@@ -224,7 +224,7 @@ def test_call_on_a_silent_line_continues_on_a_new_connection_and_leaves_nothing_
         client.inject("silent", None)
         assert await client.counter("n").add(timeout=0.5) == 1
         assert all(end.is_closed for host in client.hosts.values() for end in host.lines)
-        assert not client._loop_lines._late
+        assert not any(each._late for each in client._loop_lines.own._opened)
 
     with_lines(test)
 

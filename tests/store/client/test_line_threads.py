@@ -228,14 +228,18 @@ def test_interrupted_addition_counts_at_most_once_and_frees_its_number(tmp_path)
     run(main())
 
 
-def test_eight_threads_write_without_batches_and_count_once_when_lines_break(tmp_path, monkeypatch):
+def test_eight_threads_take_a_lane_each_and_count_once_when_lines_break(tmp_path, monkeypatch):
     async def main():
         def break_lines_once_all_lanes_write(writer, data):
             if len(taken) == line_client.LANES and data[0] == 0:
                 broken.append(writer)
                 writer.transport.abort()
-            else:
+            elif not writer.is_closing():
                 writer.write(data)
+
+        def delay(*response):
+            """Let the threads' calls overlap, however fast the member is."""
+            asyncio.get_running_loop().call_later(0.01, break_lines_once_all_lanes_write, *response)
 
         def work():
             return [client.counter("n").add() for _ in range(20)]
@@ -247,7 +251,7 @@ def test_eight_threads_write_without_batches_and_count_once_when_lines_break(tmp
             asyncio.timeout(PATIENCE),
         ):
             taken = client._async._lanes[0].session.taken
-            relay.on_response = break_lines_once_all_lanes_write
+            relay.on_response = delay
             while len(broken) < 3:
                 sums.extend(itertools.chain(*await together(8, work)))
 

@@ -50,8 +50,6 @@ class Lines(Generic[ConnectionT]):
         self._failover = failover
         self._dialer = dialer
         self._search = search
-        self._late: dict[OpenRequest, LineConnection] = {}
-        """The requests that the event loop waits for. Their connections may have left the slots."""
         failover.add_distrust_listener(self._leave)
 
     def _leave(self, address: str) -> None:
@@ -63,8 +61,6 @@ class Lines(Generic[ConnectionT]):
         """Close the connections, and end their requests. The dialer must have been closed."""
         self.own.close()
         self._master.close()
-        for connection in self._late.values():
-            connection.abort()
 
     def towards_master(self) -> ConnectionT | None:
         """Return the open connection that takes a change to the master most directly, or None.
@@ -121,14 +117,11 @@ class Lines(Generic[ConnectionT]):
         if self._dialer.is_closed:
             return line.UNKNOWN
         self._distrust_pool(connection)
-        self._late[request] = connection
         try:
             return await request.response(on_progress)
         except asyncio.CancelledError:
             self._search.forget(connection.address)  # it is not the fastest way to the master
             raise
-        finally:
-            del self._late[request]
 
     def end_late(self, connection: LineConnection, request: OpenRequest) -> None:
         """Stop waiting for a response, and report the address if its line is still silent."""

@@ -133,12 +133,18 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         return bool(self._wait_ids)
 
     def retire(self) -> None:
+        if self._guests and not self._is_retired:
+            self._loop.call_later(line.MAX_SECONDS, self._drop_guests)
         self._is_retired = True
         while self._wait_ids:
             self._on_response(self._wait_ids.pop(), line.REFUSED)
-        # Guests do not keep it open, because an interrupted thread never ends its request.
-        if not (self._waiting or self._late):
+        if not (self._waiting or self._late or self._guests):
             self._transport.abort()
+
+    def _drop_guests(self) -> None:
+        """Forget the requests of interrupted threads. Any others have ended, or are late by now."""
+        self._guests.clear()
+        self.retire()
 
     def abort(self) -> None:
         self._transport.abort()
@@ -195,7 +201,7 @@ class LoopConnection(LineConnection, asyncio.Protocol):
     def send_for_guest(self, id: int, guest: GuestRequest, frame: bytes) -> None:
         """Send a thread's request, and complete ``guest`` with its response."""
         self._guests[id] = guest
-        if not self._send(frame):
+        if self._is_retired or not self._send(frame):
             self._on_response(id, line.REFUSED)
 
     def on_guest_timeout(self, id: int) -> None:
@@ -258,6 +264,8 @@ class LoopConnection(LineConnection, asyncio.Protocol):
             response.set_result((id >= line.FROM_FOLLOWER, body))
         elif guest := self._guests.pop(id & ~line.FROM_FOLLOWER, None):
             guest.complete(body, is_at_follower=id >= line.FROM_FOLLOWER)
+            if self._is_retired:
+                self.retire()
         elif (late := self._late.get(id & ~line.FROM_FOLLOWER)) and not late.body.done():
             late.body.set_result(body)
 

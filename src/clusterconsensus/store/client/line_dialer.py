@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context
 from functools import partial
 from typing import Any, Generic, TypeVar
+from weakref import WeakSet
 
 from clusterconsensus.client.connector import ConnectError
 from clusterconsensus.client.failover import Failover
@@ -152,6 +153,8 @@ class Slot(Generic[ConnectionT]):
         self._dialer = dialer
         self._connection_type = kind
         self._connection: ConnectionT | None = None
+        self._opened: WeakSet[ConnectionT] = WeakSet()
+        """That connection, and earlier ones that may still have requests in flight."""
 
     def connection_to(self, address: str) -> ConnectionT | None:
         """Return a usable connection. If there is none, open one for later requests."""
@@ -173,6 +176,7 @@ class Slot(Generic[ConnectionT]):
             return
         try:
             self._connection = await self._connection_type.adopt(address, upgraded)
+            self._opened.add(self._connection)
         except OSError:
             upgraded.close()
         if previous is not None:
@@ -190,8 +194,7 @@ class Slot(Generic[ConnectionT]):
             connection.retire()
 
     def close(self) -> None:
-        """Close the connection. The dialer must have been closed."""
-        connection = self._connection
+        """Close the connections, and end their requests. The dialer must have been closed."""
         self._connection = None
-        if connection is not None:
+        for connection in list(self._opened):
             connection.abort()
