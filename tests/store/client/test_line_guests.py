@@ -3,7 +3,10 @@
 import asyncio
 from unittest.mock import Mock
 
+import pytest
+
 from clusterconsensus.store import line
+from clusterconsensus.store.client import line_connections
 from clusterconsensus.store.client.line_connections import LoopConnection
 from clusterconsensus.store.model.operations import Range
 from tests.store.client.rig import simulate
@@ -77,3 +80,31 @@ def test_broken_line_wakes_its_guest_with_an_unknown_outcome():
         assert await asyncio.to_thread(asyncio.run, asking) == line.UNKNOWN
 
     asyncio.run(main())
+
+
+def test_response_just_after_the_wait_leaves_the_line_in_use(monkeypatch):
+    async def main(rig):
+        connection, transport = connect()
+        transport.write = connection.data_received
+        request = await send(connection)
+        request.close()
+        assert request.waited_seconds == 2
+        assert (connection.is_usable(), connection.is_overdue) == (True, False)
+
+    monkeypatch.setattr(line_connections, "time", Mock(monotonic=Mock(side_effect=[5, 7])))
+    simulate(main)
+
+
+@pytest.mark.parametrize("has_response", [True, False])
+def test_cancelled_guest_does_not_keep_a_retired_line_open(has_response):
+    async def main(rig):
+        connection, transport = connect()
+        request = await send(connection)
+        (await started(request.response(Mock()))).cancel()
+        if has_response:
+            connection.data_received(line.frame(1, READ))
+        request.close()
+        connection.retire()
+        assert transport.abort.called
+
+    simulate(main)

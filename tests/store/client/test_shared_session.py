@@ -101,3 +101,10 @@ def test_idle_session_is_replaced_only_after_its_last_submit(session, cluster):
     renew(session, now)
     assert session.take_number("fast", now) == (2, 3, 3)
     assert len(set(cluster.names)) == 1  # the same name ends the first session
+
+
+def test_session_that_the_cluster_has_ended_gives_no_number(session):
+    session.id = 0  # as ``send`` leaves it
+    assert session.take_number("a", 0) is None
+    renew(session, 0)
+    assert session.take_number("a", 0) == (2, 2, 2)
