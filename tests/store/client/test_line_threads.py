@@ -12,7 +12,7 @@ from clusterconsensus import OutcomeUnknownError, sync
 from clusterconsensus.client import failover, names
 from clusterconsensus.store import line
 from clusterconsensus.store.client import line_client
-from clusterconsensus.store.client.line_connections import GuestRequest, LoopConnection
+from clusterconsensus.store.client.shared_connection import SharedConnection
 from clusterconsensus.transport.address import parse_address
 from tests.store.client.fronts import Front, member, page
 from tests.store.client.losses import LOSSES, PAGES
@@ -25,7 +25,7 @@ from tests.transport.names import NameServer
 
 pytestmark = pytest.mark.slow
 
-FIRST_GUEST_ID = 2**40
+FIRST_SHARED_ID = 2**40
 
 
 class Relay(Front):
@@ -67,17 +67,20 @@ class Relay(Front):
 
 def is_of_thread(data):
     """Return whether data is a thread's frame. On the thread's own line, the id is always 0."""
-    return data[0] == 0 and not 0 < line.HEAD.unpack_from(data)[1] < FIRST_GUEST_ID
+    return data[0] == 0 and not 0 < line.HEAD.unpack_from(data)[1] < FIRST_SHARED_ID
 
 
-@pytest.fixture(params=["own line", "guest"])
+@pytest.fixture(params=["own line", "shared line"])
 def _each_kind_of_lane(request, monkeypatch):
-    if request.param == "guest":
-        ids = itertools.count(FIRST_GUEST_ID)
-        monkeypatch.setattr(line_client, "TCP_LANES_WITH_LINES", 0)
-        monkeypatch.setattr(
-            LoopConnection, "new_guest", lambda self: GuestRequest(self, next(ids), self._loop)
-        )
+    class Recognizable(SharedConnection):
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
+            self._ids = itertools.count(FIRST_SHARED_ID)
+
+    if request.param == "shared line":
+        create = line_client.LineClient._create_lanes
+        monkeypatch.setattr(line_client.LineClient, "_create_lanes", lambda self: create(self)[1:])
+        monkeypatch.setattr(line_client, "SharedConnection", Recognizable)
 
 
 @asynccontextmanager

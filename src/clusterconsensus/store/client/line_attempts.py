@@ -14,18 +14,12 @@ from clusterconsensus.calls import outcomes
 from clusterconsensus.client.attempts import NoResultError
 from clusterconsensus.client.failover import HEAD_START_SECONDS, Failover
 from clusterconsensus.store import line, wire
-from clusterconsensus.store.client.line_connections import (
-    GuestRequest,
-    LineConnection,
-    LoopConnection,
-    OpenRequest,
-)
+from clusterconsensus.store.client.line_connections import LineConnection, OpenRequest
 from clusterconsensus.store.client.line_dialer import ConnectionT, Dialer, Slot
 from clusterconsensus.store.client.master_search import MasterSearch
 from clusterconsensus.store.client.requests import DecodedAnswer
 from clusterconsensus.store.model.errors import refusal
 from clusterconsensus.store.model.operations import RangeResult, Result
-from clusterconsensus.util.affinity import is_in_event_loop
 
 ResultT = TypeVar("ResultT")
 
@@ -87,23 +81,18 @@ class Lines(Generic[ConnectionT]):
         restores_before = failover.cluster.restores_followed
         if not connection.is_local and failover.names.is_lookup_due():
             self._dialer.spawn(failover.names, partial(failover.find_members, math.inf))
-        sender: LineConnection | GuestRequest = connection
-        if type(connection) is LoopConnection and not is_in_event_loop():
-            sender = connection.new_guest()
         try:
-            response = await sender.ask(request, head_start)
+            response = await connection.ask(request, head_start)
         except asyncio.CancelledError:
             self._distrust_pool(connection)
             raise
-        if sender.is_at_follower and len(failover.addresses) > 1:
+        if connection.is_at_follower and len(failover.addresses) > 1:
             self._search.on_relayed(connection.address)
         if isinstance(response, bytes) and (results := _results_of(request, response)) is not None:
             endpoint = "read" if type(request) is line.Read else "submit"
-            failover.note_response(endpoint, sender.waited_seconds)
+            failover.note_response(endpoint, connection.waited_seconds)
             return results
-        return LineAttempt(
-            self, connection, request, response, sender.waited_seconds, restores_before
-        )
+        return LineAttempt(self, connection, request, response, restores_before)
 
     def _distrust_pool(self, connection: LineConnection) -> None:
         """Make HTTP use a new connection to the address of a line that may be silently broken."""
@@ -166,11 +155,10 @@ class LineAttempt:
         connection: LineConnection,
         request: line.Write | line.Read,
         response: bytes | OpenRequest,
-        waited_seconds: float,
         restores_before: int,
     ) -> None:
         self.address = connection.address
-        self.waited_seconds = waited_seconds
+        self.waited_seconds = connection.waited_seconds
         self.restores_before = restores_before
         self.response = response
         self._lines = lines

@@ -8,28 +8,24 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import itertools
 import math
 import select
 import socket
 import ssl
-import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Self, cast
 
 from clusterconsensus.client.upgrade import CHUNK_BYTES, Cipher, Upgraded, UpgradedSocket
 from clusterconsensus.store import line
 from clusterconsensus.transport.paths import UNIX_PREFIX
-from clusterconsensus.util.affinity import call_soon_if_open
 
 IDLE_SECONDS = 30.0
 """A TCP connection that was idle for longer is not used: a server or a proxy may be closing it."""
 
-_NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
+NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
 _BROKEN = (
     *(errno.EPIPE, errno.ECONNRESET, errno.ECONNABORTED, errno.ECONNREFUSED, errno.ENOTCONN),
     *(errno.EAGAIN, errno.ENOBUFS, errno.ETIMEDOUT),
@@ -98,7 +94,7 @@ class LineConnection(ABC):
 
 
 class LoopConnection(LineConnection, asyncio.Protocol):
-    """A connection that the tasks of an event loop share. A thread needs a ``GuestRequest``."""
+    """A connection that the tasks of an event loop share."""
 
     _transport: asyncio.Transport
 
@@ -114,9 +110,7 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         """By id, the requests that have outlasted their wait."""
         self._wait_ids: list[int] = []
         """The requests that wait for events, so that their silence is normal."""
-        self._guests: dict[int, GuestRequest] = {}
-        """By id, the requests of threads that have no response yet."""
-        self._ids = itertools.count(1)
+        self._last_id = 0
         self._is_retired = False
         """Whether the connection closes once no request is in flight."""
 
@@ -133,37 +127,41 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         return bool(self._wait_ids)
 
     def retire(self) -> None:
-        if self._guests and not self._is_retired:
-            self._loop.call_later(line.MAX_SECONDS, self._drop_guests)
         self._is_retired = True
         while self._wait_ids:
             self._on_response(self._wait_ids.pop(), line.REFUSED)
-        if not (self._waiting or self._late or self._guests):
+        if not (self._waiting or self._late):
             self._transport.abort()
-
-    def _drop_guests(self) -> None:
-        """Forget the requests of interrupted threads. Any others have ended, or are late by now."""
-        self._guests.clear()
-        self.retire()
 
     def abort(self) -> None:
         self._transport.abort()
 
     async def ask(self, request: line.Request, seconds: float) -> bytes | OpenRequest:
         """Send a request, and wait ``seconds`` for its response."""
-        id = next(self._ids)
+        id = self._last_id + 1
+        self._last_id = id
+        transport = self._transport
         began = self._loop.time()
         # The caller reads these two after the call: its duration, and whether a follower responded.
         self.waited_seconds = 0.0
         self.is_at_follower = False
+        # ``line.frame`` returns no bytes if the request is too large or cannot be encoded.
+        if transport.is_closing() or not (data := line.frame(id, request)):
+            return line.REFUSED
+        try:
+            transport.write(self._cipher.encrypt(data) if self._cipher else data)
+        except ssl.SSLError:
+            transport.abort()
+            return line.REFUSED
         response: asyncio.Future[tuple[bool, bytes | OpenRequest]] = self._loop.create_future()
         self._waiting[id] = response
         if isinstance(request, line.Wait):
             self._wait_ids.append(id)
         timer = self._loop.call_later(seconds, self._on_timeout, id)
         try:
-            if not self._send(line.frame(id, request)):
-                return line.REFUSED
+            # A member that leaves this much unread is frozen. Aborting ends the wait below.
+            if transport.get_write_buffer_size() > line.MAX_RESPONSE_BYTES:
+                transport.abort()
             self.is_at_follower, body = await response
             self.waited_seconds = self._loop.time() - began
             return body
@@ -180,50 +178,16 @@ class LoopConnection(LineConnection, asyncio.Protocol):
             if self._is_retired:
                 self.retire()  # closes the connection if this was its last request
 
-    def _send(self, frame: bytes) -> bool:
-        """Return whether a frame was sent. It is empty if its request is too large or malformed."""
-        transport = self._transport
-        if transport.is_closing() or not frame:
-            return False
-        try:
-            transport.write(self._cipher.encrypt(frame) if self._cipher else frame)
-        except ssl.SSLError:
-            transport.abort()
-            return False
-        if transport.get_write_buffer_size() > line.MAX_RESPONSE_BYTES:
-            transport.abort()  # a member that leaves this much unread is frozen
-        return True
-
-    def new_guest(self) -> GuestRequest:
-        """Return the means for one request of the calling thread."""
-        return GuestRequest(self, next(self._ids), self._loop)
-
-    def send_for_guest(self, id: int, guest: GuestRequest, frame: bytes) -> None:
-        """Send a thread's request, and complete ``guest`` with its response."""
-        self._guests[id] = guest
-        if self._is_retired or not self._send(frame):
-            self._on_response(id, line.REFUSED)
-
-    def on_guest_timeout(self, id: int) -> None:
-        """Mark the connection as overdue, unless the response has arrived meanwhile."""
-        if id in self._guests:
-            self.is_overdue = not self.is_local
-
-    def keep_open(self, id: int, request: _LoopRequest) -> None:
-        """Wait for the response to an open request until ``forget``, even after ``retire``."""
-        self._late[id] = request
-
     def _on_timeout(self, id: int) -> None:
         response = self._waiting.get(id)
         if response is not None and not response.done():
             self.is_overdue = not self.is_local
-            self._late[id] = _LoopRequest(self, id, self._loop)
+            self._late[id] = _LoopRequest(self, id)
             response.set_result((False, self._late[id]))
 
     def forget(self, id: int) -> None:
         """Stop waiting for the response to an open request."""
         self._late.pop(id, None)
-        self._guests.pop(id, None)
         if self._is_retired:
             self.retire()
 
@@ -238,7 +202,7 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        for id in (*self._waiting, *self._guests, *self._late):
+        for id in (*self._waiting, *self._late):
             self._on_response(id, line.UNKNOWN)
 
     def data_received(self, data: bytes) -> None:
@@ -262,19 +226,13 @@ class LoopConnection(LineConnection, asyncio.Protocol):
         response = self._waiting.pop(id & ~line.FROM_FOLLOWER, None)
         if response is not None and not response.done():
             response.set_result((id >= line.FROM_FOLLOWER, body))
-        elif guest := self._guests.pop(id & ~line.FROM_FOLLOWER, None):
-            guest.complete(body, is_at_follower=id >= line.FROM_FOLLOWER)
-            if self._is_retired:
-                self.retire()
         elif (late := self._late.get(id & ~line.FROM_FOLLOWER)) and not late.body.done():
             late.body.set_result(body)
 
 
 class _LoopRequest(OpenRequest):
-    def __init__(
-        self, connection: LoopConnection, id: int, loop: asyncio.AbstractEventLoop
-    ) -> None:
-        self.body: asyncio.Future[bytes] = loop.create_future()
+    def __init__(self, connection: LoopConnection, id: int) -> None:
+        self.body: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self.on_progress: Callable[[], None] = lambda: None
         self._connection = connection
         self._id = id
@@ -288,48 +246,6 @@ class _LoopRequest(OpenRequest):
 
     def close(self) -> None:
         self._connection.forget(self._id)
-
-
-class GuestRequest(_LoopRequest):
-    """A thread's request on the event loop's connection. It needs callbacks there, but no task.
-
-    Only the loop uses the socket, so an exception in the thread leaves nothing to undo.
-    """
-
-    def __init__(
-        self, connection: LoopConnection, id: int, loop: asyncio.AbstractEventLoop
-    ) -> None:
-        super().__init__(connection, id, loop)
-        self.waited_seconds = 0.0
-        self.is_at_follower = False
-        self._loop = loop
-        self._pending = threading.Lock()
-        self._pending.acquire()
-
-    async def ask(self, request: line.Request, seconds: float) -> bytes | OpenRequest:
-        """Send the request, and block for up to ``seconds`` until its response arrives."""
-        began = time.monotonic()
-        frame = line.frame(self._id, request)
-        send = partial(self._connection.send_for_guest, self._id, self, frame)
-        if not call_soon_if_open(self._loop, send):
-            return line.UNKNOWN
-        has_response = self._pending.acquire(timeout=seconds)
-        self.waited_seconds = time.monotonic() - began
-        if has_response:
-            return self.body.result()
-        call_soon_if_open(self._loop, partial(self._connection.on_guest_timeout, self._id))
-        return self
-
-    def complete(self, body: bytes, *, is_at_follower: bool) -> None:
-        """Pass the response to the thread, or to the task that has taken over its wait."""
-        self.is_at_follower = is_at_follower
-        if not self.body.done():
-            self.body.set_result(body)
-        self._pending.release()
-
-    async def response(self, on_progress: Callable[[], None]) -> bytes:
-        self._connection.keep_open(self._id, self)
-        return await super().response(on_progress)
 
 
 class ThreadConnection(LineConnection):
@@ -388,9 +304,9 @@ class ThreadConnection(LineConnection):
         buffer = bytearray()
         try:
             data = cipher.encrypt(data) if cipher else data
-            sent = sock.send(data, _NO_SIGPIPE)
-            while sent < len(data) and _becomes_writable(sock, deadline):
-                sent += sock.send(data[sent:], _NO_SIGPIPE)
+            sent = sock.send(data, NO_SIGPIPE)
+            while sent < len(data) and becomes_writable(sock, deadline):
+                sent += sock.send(data[sent:], NO_SIGPIPE)
             if sent == len(data):  # otherwise the member ignores the incomplete frame
                 failure = line.UNKNOWN
                 while self._readable.poll(1000 * max(0.0, deadline - time.monotonic())):
@@ -401,12 +317,9 @@ class ThreadConnection(LineConnection):
                 self.is_overdue = not (self.is_local or buffer)
                 return _ThreadRequest(self, sock, buffer)
         except OSError as error:
-            # A deeper traceback shows that Python code has raised the error, not the socket itself.
-            # An error of TLS, or a network error from a wrapper of the socket, ends the request as
-            # usual. Any other comes from a signal handler, and must reach the caller.
+            if not is_connection_error(error):
+                raise
             if error.__traceback__ and error.__traceback__.tb_next:
-                if error.errno not in _BROKEN and not isinstance(error, ssl.SSLError):
-                    raise
                 # A signal handler may have raised even this error, at any point.
                 failure = line.UNKNOWN  # the frame may have been sent just before
         self._socket = None
@@ -464,7 +377,18 @@ class _ThreadRequest(OpenRequest):
             self._connection.abort()
 
 
-def _becomes_writable(sock: socket.socket, deadline: float) -> bool:
+def is_connection_error(error: OSError) -> bool:
+    """Return False for a signal handler's error, if the socket's direct caller has caught it.
+
+    A deeper traceback shows that Python code has raised the error, not the socket itself. That may
+    still be TLS, or a wrapper of the socket.
+    """
+    is_from_python = error.__traceback__ and error.__traceback__.tb_next
+    return not is_from_python or error.errno in _BROKEN or isinstance(error, ssl.SSLError)
+
+
+def becomes_writable(sock: socket.socket, deadline: float) -> bool:
+    """Wait until a socket has room, and return whether it has by a deadline."""
     writable = select.poll()
     writable.register(sock, select.POLLOUT)
     return bool(writable.poll(1000 * max(0.0, deadline - time.monotonic())))
