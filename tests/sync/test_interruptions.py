@@ -58,6 +58,19 @@ def test_runtime_error_of_a_signal_handler_is_not_mistaken_for_a_closed_loop():
         assert errors.count(None) == 1
 
 
+def test_signal_handler_may_call_before_the_interrupted_call_wakes_the_loop(monkeypatch):
+    def handler_then_wake(calls):
+        monkeypatch.undo()
+        store.put("x", "from the handler")
+        calls._wake()
+
+    with BlockingTemporaryStore() as store:
+        store.get("x")
+        monkeypatch.setattr("clusterconsensus.sync.call_queue.CallQueue._wake", handler_then_wake)
+        store.get("x")
+        assert store.get("x") == b"from the handler"
+
+
 def test_interrupted_acquire_holds_nothing():
     with BlockingTemporaryStore() as store:
         lock = store.lock("x", ttl=600)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import os
+import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Generic, TypeVar
@@ -135,8 +136,8 @@ class CallQueue:
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._posted: deque[Call[Any]] = deque()
-        self._woken = False
-        """Whether a drain is scheduled and has not started."""
+        self._woken_by: int | None = None
+        """The thread that has scheduled a drain, until the drain starts."""
         self._stopping = False
         self._stopped = asyncio.Event()
         self._refusal: Exception | None = None
@@ -164,8 +165,9 @@ class CallQueue:
             self._posted.append(call)
             if self._refusal is not None:
                 self.refuse(self._refusal)
-            elif not self._woken:
-                self._woken = True
+            # If it was this thread, a signal handler may have interrupted it before the wake-up.
+            elif self._woken_by in (None, thread := threading.get_ident()):
+                self._woken_by = thread
                 self._wake()
         except BaseException:  # from a signal handler; later callers rely on this wake-up
             self._wake()
@@ -200,7 +202,7 @@ class CallQueue:
 
     def _drain(self) -> None:
         assert self._loop is not None
-        self._woken = False
+        self._woken_by = None
         if self._stopping:
             self._stopped.set()
             return
