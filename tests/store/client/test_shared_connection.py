@@ -113,6 +113,18 @@ def test_event_loop_reads_the_rest_of_a_late_response(connection, member):
     assert on_progress.call_count == 1
 
 
+def test_line_ends_after_a_response_that_has_made_another_late(connection, member):
+    member.send(response(1)[:-2])
+    arriving = ask(connection, 0)
+    assert connection.is_usable()
+    queued = ask(connection, 0)
+    member.send(response(1)[-2:-1])
+    assert not connection.is_usable()
+    member.send(response(1)[-1:])
+    found = [asyncio.run(each.response(Mock())) for each in (arriving, queued)]
+    assert found == [b"body", line.UNKNOWN]
+
+
 def test_request_is_refused_if_it_is_too_large_or_another_thread_stalls(connection):
     too_large = line.Read("id", 1, [Range(bytes(line.MAX_REQUEST_BYTES))], False)
     assert ask(connection, request=too_large) == line.REFUSED

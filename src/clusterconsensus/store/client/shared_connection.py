@@ -47,6 +47,9 @@ class SharedConnection(LineConnection):
         self._readable = select.poll()
         self._readable.register(sock, select.POLLIN)
         self._is_broken = False
+        self._is_congested = False
+        """Whether a request is late behind another's response. The line then ends after that one,
+        because the queued responses would only compete with their copies over HTTP."""
         self._received_at = time.monotonic()
         self._ids = itertools.count(1)
         self._inboxes: dict[int, _Inbox] = {}
@@ -79,7 +82,7 @@ class SharedConnection(LineConnection):
             return False
         if not self._waiting:  # nobody would have noticed that the member has closed it
             self.wait(next(self._ids), SimpleQueue(), deadline=0)
-        return not self._is_broken
+        return not (self._is_broken or self._is_congested)
 
     def retire(self) -> None:
         """Do nothing: the threads that use the connection hold the last references."""
@@ -109,7 +112,9 @@ class SharedConnection(LineConnection):
         self.waited_seconds = time.monotonic() - began
         if response is not None:
             return response
-        self.is_overdue = not self.arrived_bytes(id)
+        self.is_overdue = not self._received
+        if self._received and not self.arrived_bytes(id):
+            self._is_congested = True
         return _SharedRequest(self, id, inbox)
 
     def wait(self, id: int, inbox: _Inbox, deadline: float) -> bytes | None:
@@ -189,7 +194,8 @@ class SharedConnection(LineConnection):
             if (inbox := self._inboxes.get(id)) is not None:
                 inbox.put(body)
                 self.forget(id)
-        if frames is None or not chunk or (cipher and cipher.has_ended):
+        has_ended = not chunk or (cipher and cipher.has_ended)
+        if frames is None or has_ended or (frames and self._is_congested):
             self.abort()
 
     def arrived_bytes(self, id: int) -> int:
