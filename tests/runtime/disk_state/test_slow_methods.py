@@ -252,7 +252,9 @@ def test_join_that_times_out_reports_its_progress(tmp_path):
             state = members["a"].state
             state.held.add("snapshot")
             await members["a"].submit(1)
+            state.db.execute("SAVEPOINT filling")  # or else each row would be a transaction
             state.db.executemany("INSERT INTO amounts VALUES (?)", [(10**18,)] * 160_000)
+            state.db.execute("RELEASE filling")
             await members.start("n", state=Slow())
             await fails_with(members, "waiting for the master to prepare a snapshot")
             state.held.clear()
