@@ -168,3 +168,31 @@ def test_interrupted_thread_leaves_the_line_intact_or_closed(kind):
         connection, member, other, asking = connect()
     with connection._socket, member, closing(asking):
         assert completed == 1
+
+
+def test_all_data_passes_through_the_cipher_until_it_ends(sockets, member):
+    def reverse(data):
+        return data[::-1]
+
+    cipher = Mock(encrypt=reverse, decrypt=reverse)
+    connection = SharedConnection("a", sockets[0], cipher)
+    for id, has_ended in ((1, False), (2, True)):
+        cipher.has_ended = has_ended
+        member.send(reverse(response(id)))
+        assert (ask(connection), connection.is_usable()) == (b"body", not has_ended)
+        assert reverse(member.recv(1000)) == line.frame(id, READ)
+
+
+def test_stalled_response_neither_blocks_the_event_loop_nor_counts_as_progress(connection, member):
+    async def main():
+        waiting = asyncio.create_task(request.response(on_progress))
+        for _ in range(5):
+            await asyncio.sleep(0)
+        member.send(response(1)[-1:])
+        return await waiting
+
+    on_progress = Mock()
+    request = ask(connection, 0)
+    member.send(response(1)[:-1])
+    assert (asyncio.run(main()), on_progress.call_count) == (b"body", 1)
+    assert connection.is_usable()
