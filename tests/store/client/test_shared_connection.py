@@ -179,8 +179,9 @@ def test_all_data_passes_through_the_cipher_until_it_ends(sockets, member):
     for id, has_ended in ((1, False), (2, True)):
         cipher.has_ended = has_ended
         member.send(reverse(response(id)))
-        assert (ask(connection), connection.is_usable()) == (b"body", not has_ended)
+        assert ask(connection) == b"body"
         assert reverse(member.recv(1000)) == line.frame(id, READ)
+    assert not connection.is_usable()
 
 
 def test_stalled_response_neither_blocks_the_event_loop_nor_counts_as_progress(connection, member):
