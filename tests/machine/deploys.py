@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from tests.machine.versions import summary
 from tests.participant.helpers import STEADY, cluster
 
-LOG_ONLY = replace(STEADY, snapshot_on_close=False)
+LOG_ONLY = replace(STEADY, snapshot_on_close=False, snapshot_replay_seconds=3600)
 NOTE = 'note: str = "none"'
 NEW_FIELD = (NOTE, NOTE + '\n    currency: str = "EUR"')
 NEW_METHOD = ("    def count", "    def clear(self):\n        self.total = 0\n\n    def count")
