@@ -52,7 +52,9 @@ def test_cluster_waits_for_a_master_that_stopped_without_a_successor(version):
     Deployment(1).run(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.essential
+@pytest.mark.slow_with(version=CHANGED[1:])
+@pytest.mark.slow_with(order=["acb"])
 @pytest.mark.parametrize("version", CHANGED)
 @pytest.mark.parametrize("order", ["abc", "acb"])
 def test_followers_that_stop_too_remember_that_they_differ(version, order):

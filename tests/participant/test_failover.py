@@ -14,7 +14,7 @@ from tests.participant.helpers import FAST, Told, cluster, error_of, run
 from tests.support.patience import until
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 def test_another_master_takes_over_when_one_leaves(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=FAST) as held:

@@ -515,7 +515,7 @@ def test_state_survives_rolling_restart(tmp_path: Path) -> None:
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 def test_state_survives_full_cluster_restart(tmp_path: Path) -> None:
 
     async def main() -> None:

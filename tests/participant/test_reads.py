@@ -23,7 +23,7 @@ def x_of(book: Book) -> int:
     return book.items.get("x", 0)
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 def test_read_on_any_member_sees_acknowledged_writes(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc") as held:
@@ -35,7 +35,7 @@ def test_read_on_any_member_sees_acknowledged_writes(tmp_path: Path) -> None:
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 def test_partitioned_master_serves_no_stale_read(tmp_path: Path) -> None:
     """C-21."""
 

@@ -110,8 +110,9 @@ def test_failover_after_power_failure_waits_for_election_timeout() -> None:
     assert 1.0 <= cluster.run(main()) < 3.0  # only E tells
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.search
+@pytest.mark.sample(1, "seed")
 @pytest.mark.parametrize("seed", range(how_many(2, 8)))
 def test_acknowledged_writes_survive_power_failure_of_all_members(seed: int) -> None:
     cluster = make(seed)
