@@ -88,8 +88,10 @@ class _Loaded:
     pem: Pem
     accepting: dict[tuple[str, ...], ssl.SSLContext]
     """Server contexts, by their ALPN protocols."""
-    dialing: dict[bool, ssl.SSLContext]
-    """Client contexts, by their ``check_hostname`` setting."""
+    dialing: ssl.SSLContext
+    """The client context that does not check the server's name."""
+    dialing_by_name: ssl.SSLContext
+    """The client context with ``check_hostname``."""
     period: Validity | None
     corrupt: list[int]
     """The positions of the CAs that were skipped, counted from 1."""
@@ -248,9 +250,7 @@ class Tls:
         Raises:
             TransportError: as for ``server_context``.
         """
-        context = self._renewing(
-            ssl.PROTOCOL_TLS_CLIENT, lambda checks: self._newest.get().dialing[checks]
-        )
+        context = self._renewing(ssl.PROTOCOL_TLS_CLIENT, self._dialing)
         self._configure(context)
         return context
 
@@ -286,7 +286,7 @@ class Tls:
         """Return a context for connections. Callers of ``pem`` alone need none of these checks."""
         base: type = ssl.SSLContext
         check_context_class(base)
-        check_context_class(type(self._newest.get().dialing[False]))
+        check_context_class(type(self._newest.get().dialing))
         vars(self)["_has_contexts"] = True
         return renewing_class(base)(protocol, newest)
 
@@ -297,6 +297,11 @@ class Tls:
             self._protocols.add(protocols)
             cached[protocols] = self._new_context(ssl.PROTOCOL_TLS_SERVER, protocols)
         return cached[protocols]
+
+    def _dialing(self, check_hostname: bool) -> ssl.SSLContext:
+        """Return the latest client context with this setting."""
+        loaded = self._newest.get()
+        return loaded.dialing_by_name if check_hostname else loaded.dialing
 
     @cached_property
     def _protocols(self) -> set[tuple[str, ...]]:
@@ -332,7 +337,7 @@ class Tls:
         """Return an error message for each local member that peers would reject, by id."""
         found = {}
         for member_id in sorted(set(self._members())):
-            if why := self.why_refused(member_id, loaded.accepting[()], loaded.dialing[False]):
+            if why := self.why_refused(member_id, loaded.accepting[()], loaded.dialing):
                 found[member_id] = (
                     f"{member_id}: other members will refuse the certificate {self.certificate}: "
                     f"{why}"
@@ -340,23 +345,25 @@ class Tls:
         return found
 
     def _read(self) -> _Loaded:
+        """Read the files, and create all contexts from them. Skip and log a corrupt CA."""
         accepting = {
             protocols: self._new_context(ssl.PROTOCOL_TLS_SERVER, protocols)
             for protocols in tuple(self._protocols)
         }
-        dialing = {checks: self._new_context(ssl.PROTOCOL_TLS_CLIENT) for checks in (False, True)}
-        dialing[False].check_hostname = False
+        dialing = self._new_context(ssl.PROTOCOL_TLS_CLIENT)
+        dialing.check_hostname = False
+        dialing_by_name = self._new_context(ssl.PROTOCOL_TLS_CLIENT)
         try:
             certificate, key, authority = map(read_pem, self._paths)
         except OSError as error:
             raise TransportError(f"the files for TLS cannot be read: {error}") from error
-        usable, corrupt = _load_skipped_cas(dialing[False], authority)
+        usable, corrupt = _load_skipped_cas(dialing, authority)
         for position in corrupt:
             text = "%s: certificate %d is not trusted, because it is truncated or corrupt"
             logger.warning(text, printable(self._paths[2]), position)
         found = "".join(map(ssl.DER_cert_to_PEM_cert, usable)).encode()
         pem = Pem(certificate, key, found or authority)
-        return _Loaded(pem, accepting, dialing, _period_of(pem), corrupt)
+        return _Loaded(pem, accepting, dialing, dialing_by_name, _period_of(pem), corrupt)
 
     def _new_context(self, protocol: int, protocols: tuple[str, ...] = ()) -> ssl.SSLContext:
         if self._has_contexts:

@@ -267,18 +267,21 @@ class IncomingCall:
         return channel
 
     def _accept(self, channel: PeerChannel, attachment: Attachment) -> None:
-        """Make this the member's current call, and report a restart if its run number changed."""
+        """Make this the member's current call, and report a restart if its run number changed.
+
+        If the call of another run is still open, that call stays current: this caller was started
+        with the id of a member that is still running.
+        """
         channel.attachment = attachment
         accepting = pb.Accepting(cluster=channel.cluster, member=attachment.member.id)
         self._notify(pb.Notice(accepting=accepting))
         key = (channel.cluster, channel.member.id)
         earlier = self._calls.current_calls.get(key)
-        is_other_run = earlier is not None and earlier.run != self.run
-        if not is_other_run or earlier not in self._calls.calls:
+        if earlier is None or earlier.run == self.run:
             self._calls.current_calls[key] = self
-            if is_other_run:
-                attachment.disconnected(channel.member)  # it was restarted
-        # Otherwise the caller was started with the id of a member that is still running.
+        elif earlier not in self._calls.calls:  # the member was restarted
+            self._calls.current_calls[key] = self
+            attachment.disconnected(channel.member)
         self._endpoint.on_contact(channel.member.address)
 
     # Attaching and detaching clusters
