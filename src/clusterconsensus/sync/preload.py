@@ -11,7 +11,7 @@ from importlib import import_module
 from clusterconsensus.util.variables import text_of
 
 CLIENT_MODULES = ("client.http",)
-MEMBER_MODULES = ("store.config.member_options", "store.store", "store.shared")
+MEMBER_MODULES = ("config.member_options", "store.config.retention", "store.store", "store.shared")
 
 
 def preload_configured_store() -> None:

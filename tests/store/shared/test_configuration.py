@@ -14,9 +14,9 @@ import pytest
 from msgspec.structs import replace
 
 from clusterconsensus import Participant, Settings, Tls, admin
+from clusterconsensus.storage import endpoint
 from clusterconsensus.store import HistoryRetention, SharedStore, Store, shared
 from clusterconsensus.store.shared import config as config_module
-from clusterconsensus.store.shared import endpoint
 from clusterconsensus.store.shared.config import MemberConfig
 from clusterconsensus.store.shared.process import bootstrap, messages
 from clusterconsensus.transport.asgi.listener import listen_unix
