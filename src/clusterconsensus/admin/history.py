@@ -12,13 +12,12 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 import msgspec
 
+from clusterconsensus.admin.administered import AdministeredParticipant
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.monitoring.event_text import Notice, notice
-from clusterconsensus.participant import Participant
 from clusterconsensus.runtime.status import CatchUp, SnapshotTaken, Status
 
 SAMPLE_SECONDS = 1.0
@@ -62,7 +61,7 @@ class History:
         participant: The participant to sample. It may be started later.
     """
 
-    def __init__(self, participant: Participant[Any]) -> None:
+    def __init__(self, participant: AdministeredParticipant) -> None:
         self.participant = participant
         self.rows: deque[Row] = deque(maxlen=KEPT_ROWS)
         self.notices: deque[Notice] = deque(maxlen=KEPT_NOTICES)

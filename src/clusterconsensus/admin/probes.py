@@ -12,11 +12,10 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Sequence
-from typing import Any
 
+from clusterconsensus.admin.administered import AdministeredParticipant
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.monitoring.health import why_not_alive, why_not_ready
-from clusterconsensus.participant import Participant
 
 READY_SECONDS = 0.8
 """The timeout of a readiness check. Even with ``TOGETHER_SECONDS`` added, it is below Kubernetes'
@@ -26,7 +25,7 @@ TOGETHER_SECONDS = 0.1
 """The minimum interval between readiness checks. Probes in between wait for the next check."""
 
 
-def alive(participants: Sequence[Participant[Any]]) -> list[str]:
+def alive(participants: Sequence[AdministeredParticipant]) -> list[str]:
     """Return one line for each participant that must be restarted, with the reason.
 
     A participant that has not started yet counts as alive, because it may be replaying a long log.
@@ -45,7 +44,7 @@ def alive(participants: Sequence[Participant[Any]]) -> list[str]:
 class Readiness:
     """Checks readiness. Concurrent probes share one check, which bounds the load on the cluster."""
 
-    def __init__(self, participants: Sequence[Participant[Any]]) -> None:
+    def __init__(self, participants: Sequence[AdministeredParticipant]) -> None:
         self._participants = participants
         self._next: asyncio.Task[list[str]] | None = None
         """The next check. All probes that arrive before it starts receive its result."""
@@ -77,7 +76,7 @@ class Readiness:
             await asyncio.wait(self._running)
 
 
-async def _why_not(participant: Participant[Any]) -> str:
+async def _why_not(participant: AdministeredParticipant) -> str:
     try:
         why = why_not_ready(participant.status())
         if not why:

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Literal
 from urllib.parse import parse_qsl
 
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from clusterconsensus.admin.administered import AdministeredParticipant
 from clusterconsensus.errors import SettingsError
-from clusterconsensus.participant import Participant
 from clusterconsensus.util.units import parse_whole_number
 
 HEADERS = {
@@ -31,7 +31,7 @@ class _Query(msgspec.Struct, forbid_unknown_fields=True):
     consistency: Literal["linearizable", "local"] = "linearizable"
 
 
-async def listing_response(participant: Participant[Any], request: Request) -> Response:
+async def listing_response(participant: AdministeredParticipant, request: Request) -> Response:
     """Return the requested page.
 
     Raises:

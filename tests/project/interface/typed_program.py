@@ -18,6 +18,7 @@ from clusterconsensus import (
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 from clusterconsensus.jobs import Jobs, RunningTask, TaskResult, current_task
+from clusterconsensus.monitoring.tracing import TracedParticipant
 from clusterconsensus.store import Lock, SharedStore, Store, StoreClient
 from clusterconsensus.testing import with_context
 from examples import seat_service
@@ -123,6 +124,19 @@ async def reads_with_arguments(shop: Participant[Till], blocking: sync.Participa
     assert_type(await shop.read(Till.left, "apple", consistency="local"), list[str])
     assert_type(blocking.read(Till.left, item="apple", reserve=1), list[str])
     blocking.read(Till.left, 5)  # type: ignore[arg-type]
+
+
+async def class_from_variables() -> None:
+    async with Participant.from_env(Till()) as shop, Client.from_env() as client:
+        assert_type(shop, Participant[Till])
+        assert_type(await shop.read(lambda till: till.sold), int)
+        assert_type(await client.call(Till.sell, 2), int)
+    with sync.Participant.from_env(Till(), exit_on_failure=True) as blocking:
+        assert_type(blocking, sync.Participant[Till])
+        assert_type(blocking.state.sold, int)
+    assert_type(sync.Client.from_env(timeout=1), sync.Client)
+    assert_type(TracedParticipant.from_env(Till()), TracedParticipant[Till])
+    Participant.from_env("till")  # type: ignore[type-var]
 
 
 def unit_test(till: Till) -> None:
