@@ -57,6 +57,41 @@ print(program_of(Shop()), fingerprint(Shop()))
 """
 
 
+FACTORIES = """
+import dataclasses, functools, msgspec, os, pydantic, uuid
+from collections import defaultdict
+from datetime import UTC, datetime
+from clusterconsensus import Machine
+from clusterconsensus.runtime.versions.replay.program import program_of
+
+PREFIX = "order"
+
+def prefix():
+    return PREFIX
+
+def new_id():
+    return prefix() + uuid.uuid4().hex + os.environ["POD"]
+
+@dataclasses.dataclass
+class Order:
+    id: str = dataclasses.field(default_factory=new_id)
+    at: datetime = dataclasses.field(default_factory=lambda: datetime.now(UTC))
+
+class Row(msgspec.Struct):
+    at: datetime = msgspec.field(default_factory=functools.partial(datetime.now, tz=UTC))
+    lines: dict = msgspec.field(default_factory=functools.partial(defaultdict, list))
+
+class User(pydantic.BaseModel):
+    id: str = pydantic.Field(default_factory=new_id)
+    order: Order = pydantic.Field(default_factory=lambda: Order(id="first"))
+
+class Shop(Machine):
+    def add(self, order: Order, row: Row, user: User) -> str:
+        return prefix()
+
+print(program_of(Shop()))
+"""
+
 COMPILED = """
 import functools, sqlite3, zlib
 import duckdb, httptools, msgspec
@@ -94,3 +129,11 @@ def test_processes_agree_on_a_class_that_calls_compiled_functions():
 @pytest.mark.parametrize("release", releases_from(6))
 def test_unchanged_class_has_the_program_that_a_release_gave_it(release, tmp_path_factory):
     assert identity(SOURCE) == identity(unpacked(release.commit, tmp_path_factory))
+
+
+@pytest.mark.slow
+def test_factories_without_variables_keep_the_program_of_the_first_release_that_counts_them(
+    tmp_path_factory,
+):
+    released = unpacked("bf797661", tmp_path_factory)  # 0.13.0
+    assert identity(SOURCE, FACTORIES) == identity(released, FACTORIES)
