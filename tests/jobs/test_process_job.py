@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from clusterconsensus.jobs import Jobs, orphaned_claims, process_job, time_limit
 from clusterconsensus.jobs.running_job import RunningJob
 from clusterconsensus.jobs.thread_stop import JobStopped
+from clusterconsensus.store.running import loops
 from clusterconsensus.store.running.permit import Permit
 from tests.harness.waiting import until
 from tests.jobs.virtual_tasks import now
@@ -236,3 +237,37 @@ async def test_parent_learns_that_a_stopped_job_must_end_before_its_lease(cluste
     async with jobs:
         await asyncio.sleep(2)
     assert process.reports[-1] == pytest.approx(1 + 2 * process_job.EXIT_SHARE, abs=0.1)
+
+
+@pytest.fixture
+def slow_handler(monkeypatch):
+    monkeypatch.setattr(loops, "until_logged", lambda: asyncio.sleep(30))
+
+
+@at_levels(9)
+@pytest.mark.parametrize("kind", ["queue", "schedule"])
+async def test_slow_log_handler_delays_only_the_loop_that_failed(
+    cluster, process, slow_handler, kind
+):
+    async def fail(value=None):
+        failures.append(now())
+        raise ConnectionError
+
+    async def succeed(value=None):
+        successes.append(now())
+
+    failures, successes = [], []
+    jobs = jobs_of(cluster, process)
+    process.runs_schedules = kind == "schedule"
+    if kind == "schedule":
+        jobs.schedule("failing", every=1)(fail)
+        jobs.schedule("healthy", every=1)(succeed)
+    else:
+        jobs.queue("healthy")(succeed)
+        for delay in range(10):
+            await jobs.store.queue("healthy").put("1", delay=delay)
+        jobs.queue("failing")(fail)
+        await jobs.store.queue("failing").put_many(["1", "2"])
+    async with jobs:
+        await asyncio.sleep(10.5)
+    assert (len(failures), len(successes)) == (1, 10)

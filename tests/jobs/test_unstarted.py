@@ -258,3 +258,26 @@ async def test_only_try_of_a_task_counts_even_if_another_task_explains_the_death
         worker.store.is_partitioned = False
     await result.refresh()
     assert (len(runs), result.status) == (1, "failed")
+
+
+@pytest.mark.essential
+@at_levels(9)
+async def test_cancelled_task_is_not_requeued_by_a_take_back(cluster):
+    async def pay():
+        runs.append(None)
+
+    runs = []
+    worker, _ = app(cluster, pay, max_tries=1)
+    other, task = app(cluster, pay, max_tries=1)
+    stalled = stall_after(worker.store, is_start, 100)
+    result = await task.enqueue()
+    async with worker:
+        await stalled.wait()
+        await result.cancel()
+        await asyncio.sleep(60)
+        with pytest.raises(WaitTimeoutError):  # as after the fifth loss, the queue buries the entry
+            await hold(other.store.queue("jobs-tasks:default", max_tries=1).take(timeout=0), 0)
+        await result.refresh()
+        await asyncio.sleep(100)
+    await work(other, 10)
+    assert not runs

@@ -7,8 +7,12 @@ from unittest.mock import Mock
 import pytest
 
 from clusterconsensus import ReadFailedError
+from clusterconsensus.store import QuotaExceededError
+from clusterconsensus.store.recipes.consumer import Consumer
 from clusterconsensus.store.recipes.queue import end_with_finish
 from clusterconsensus.store.recipes.schedule import loops_of
+from clusterconsensus.store.running import loops
+from clusterconsensus.store.running.executor import Executor
 from clusterconsensus.store.running.permit import Permit
 from tests.store.virtual import at_levels, hold, started, stop
 
@@ -129,3 +133,61 @@ async def test_ticks_and_entries_wait_for_each_other(cluster, permit):
         assert (len(cluster.changes) < 30, len(cluster.state.leases)) == (True, 0)
     await stop(*ticking)
     assert order == [("Entry", 8), ("Tick", 10), ("Tick", 12), ("Entry", 14)]
+
+
+@at_levels(9)
+async def test_loop_keeps_the_permit_while_the_thread_of_its_failed_job_runs(
+    cluster, permit, monkeypatch
+):
+    class Lingering(Executor):
+        async def call(self, entry):
+            self.ends_at = store.now() + 5
+            raise TimeoutError
+
+        async def until_ready(self):
+            await asyncio.sleep(getattr(self, "ends_at", 0) - store.now())
+
+    async def job(entry):
+        starts.append(round(store.now() - began))
+
+    monkeypatch.setattr(loops, "until_logged", lambda: asyncio.sleep(30))
+    store, starts = cluster.process(), []
+    failing, healthy = store.queue("a"), store.queue("b")
+    failing.internals.use_permit(permit, None)
+    await failing.put("1")
+    began = store.now()
+    running = await started(failing.internals.run(loops.JobLoop(0), Lingering(job, None)))
+    async with consuming(healthy, permit, job):
+        await healthy.put("1")
+        await asyncio.sleep(10)
+    await stop(running)
+    assert starts == [5]
+
+
+@at_levels(9)
+async def test_entry_that_was_claimed_ahead_of_a_failure_waits_for_the_permit(cluster, permit):
+    async def job(entry):
+        has_permit.append(permit.is_held_by(b"q"))
+        end_with_finish(entry)
+        await queue.finish(entry, str(entry.token), "", revision=0)
+        raise ConnectionError
+
+    queue, has_permit = cluster.process().queue("q"), []
+    await queue.put_many(["a", "b"])
+    async with consuming(queue, permit, job):
+        await asyncio.sleep(1)
+    assert has_permit == [True, True]
+
+
+@at_levels(9)
+async def test_loop_releases_the_permit_while_it_pauses_after_a_refused_claim(
+    cluster, permit, monkeypatch
+):
+    queue = cluster.process().queue("q")
+    await queue.put("a")
+    claim = Mock(side_effect=QuotaExceededError("the store is full"))
+    monkeypatch.setattr(Consumer, "_claim", claim)
+    async with consuming(queue, permit, Mock()):
+        await asyncio.sleep(0.5)
+        assert claim.called
+        assert await permit.try_acquire(b"other")

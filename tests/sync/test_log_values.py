@@ -174,3 +174,61 @@ def test_object_as_the_key_of_an_argument_shows_its_state_at_logging():
     record = frozen(msg="%s %s", args=("stock", {cart: 1}))
     cart.size = 2
     assert record.getMessage() == "stock {Cart(1): 1}"
+
+
+class Product:
+    def __init__(self, name):
+        self.name = name
+
+
+@dataclasses.dataclass(frozen=True)
+class Offer:
+    product: Product
+
+
+class Basket:
+    def __init__(self, products, key, mapping):
+        self.products = products
+        self.key = key
+        self.counts = mapping({key(each): 1 for each in products})
+
+    def __str__(self):
+        return ", ".join(f"{self.counts[self.key(each)]} {each.name}" for each in self.products)
+
+
+@pytest.mark.parametrize("mapping", [dict, OrderedDict, Counter])
+@pytest.mark.parametrize(
+    "key", [lambda each: each, lambda each: (each, 1), lambda each: frozenset([each]), Offer, Box]
+)
+def test_object_finds_the_values_of_keys_that_are_objects(key, mapping):
+    basket = Basket([Product("tea")], key, mapping)
+    plain = frozen(msg=basket, basket=basket)
+    structured = frozen(msg={"basket": basket})
+    event = frozen(msg=Sale(basket.products, basket.counts)).msg
+    basket.counts.clear()
+    assert plain.getMessage() == str(plain.basket) == str(structured.msg["basket"]) == "1 tea"
+    assert event.source[key(event.items[0])] == 1
+
+
+def test_key_finds_its_value_from_another_field_and_from_outside_the_record():
+    tea = Product("tea")
+    record = frozen(first=tea, stock={tea: 1}, last=tea, msg="%s", args=("sold",))
+    assert record.stock[record.first] == record.stock[record.last] == record.stock[tea] == 1
+    assert (record.msg, record.args) == ("%s", ("sold",))
+
+
+def test_message_shows_its_keys_as_they_were_at_logging():
+    class Stock(Box):
+        def __str__(self):
+            return " ".join(each.name for each in self.content)
+
+    tea = Product("tea")
+    record = frozen(msg=Stock({tea: 1}))
+    tea.name = "coffee"
+    assert record.getMessage() == "tea"
+
+
+def test_key_that_refers_to_its_dictionary_is_shared():
+    counts = {}
+    counts[Offer(Product(counts))] = 1
+    assert frozen(counts=counts).counts == counts
