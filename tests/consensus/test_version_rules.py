@@ -12,7 +12,7 @@ from clusterconsensus.consensus.types import Ballot
 from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.runtime.versions.repair import vote
 from clusterconsensus.runtime.versions.repair.acknowledged import check_acknowledged
-from clusterconsensus.runtime.versions.repair.digester import Summary
+from clusterconsensus.runtime.versions.repair.summary import NoDigests, Summary, WholeDigests
 from tests.consensus.one import FIRST, A, B, C, One, noop
 
 PROGRAM = 7
@@ -109,8 +109,9 @@ def test_only_a_copy_that_was_computed_in_the_same_way_votes(difference):
         build=Build(3, packages=int(difference == "packages"), is_new=difference == "new build"),
         had_other_packages=difference == "earlier packages",
     )
-    own = Summary(1, 0, () if difference == "no own digests" else ("x",))
-    report = Summary(1 + (difference == "results"), 0, () if difference == "no digests" else ("y",))
+    own = Summary(1, 0, NoDigests() if difference == "no own digests" else WholeDigests({"x": 1}))
+    content = NoDigests() if difference == "no digests" else WholeDigests({"x": 2})
+    report = Summary(1 + (difference == "results"), 0, content)
     assert vote.takes_part(local, own, progress, report) == (difference is None)
 
 
@@ -130,7 +131,7 @@ def test_only_a_majority_of_equal_copies_with_its_rank_outvotes_a_copy(
     local = local_state()
     local.program = program
     copies = {
-        name: Summary(1, certain(5) if name == A else rank, (digest,))
+        name: Summary(1, certain(5) if name == A else rank, WholeDigests({digest: 1}))
         for name, digest in zip((A, B, C), digests, strict=True)
     }
     assert vote.outvoters(local, copies, A) == winners

@@ -9,7 +9,7 @@ from clusterconsensus.consensus.events import Outvoted
 from clusterconsensus.consensus.messages import Build
 from clusterconsensus.consensus.trust import likely
 from clusterconsensus.runtime.versions.repair import digester
-from clusterconsensus.runtime.versions.repair.digester import Summary
+from clusterconsensus.runtime.versions.repair.summary import Summary, WholeDigests
 from clusterconsensus.runtime.versions.repair.vote import takes_part
 from clusterconsensus.simulation.world.network import kind_of
 from clusterconsensus.verification.deploys.deployment import Deployment
@@ -275,9 +275,9 @@ def test_followers_with_other_results_do_not_outvote_the_master():
 
 def test_follower_with_other_results_takes_no_part_in_a_vote():
     local = SimpleNamespace(program=7, build=Build(1, 1, 9), had_other_packages=False)
-    own = Summary(1, 0, {"x": 1})
-    assert takes_part(local, own, local, Summary(1, 0, {"x": 2}))
-    assert not takes_part(local, own, local, Summary(2, 0, {"x": 2}))
+    own = Summary(1, 0, WholeDigests({"x": 1}))
+    assert takes_part(local, own, local, Summary(1, 0, WholeDigests({"x": 2})))
+    assert not takes_part(local, own, local, Summary(2, 0, WholeDigests({"x": 2})))
 
 
 @pytest.mark.essential

@@ -24,7 +24,7 @@ from clusterconsensus.runtime.monitors import (
 from clusterconsensus.runtime.requests.client_requests import ClientRequests
 from clusterconsensus.runtime.requests.flow_control import SendWindow
 from clusterconsensus.runtime.versions.repair import comparison, repairer, schedule
-from clusterconsensus.runtime.versions.repair.digester import Summary
+from clusterconsensus.runtime.versions.repair.summary import NoDigests, Summary
 from clusterconsensus.runtime.versions.replay import recorder
 from clusterconsensus.settings import Settings
 from clusterconsensus.verification.mutants.fake_host import FakeHost
@@ -320,7 +320,8 @@ def test_silent_follower_is_asked_once_per_heartbeat_until_its_round_times_out()
         host.first_number, asked = 1, []
         host.messenger.send.side_effect = lambda _, request: asked.append((request.number, now()))
         digester = MagicMock(whole_seconds=0, sample_seconds=0)
-        digester.request.side_effect = lambda _, done, **options: call_soon(done, Summary(1, 0, ()))
+        summary = Summary(1, 0, NoDigests())
+        digester.request.side_effect = lambda _, done, **options: call_soon(done, summary)
         call_soon = asyncio.get_running_loop().call_soon
         rounds = comparison.StateComparison(host, MagicMock(), digester, lambda: None)
         rounds.plan()

@@ -1,6 +1,6 @@
 """Detection and repair of copies of the state that differ between members (V1 to V6).
 
-``digester`` summarises the local copy at a given sequence, and ``comparison`` compares those
-summaries across the cluster. ``repairer`` takes a quarantined member through its repair. The core
-decides which copy is wrong (``consensus.divergence``), and sends the snapshot.
+``digester`` makes a ``summary`` of the local copy at a given sequence, and ``comparison`` compares
+the summaries across the cluster. ``repairer`` takes a quarantined member through its repair. The
+core decides which copy is wrong (``consensus.divergence``), and sends the snapshot.
 """

@@ -15,7 +15,7 @@ from clusterconsensus.consensus.quorum import is_majority
 from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.trust import LIBRARY_PROGRAM, uncertain
 from clusterconsensus.consensus.types import Incarnation
-from clusterconsensus.runtime.versions.repair.digester import Digests, Summary
+from clusterconsensus.runtime.versions.repair.summary import Content, Summary
 
 Copies = Mapping[Incarnation, Summary]
 
@@ -28,7 +28,7 @@ def takes_part(local: ReplicaState, own: Summary, progress: Progress, report: Su
     """
     return (
         report.checksum == own.checksum
-        and bool(report.digests and own.digests)
+        and bool(report.whole_digests and own.whole_digests)
         and (progress.program, progress.build.packages) == (local.program, local.build.packages)
         and not (progress.build.is_new or local.build.is_new or progress.had_other_packages)
     )
@@ -37,18 +37,18 @@ def takes_part(local: ReplicaState, own: Summary, progress: Progress, report: Su
 def outvoters(local: ReplicaState, copies: Copies, loser: Incarnation) -> list[Incarnation]:
     """Return a majority of voters whose copies of the state agree, but differ from ``loser``'s.
 
-    The result is [] if there is no such majority. A copy's ``trust`` is its *rank*: a number that
-    says up to which log position the copy is right, and whether that is certain or only likely.
+    The result is [] if there is no such majority. A copy's *rank* is a number that says up to which
+    log position the copy is right, and whether that is certain or only likely.
     """
     # A copy may vote only if its rank reaches the loser's log position; ``uncertain`` makes
     # "likely" enough. A copy with a lower rank may have recomputed, with other results, changes
     # that another version of the application has acknowledged. The library's own state machines
     # need no minimum, because all their versions compute the same results.
-    min_rank = uncertain(copies[loser].trust) if local.program > LIBRARY_PROGRAM else 0
+    min_rank = uncertain(copies[loser].rank) if local.program > LIBRARY_PROGRAM else 0
     others = {
-        name: copy.digests
+        name: copy.content
         for name, copy in copies.items()
-        if copy.trust >= min_rank and copy.digests != copies[loser].digests
+        if copy.rank >= min_rank and copy.content != copies[loser].content
     }
     return _equal_majority(local, others)
 
@@ -59,9 +59,9 @@ def readable_majority(local: ReplicaState, copies: Copies, own: Summary) -> list
     Ranks and programs do not count, because an unreadable copy could repair no other.
     """
     readable = {
-        name: copy.digests
+        name: copy.content
         for name, copy in copies.items()
-        if copy.digests and copy.checksum == own.checksum
+        if copy.whole_digests and copy.checksum == own.checksum
     }
     return _equal_majority(local, readable)
 
@@ -78,15 +78,16 @@ def undisputed_voter(
     for name, progress in reachable.items():
         copy = copies[name]
         is_alike = (progress.program, copy.checksum) == (local.program, own.checksum)
-        is_disputed = any(other.digests not in ({}, copy.digests) for other in copies.values())
-        if name in local.log.voters and copy.digests and is_alike and not is_disputed:
+        digests = copy.whole_digests
+        is_disputed = any(other.whole_digests not in (None, digests) for other in copies.values())
+        if name in local.log.voters and digests and is_alike and not is_disputed:
             return name
     return None
 
 
-def _equal_majority(local: ReplicaState, copies: dict[Incarnation, Digests]) -> list[Incarnation]:
-    for digests in copies.values():
-        equal = [name for name in copies if copies[name] == digests]
+def _equal_majority(local: ReplicaState, copies: dict[Incarnation, Content]) -> list[Incarnation]:
+    for content in copies.values():
+        equal = [name for name in copies if copies[name] == content]
         if is_majority(local.log.voters, equal):
             return equal
     return []
