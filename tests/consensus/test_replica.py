@@ -173,3 +173,35 @@ def test_submit_attempt_cache_evicts_least_recently_used_session(
     assert not submit(1, 2), "the session that was used lately is remembered"
     assert not submit(3, 1)
     assert submit(2, 1), "the one that was longest idle is not"
+
+
+@pytest.mark.parametrize("is_settled", [False, True])
+def test_updates_change_the_state_without_effects_or_a_turn(is_settled: bool) -> None:
+    one = One()
+    one.lead()
+    one.replica.settled = is_settled
+    build = messages.Build(2, is_new=True)
+    assert one.replica.master.deadline > one.now
+    for update in (
+        events.ClusterIdSaved("c2"),
+        events.BuildChanged(build),
+        events.DrainBegan(),
+        events.DrainEnded(),
+        events.HeartbeatRequested(),
+    ):
+        assert one.replica.step(update, one.now, one.chance) == []
+        assert one.replica.settled is is_settled
+    assert (one.local.cluster_id, one.local.build) == ("c2", build)
+    assert one.replica.master.holding
+    assert one.replica.master.deadline == one.now
+
+
+@pytest.mark.parametrize(("seq", "is_final"), [(1, False), (2, True), (9, True)])
+def test_drain_marks_results_as_final_unless_an_earlier_master_gave_them(
+    seq: int, is_final: bool
+) -> None:
+    one = One()
+    one.lead()
+    one.local.trust.acknowledged = messages.Acknowledged(seq)
+    one.turn(events.DrainEnded())
+    assert one.local.trust.acknowledged.is_final is is_final

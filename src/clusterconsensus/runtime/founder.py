@@ -106,7 +106,7 @@ class Founder:
         # Persist the id, and that this member is the founder.
         await call(parts.writer, lambda: self._directory.found(cluster_id))
         parts.envelopes.cluster_id = cluster_id
-        parts.replica.local.cluster_id = cluster_id
+        driver.update_core(events.ClusterIdSaved(cluster_id))
         event_without_state = events.Bootstrap(
             parts.environment.wall_seconds(), parts.member.address, initial=None
         )

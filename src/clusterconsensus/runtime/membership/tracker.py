@@ -226,7 +226,7 @@ class MembershipTracker:
                 self._host.fail(error)
                 return
             self._envelopes.cluster_id = cluster_id
-            self._local.cluster_id = cluster_id
+            self._host.update_core(events.ClusterIdSaved(cluster_id))
             self._messenger.forget_routes()
             self._parts.logger.info("%s", message)
             if next_event is not None:

@@ -47,16 +47,9 @@ class Drain:
             return
         if host.leader is not None:  # without a master, no commit or checksum can arrive
             self.is_active = True  # the driver now strips the entries from incoming messages
-            # A master holds back new submits.
-            self._master.holding = local.leads
+            host.update_core(events.DrainBegan())
             await self._wait_for(self._has_last_results)
-            # ``is_final`` records a clean stop. After one, a member that restarts with other
-            # packages must reproduce this checksum too, like one with another program. Do not set
-            # it for the results of an earlier master, which may have crashed.
-            acknowledged = local.trust.acknowledged
-            results_ballot = local.log.ballot_at(acknowledged.seq)  # None: not in the log
-            if results_ballot in (None, local.master_ballot):
-                local.trust.acknowledged = msgspec.structs.replace(acknowledged, is_final=True)
+            host.update_core(events.DrainEnded())
         if local.leads:
             await self._announce()
         # If the local results differ from the acknowledged ones, this quarantines the local state.
@@ -98,13 +91,12 @@ class Drain:
         matches, for example after a broken connection. Such a follower may be down.
         """
         began = self._host.clock()
-        master = self._master
-        master.beat_soon()
+        self._host.update_core(events.HeartbeatRequested())
         self._host.post(events.Tick())  # the core sends a heartbeat that is due at its next tick
         await self._wait_for(
             lambda: all(
                 follower.probing or follower.contact_at >= began
-                for follower in master.progress.values()
+                for follower in self._master.progress.values()
             )
         )
 

@@ -65,6 +65,9 @@ class FakeHost:
     def post(self, event: events.Event) -> None:
         self.enqueue_event(event)
 
+    def update_core(self, event: events.Update) -> None:
+        self.enqueue_event(event)
+
     def wake(self) -> None:
         self.wakes += 1
 
