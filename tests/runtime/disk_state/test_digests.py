@@ -68,7 +68,7 @@ def test_owed_round_is_repeated_until_every_follower_has_reported(tmp_path):
                 return len(owed_rounds) > 1
 
             await until(lambda: len(comparison._up_to_date_followers()) == 2)
-            comparison._schedule.owes_whole_round = True
+            comparison._schedule.on_whole_round_missed()
             comparison.plan()
             await until(is_repeated)
             members["b"].state.held.clear()
