@@ -38,7 +38,7 @@ from clusterconsensus.transport.grpc import clients_pb2 as pb
 from clusterconsensus.transport.grpc import unary
 from clusterconsensus.transport.grpc.credentials import Context, caller_of, names_of, period_of
 from clusterconsensus.transport.grpc.unread import UnreadResponses
-from clusterconsensus.transport.paths import CLUSTER_ID_HEADER
+from clusterconsensus.transport.paths import CLUSTER_ID_HEADER, UNLESS_HEADER
 from clusterconsensus.transport.responder import (
     ALL_PERMISSIONS,
     Caller,
@@ -51,6 +51,8 @@ FAILURE = "clusterconsensus-failure-bin"
 """The key of the ``Failure`` in the trailing metadata."""
 MAX_CALLS = 16_384
 """Pending calls of all clients."""
+MAX_HELD_READS = MAX_CALLS * 3 // 4
+"""With more pending calls, a read is not held, so that watches cannot lock other clients out."""
 MAX_CHANGES = 250_000
 """Changes in one request; ``max_pending_changes`` is usually lower."""
 MAX_DETAIL_CHARACTERS = 1_000
@@ -299,6 +301,9 @@ class ClientService:
             if method.call is calls.Submit:
                 self.unread.admit_submit(context.peer(), bool(request.session))
             call = method.call(timeout_seconds=_time_budget(context), **method.arguments(request))
+            digest = metadata.get(UNLESS_HEADER.lower())
+            if digest and self._open_calls <= MAX_HELD_READS:
+                caller = Caller(caller.name, caller.permissions, known_digest=str(digest))
             body = await responder.respond(call, caller)
             is_read = method.call is calls.Read or body.is_read_only
             text = await self.unread.gather(body.content, context.peer(), is_read)
