@@ -23,7 +23,7 @@ from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Range, Store, StoreClient, line
 from clusterconsensus.transport import frames
 from clusterconsensus.transport.address import parse_address
-from clusterconsensus.transport.asgi import connection, listener
+from clusterconsensus.transport.asgi import connection, handshakes, listener
 from clusterconsensus.transport.grpc import GrpcTransport, batches, members_pb2, unary
 from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.paths import path_of
@@ -228,7 +228,7 @@ def shorten_timeouts(patch, ending, kind):
     if ending.endswith("in the handshake"):
         patch.setattr(listener, "HANDSHAKE_SECONDS", 0.05)
     if "evicted" in ending:
-        patch.setattr(listener, "MAX_HANDSHAKES", 1)
+        patch.setattr(handshakes, "MAX_HANDSHAKES", 1)
         patch.setattr(incoming, "MAX_UNIDENTIFIED", 1)
     if (kind, ending) != ("line", "refused"):  # its upgrade must succeed, however late
         set_timeouts(patch, 0.2)

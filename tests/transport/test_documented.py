@@ -6,7 +6,7 @@ from clusterconsensus import calls
 from clusterconsensus.admin import listener as admin
 from clusterconsensus.store.member.service import MAX_UNSENT_ENTRIES
 from clusterconsensus.transport import frames
-from clusterconsensus.transport.asgi import admission, client_api, connection, listener
+from clusterconsensus.transport.asgi import admission, client_api, connection, handshakes, listener
 from clusterconsensus.transport.grpc import batches, server, unary, unread
 from clusterconsensus.transport.grpc import client_service as grpc_clients
 from clusterconsensus.transport.grpc import incoming as grpc_incoming
@@ -39,7 +39,7 @@ def test_documented_limits_match_constants() -> None:
         ),
         "connections in the TLS handshake": (
             f"{incoming.MAX_UNIDENTIFIED}",
-            f"{listener.MAX_HANDSHAKES}",
+            f"{handshakes.MAX_HANDSHAKES}",
             "",
         ),
         "handshake timeout": (

@@ -76,6 +76,10 @@ class LineConnection(ABC):
     def is_usable(self) -> bool:
         """Return whether it is open, and has responded recently."""
 
+    def is_awaited(self) -> bool:
+        """Return whether it is overdue, and a call still waits for it."""
+        return self.is_overdue
+
     def has_waits(self) -> bool:
         """Return whether a request is waiting for events."""
         return False
@@ -122,6 +126,9 @@ class LoopConnection(LineConnection, asyncio.Protocol):
     def is_usable(self) -> bool:
         is_recent = self._loop.time() - self._received_at < self._idle_seconds
         return is_recent and not (self._is_retired or self._transport.is_closing())
+
+    def is_awaited(self) -> bool:
+        return self.is_overdue and bool(self._late)
 
     def has_waits(self) -> bool:
         return bool(self._wait_ids)

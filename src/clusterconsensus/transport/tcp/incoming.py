@@ -109,7 +109,8 @@ class TcpServer:
         return format_address(parse_address(address)[0], sockets[0].getsockname()[1])
 
     def _batch_size(self) -> int:
-        return ACCEPT_BATCH - (0 if self.endpoint.accepting is None else len(self.unidentified))
+        handshake_count = 0 if self.endpoint.accepting is None else len(self.unidentified)
+        return max(1, ACCEPT_BATCH - handshake_count)
 
     def _on_accepted(self, sock: socket.socket) -> None:
         task = self.endpoint.loop.create_task(IncomingConnection(self).accept(sock))

@@ -1,0 +1,50 @@
+"""Paces the TLS handshakes of a listener, so that many new clients do not starve the others.
+
+A handshake costs as much as several requests. If it made the calls on open connections late, their
+clients would open further connections, and the member would never catch up. So handshakes take
+turns with the open connections, and new clients wait in the kernel's accept queue meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+MAX_HANDSHAKES = 64
+MAX_BATCH = 8
+BATCH_SECONDS = 0.05
+"""A loop iteration starts one handshake, and one more for each such period since the last batch, up
+to ``MAX_BATCH``. A loop with long iterations thus still accepts about 20 connections a second."""
+STALLED_SECONDS = 0.5
+"""A client that has begun its handshake is not evicted before this. The member has paid for it."""
+
+
+class Handshakes:
+    """The tasks that set up the accepted connections of one listener."""
+
+    def __init__(self) -> None:
+        self.tasks: dict[asyncio.Task[None], float] = {}
+        """For each task, oldest first, the time from which it may be evicted."""
+        self._batch_at = -math.inf
+
+    def batch_size(self) -> int:
+        """Return how many TLS handshakes may start now; 0 if new clients must wait."""
+        now = asyncio.get_running_loop().time()
+        idle_periods = min((now - self._batch_at) / BATCH_SECONDS, MAX_BATCH - 1)
+        self._batch_at = now
+        protected_count = sum(now < evictable_at for evictable_at in self.tasks.values())
+        return min(1 + int(idle_periods), MAX_HANDSHAKES - protected_count)
+
+    def make_room(self) -> None:
+        """If the limit is reached, evict the oldest client that is silent or has stalled."""
+        now = asyncio.get_running_loop().time()
+        running = [task for task in self.tasks if not task.cancelling()]
+        evictable = [task for task in running if self.tasks[task] <= now]
+        if len(running) >= MAX_HANDSHAKES and evictable:
+            evictable[0].cancel()
+
+    def add(self, task: asyncio.Task[None], *, has_begun: bool) -> None:
+        """Track a task until it ends. ``has_begun`` means that its client has sent something."""
+        now = asyncio.get_running_loop().time()
+        self.tasks[task] = now + STALLED_SECONDS if has_begun else -math.inf
+        task.add_done_callback(self.tasks.pop)
