@@ -185,14 +185,14 @@ def read_lines(queue: asyncio.Queue[str | None]) -> None:
 
 
 def admin_of(
-    store: Participant[Store], address: str | None
+    store: Participant[Store], address: str | None, tls: Tls | None
 ) -> contextlib.AbstractAsyncContextManager[object]:
     """Return an admin listener, or a no-op context manager if no address is given."""
     if address is None:
         return contextlib.nullcontext()
     from clusterconsensus.admin import Admin
 
-    return Admin(store, address=address)
+    return Admin(store, address=address, tls=tls)
 
 
 async def enter_cluster(store: Participant[Store], options: argparse.Namespace) -> None:
@@ -250,7 +250,7 @@ async def serve(options: argparse.Namespace) -> None:
         transport=TcpTransport(options.listen, tls=tls_of(options), settings=settings),
         settings=settings,
     )
-    async with admin_of(store, options.admin), store:
+    async with admin_of(store, options.admin, tls_of(options)), store:
         report(f"{options.id} listens on {options.listen}")
 
         read_lines(queue)

@@ -7,13 +7,14 @@ import functools
 import os
 import re
 import shlex
+import ssl
 import sys
 import textwrap
 import time
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock, patch
-from urllib.request import ProxyHandler, build_opener
+from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 import grpc
 import prometheus_client
@@ -85,6 +86,16 @@ def one_member(page, directory="data"):
 
 def get(page, url):
     with build_opener(ProxyHandler({})).open(page.localize(url), timeout=PATIENCE) as response:
+        return response.read()
+
+
+def get_with_certificate(page, url):
+    """Fetch a URL with a client certificate of the fixture ``tls``."""
+    context = ssl.create_default_context(cafile="authority.pem")
+    context.check_hostname = False  # the certificate names the manual's address
+    context.load_cert_chain("certs/client-web.pem", "certs/client-web.key")
+    opener = build_opener(ProxyHandler({}), HTTPSHandler(context=context))
+    with opener.open(page.localize(url), timeout=PATIENCE) as response:
         return response.read()
 
 
@@ -308,12 +319,14 @@ def test_state_on_disk_resumes_and_rebuilds(page, capsys, caplog):
     assert capsys.readouterr().out == "2\n3\n"
 
 
+@pytest.mark.slow
 @examples_of("threads")
-def test_admin_listener_runs_beside_a_blocking_participant(page):
+def test_admin_listener_runs_beside_a_blocking_participant(page, tls):
     page.execute(
-        page.take("beside").replace("...", "status = get('http://127.0.0.1:7200/status')"),
+        page.take("beside").replace("...", "status = get('https://127.0.0.1:7200/status')"),
         participant=sync.Participant(cluster="shop", state=stock(), **one_member(page)),
-        get=functools.partial(get, page),
+        get=functools.partial(get_with_certificate, page),
+        tls=tls,
     )
     assert b"shop" in page["status"]
 

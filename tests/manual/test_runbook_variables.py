@@ -57,11 +57,9 @@ def test_unset_variable_stops_the_step(step, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "file",
-    [example("deployment/member-variables"), example("three-hosts/variables")],
-    ids=["serve", "web"],
+    "file", ["deployment/member-variables", "three-hosts/variables", "class-on-hosts/variables"]
 )
 def test_documented_environment_file_has_the_variables_of_the_runbook(file):
     needed = [name for name in variables_of("".join(STEPS)) if name.startswith("CLUSTERC")]
     assert needed
-    assert [name for name in needed if f"{name}=" not in file] == []
+    assert [name for name in needed if f"{name}=" not in example(file)] == []

@@ -1,20 +1,16 @@
 """The programs of the README, the site's first page and the pages in ``start`` run as described."""
 
 import contextlib
-import re
-import shlex
-import shutil
 import sys
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
-from clusterconsensus.cli import main
 from tests.harness.processes import PIPES, Process, at_home
 from tests.manual.pages import ADDRESS, Page, stated_output
 from tests.participant.helpers import Ports
-from tests.support.documents import example, value
+from tests.support.documents import example
 
 READY = "ready: type a number"
 
@@ -27,26 +23,21 @@ def ports(tmp_path, monkeypatch):
         yield ports
 
 
-def create_certificates():
-    command = example("three-hosts/certificates").splitlines()[-1]
-    assert main(shlex.split(command)[1:]) == 0
-
-
-def sell_on_one_member(source, ports, *arguments):
+def sell_on_one_member(source, ports):
     """Run a till twice as a cluster of one member, and type a number each time."""
     page = Page("readme", ports)
     for _ in range(2):
-        with patch.multiple(sys, argv=["till.py", "a", *arguments], stdin=["2\n"]):
+        with patch.multiple(sys, argv=["till.py", "a"], stdin=["2\n"]):
             page.execute(page.localize(source))
 
 
-def follow_the_steps(source, arguments_of):
+def follow_the_steps(source):
     """Run three tills as processes, kill one and restart it, as the quick start does."""
     Path("till.py").write_text(source)
     with contextlib.ExitStack() as stack:
 
         def start(name):
-            command = [sys.executable, "-u", Path.cwd() / "till.py", *arguments_of(name)]
+            command = [sys.executable, "-u", Path.cwd() / "till.py", name]
             log = Path.cwd() / f"{name}.log"
             return stack.enter_context(Process(command, log, env=at_home(Path.cwd()), **PIPES))
 
@@ -79,7 +70,7 @@ def test_readme_class_keeps_its_total_across_runs(ports, capsys):
 @pytest.mark.slow
 def test_readme_class_shares_its_total_among_three_processes_and_survives_a_kill(ports):
     source = ADDRESS.sub(lambda _: ports.take(), example("readme/class-till"))
-    follow_the_steps(source, lambda name: [name])
+    follow_the_steps(source)
 
 
 def test_quick_start_has_the_programs_of_the_readme():
@@ -96,31 +87,6 @@ def test_class_of_the_first_page_keeps_its_total_across_runs(ports, capsys):
 
 
 @pytest.mark.slow
-def test_class_of_the_tutorial_starts_with_its_certificates(ports, capsys):
-    create_certificates()
-    capsys.readouterr()
-    *_, certificates = value("class-on-hosts/laptop-command").split()
-    sell_on_one_member(example("class-on-hosts/program"), ports, certificates)
-    assert capsys.readouterr().out == f"{READY}\nsold 2\n{READY}\nsold 4\n"
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
-def test_class_of_the_tutorial_survives_a_kill_on_three_hosts_with_tls(ports):
-    """A host is a loopback address, and a folder with the files that the tutorial copies there."""
-    create_certificates()
-    copied = re.findall(r"certs/\S+", example("three-hosts/copy-certificates"))
-    *_, folder = example("class-on-hosts/start").split()
-    for host in "abc":
-        Path(host + folder).mkdir(parents=True)
-        for file in copied:
-            shutil.copy(file.replace("$host", host), host + folder)
-    port = ports.take().split(":")[1]
-    source = ADDRESS.sub(rf"127.0.0.\1:{port}", example("class-on-hosts/program"))
-    follow_the_steps(source, lambda name: [name, Path(name + folder).absolute()])
-
-
-@pytest.mark.slow
 def test_class_and_locks_start_and_restart_on_one_port(ports, capsys):
     sell_on_one_member(example("pysyncobj/one-port"), ports)
     assert capsys.readouterr().out == f"{READY}\nsold 2\n{READY}\nsold 4\n"
@@ -130,4 +96,4 @@ def test_class_and_locks_start_and_restart_on_one_port(ports, capsys):
 def test_class_and_locks_on_one_port_survive_a_kill(ports):
     source, addresses = ADDRESS.subn(lambda _: ports.take(), example("pysyncobj/one-port"))
     assert addresses == 3
-    follow_the_steps(source, lambda name: [name])
+    follow_the_steps(source)

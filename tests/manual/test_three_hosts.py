@@ -1,6 +1,7 @@
-"""The tutorial's store runs as written. A host is a folder and a loopback address."""
+"""The tutorial runs as written. A host is a folder and a loopback address."""
 
 import contextlib
+import inspect
 import os
 import re
 import signal
@@ -12,15 +13,30 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus.storage.files import RealFiles
-from tests.harness.processes import Process
+from clusterconsensus.util.paths import SOCKET
+from tests.harness.processes import PIPES, Process
 from tests.participant.helpers import Ports
-from tests.support.documents import examples, read
+from tests.support.documents import example, examples
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
 HOSTS = {"a": 1, "b": 2, "c": 3, "d": 4, "laptop": 5}
-PORTS = ("7001", "7002", "7003", "7200", "7201", "7202", "7203", "8000")
+PORTS = (
+    "7001",
+    "7002",
+    "7003",
+    "7011",
+    "7012",
+    "7013",
+    "7210",
+    "7200",
+    "7201",
+    "7202",
+    "7203",
+    "8000",
+)
 ORDER = re.compile(r"^order \d+$", re.MULTILINE)
+READY = b"ready: type a number"
 SCP = """scp() {
     for target; do :; done
     while [ $# -gt 1 ]; do cp "$1" "$HOME/../${target%%:*}/${target#*:}"; shift; done
@@ -39,8 +55,13 @@ class Site:
     def localize(self, text, host):
         text = re.sub(r"\b(0\.0\.0\.0|127\.0\.0\.1)\b", f"10.0.0.{HOSTS[host]}", text)
         text = re.sub(rf":({'|'.join(PORTS)})\b", lambda port: f":{self.ports[port[1]]}", text)
-        text = re.sub(r"(?<!:)/(etc|var/lib)/shop", rf"{self.root}/{host}/\1/shop", text)
+        text = re.sub(r"(?<!:)/(etc/shop|var/lib/\w+)", rf"{self.root}/{host}/\1", text)
         return text.replace("10.0.0.", "127.0.0.")
+
+    def write_variables(self, path, text):
+        """Give each member's host the environment file, with that host's name."""
+        for host in "abc":
+            self.write(host, path, re.sub(r"(?<=[=-])a(?=[.\n])", host, text))
 
     def write(self, host, path, text):
         (self.root / host / "etc/shop").mkdir(parents=True, exist_ok=True)
@@ -52,7 +73,7 @@ class Site:
         return Process(
             ["sh", "-ec", SCP + self.localize(profile + script, host)],
             cwd=self.root / host,
-            env={"HOME": str(self.root / host), "PATH": path},
+            env={"HOME": str(self.root / host), "PATH": path, "PYTHONUNBUFFERED": "1"},
             text=True,
             is_group=True,
             **options,
@@ -109,8 +130,8 @@ def site(tmp_path):
             stack.callback(site.switch_off, host)
 
 
-def test_the_test_below_takes_exactly_the_blocks_of_the_tutorial():
-    source = read(Path(__file__))
+def test_the_test_of_the_store_takes_exactly_the_blocks_of_the_tutorial():
+    source = inspect.getsource(test_data_moves_from_a_laptop_to_three_hosts_and_survives_a_failover)
     taken = re.findall(r'site\.(?:take|run)\("([\w-]+)"', source)
     outputs = [f"{name}-output" for name in re.findall(r'site\.run\("([\w-]+)"\)', source)]
     assert sorted(taken + outputs) == sorted(examples("three-hosts"))
@@ -132,9 +153,7 @@ def test_data_moves_from_a_laptop_to_three_hosts_and_survives_a_failover(site):
     site.run("certificates")
     site.run("copy-certificates", shows_output=False)
 
-    variables = site.take("variables")
-    for host in "abc":
-        site.write(host, "etc/shop/env", re.sub(r"(?<=[=-])a(?=[.\n])", host, variables))
+    site.write_variables("etc/shop/env", site.take("variables"))
     site.profile = site.take("profile")
     site.run("copy-backup", shows_output=False)
     site.run("move")
@@ -153,3 +172,55 @@ def test_data_moves_from_a_laptop_to_three_hosts_and_survives_a_failover(site):
     site.start(server, "d")
     site.run("fourth-host")
     assert site.blocks == {}
+
+
+def sell_through_a_kill(start):
+    """Follow the numbered steps for the class, and stop each member with Ctrl-D."""
+
+    def sell(process, count):
+        process.stdin.write(f"{count}\n")
+        process.stdin.flush()
+        return process.read_line()
+
+    with contextlib.ExitStack() as stack:
+        a, b, c = (stack.enter_context(start(name)) for name in "abc")
+        assert [each.read_line() for each in (a, b, c)] == [READY] * 3
+        assert [sell(a, 2), sell(b, 3)] == [b"sold 2", b"sold 5"]
+        a.end()
+        assert sell(c, 1) == b"sold 6"
+        a = stack.enter_context(start("a"))
+        assert a.read_line() == READY
+        assert sell(a, 1) == b"sold 7"
+        assert [each.finish() for each in (a, b, c)] == [0] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
+def test_class_survives_a_kill_on_the_laptop(site):
+    site.write("laptop", "till.py", example("class-on-hosts/program"))
+    script = example("class-on-hosts/start-laptop").replace("python", "exec python")
+    sell_through_a_kill(
+        lambda name: site.shell("laptop", script.replace("name=a", f"name={name}"), **PIPES)
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
+def test_class_survives_a_kill_on_three_hosts_and_continues_as_a_service(site):
+    site.blocks |= examples("class-on-hosts")
+    program = site.take("program")
+    for host in HOSTS:
+        site.write(host, "till.py", program)
+    site.run("certificates")
+    site.run("copy-certificates", shows_output=False)
+    site.write_variables("etc/shop/till.env", site.take("variables"))
+    site.profile = site.take("profile")
+    script = site.take("start").replace("python", "exec python")
+    sell_through_a_kill(lambda host: site.shell(host, script, **PIPES))
+
+    script = site.take("serve").replace("clusterconsensus", "exec clusterconsensus")
+    with contextlib.ExitStack() as stack:
+        for host in "abc":
+            stack.enter_context(site.shell(host, script))
+        until(lambda: all((site.root / host / "var/lib/till" / SOCKET).exists() for host in "abc"))
+        site.run("operate")

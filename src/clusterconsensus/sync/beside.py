@@ -32,7 +32,7 @@ def beside(
 
     ::
 
-        with participant, beside(participant, lambda each: Admin(each, address="127.0.0.1:7200")):
+        with member, beside(member, lambda each: Admin(each, address="0.0.0.0:7200", tls=tls)):
             ...
 
     Arguments:

@@ -18,9 +18,9 @@ from tests.system.deployments.compose import Compose
 from tests.system.deployments.kubernetes import Kubernetes
 from tests.system.deployments.life import Life
 from tests.system.deployments.machine import create_network, remove_control_groups
-from tests.system.deployments.systemd import Serve, Systemd
+from tests.system.deployments.systemd import Serve, ServeClass, Systemd
 
-LONGEST_FIRST = (Kubernetes, Compose, Systemd, Serve, CeleryCompose, CelerySystemd)
+LONGEST_FIRST = (Kubernetes, Compose, Systemd, Serve, ServeClass, CeleryCompose, CelerySystemd)
 PLATFORMS = {each.name: each for each in LONGEST_FIRST}
 BUILD = "build"
 PROGRAMS = ("mmdebstrap", "systemd-nspawn", "ip", "pgrep", "nsenter", "unshare", "setpriv")

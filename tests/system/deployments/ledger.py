@@ -4,9 +4,10 @@ from collections import Counter
 
 
 class Ledger:
-    """Orders are numbered from 0. Each adds 1 to a counter of its own, and enqueues a job."""
+    """Orders are numbered from 0. Each adds 1 to a counter of its own, and may enqueue a job."""
 
-    def __init__(self):
+    def __init__(self, *, has_jobs=True):
+        self._has_jobs = has_jobs
         self.acknowledged = {}
         """The counter's value in each order's response."""
         self.errors = []
@@ -37,10 +38,11 @@ class Ledger:
             "doubled writes": sorted(
                 {number for number, count in (*enumerate(counts), *responses) if count > 1}
             ),
-            "lost jobs": [
-                number for number, _ in responses if ("shipped", str(number)) not in total
-            ],
         }
+        if self._has_jobs:
+            faults["lost jobs"] = [
+                number for number, _ in responses if ("shipped", str(number)) not in total
+            ]
         if is_planned:
             faults["failed calls"] = errors
             faults["repeated jobs"] = [

@@ -85,7 +85,8 @@ class Life:
         self.load.wait_for_orders()
         self.load.stop()
         ledger = self.load.ledger
-        wait(self.load.is_idle, "all jobs are done")
+        if self.platform.has_jobs:
+            wait(self.load.is_idle, "all jobs are done")
         if is_planned and (running := ledger.running()):
             wait(lambda: not running & ledger.running(), f"{sorted(running)} finish", 30)
         failed = len(ledger.errors)
@@ -110,7 +111,7 @@ class Life:
         wait(lambda: f"video-{server}" in self.load.ledger.running(), "the long job runs")
 
     def first_start(self):
-        self.load = Load(self.platform.servers)
+        self.load = Load(self.platform.servers, has_jobs=self.platform.has_jobs)
         self.platform.start()
         self.wait_until_healthy()
 
@@ -202,7 +203,7 @@ class Life:
     def restore(self):
         steps = Procedure(self.platform, "restore", OTHERS=self._others())
         assert self._first_after_backup is not None, "the step backup must come first"
-        self.platform.shell(self.a, "clusterconsensus kv put mistake yes")
+        self.platform.make_mistake()
         steps.step("the chosen host", self.a)
         steps.step("every host", *self.platform.members)
         self.load.stop()
@@ -210,7 +211,7 @@ class Life:
         steps.step("the chosen host", self.a)
         self.load.start(next(iter(self.load.addresses)))
         self._add_the_other_hosts(steps)
-        self.platform.shell(self.a, "clusterconsensus kv get mistake  # exits with 1")
+        self.platform.check_mistake_is_gone()
 
     def _others(self):
         return " ".join(f"{each}={self.platform.address(each)}" for each in (self.b, self.c))

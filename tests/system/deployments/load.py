@@ -36,9 +36,9 @@ def post(address, path):
 class Load:
     """One sender for each web server, given their addresses by name."""
 
-    def __init__(self, addresses):
+    def __init__(self, addresses, *, has_jobs=True):
         self.addresses = addresses
-        self.ledger = ledger = Ledger()
+        self.ledger = ledger = Ledger(has_jobs=has_jobs)
         self.sent = 0
         self._served = Counter()
         self._senders = {}

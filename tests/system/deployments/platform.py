@@ -15,6 +15,7 @@ class Platform(ABC):
     members: list[str]
     servers: dict[str, str]
     """The web servers' addresses by name. The first one outlives the other two members."""
+    has_jobs = True
     small_disk: os.PathLike
     """The tmpfs that holds the third member's directory."""
 
@@ -72,6 +73,13 @@ class Platform(ABC):
 
     def check_while_a_member_is_empty(self, member):  # noqa: B027
         """Check what is special to the platform while a member awaits its readmission."""
+
+    def make_mistake(self):
+        """Change the data in a way that the restore must undo."""
+        self.shell(self.members[0], "clusterconsensus kv put mistake yes")
+
+    def check_mistake_is_gone(self):
+        self.shell(self.members[0], "clusterconsensus kv get mistake  # exits with 1")
 
     def further_steps(self, life):
         """Return the planned steps that only this platform has."""

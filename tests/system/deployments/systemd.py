@@ -1,8 +1,11 @@
-"""The shipped units under systemd: an application with its own member, and ``serve``."""
+"""The shipped units under systemd: an application's member, and ``serve`` of a store or a class."""
 
-from tests.support.documents import example
+from pathlib import Path
+
+from tests.support.documents import example, read
 from tests.system.deployments import shipped
 from tests.system.deployments.commands import wait
+from tests.system.deployments.load import post
 from tests.system.deployments.three_hosts import LONG_JOB_SECONDS, ThreeHosts
 
 SHOP_UNITS = ("shop-web", "shop-worker")
@@ -76,7 +79,8 @@ class Serve(Systemd):
     def deploy(self, life):
         """The applications are clients, so they keep serving."""
         for name, host in self.hosts.items():
-            life.start_long_job(name, LONG_JOB_SECONDS)
+            if self.has_jobs:
+                life.start_long_job(name, LONG_JOB_SECONDS)
             host.shell("sudo systemctl restart clusterconsensus", user="admin")
             life.wait_until_healthy()
 
@@ -84,3 +88,27 @@ class Serve(Systemd):
         super().switch_on(member)
         if not (self.disks[member] / f"clusterconsensus/member-{member}.pem").exists():
             self.copy_certificates(self.hosts[member])  # they were on the lost disk
+
+
+class ServeClass(Serve):
+    """The same unit runs a class, and the web servers are its clients."""
+
+    name = "serve-class"
+    has_jobs = False
+
+    def configure(self, host):
+        super().configure(host)
+        for file, source in (("till.py", "till.py"), ("shop.py", "till_shop.py")):
+            host.write(f"/srv/shop/{file}", read(Path(__file__).with_name(source)))
+        host.shell("cat >> /etc/clusterconsensus.env", input=example("deployment/class-variables"))
+        host.shell("cat >> /etc/shop/env", input=example("deployment/class-client-variables"))
+
+    def install(self, host):
+        self.enable(host, *self.units, "shop-web")
+
+    def make_mistake(self):
+        post(self.servers["a"], "/mistake")
+        assert post(self.servers["a"], "/has-mistake") == [True]
+
+    def check_mistake_is_gone(self):
+        assert post(self.servers["a"], "/has-mistake") == [False]
