@@ -326,6 +326,15 @@ def test_failure_ends_the_process_only_on_request(options, seconds, status, alon
     assert ("the member has failed" in ended.stderr) == bool(status)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("package", ["starlette", "uvicorn"])
+def test_missing_extra_is_named(package, alone):
+    program = f"import sys; sys.modules[{package!r}] = None\n{MEMBER}"
+    command = [sys.executable, "-c", program]
+    ended = run_process(command, env=environment(**alone), cwd=ROOT, capture_output=True, text=True)
+    assert ended.stderr.endswith("pip install 'clusterconsensus[http]'\n")
+
+
 MEMBER = """
 from clusterconsensus.sync import Participant
 from tests.participant.environments import Till
