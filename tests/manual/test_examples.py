@@ -10,7 +10,6 @@ import shlex
 import ssl
 import sys
 import textwrap
-import time
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock, patch
@@ -211,13 +210,25 @@ async def refuses(page):
 
 
 async def sweeps(page):
-    page.execute(page.take("class-seats").replace("sleep(1)", "sleep(0.01)"), time=time)
+    page.run("class-seats")
     state = page["Seats"]()
     async with Participant(cluster="shop", state=state, **one_member(page, "seats")) as shop:
         await shop.call(page["Seats"].hold, 1, 0)
         await shop.call(page["Seats"].hold, 2, 3600)
-        async with background(page["sweep_seats"](shop)):
-            await asyncio.to_thread(until, lambda: state.held_until.keys() == {2})
+        await asyncio.to_thread(until, lambda: state.held_until.keys() == {2})
+
+
+async def watches(page):
+    shown = asyncio.Queue()
+    state = page["Till"]()
+    async with (
+        Participant(cluster="shop", state=state, **one_member(page, "watched")) as shop,
+        background(page.arun("watch", shop=shop, print=shown.put_nowait)),
+    ):
+        assert await shown.get() == 0
+        await shop.call(page["Till"].sell, 2)
+        assert await shown.get() == 2
+    del page.names["print"]
 
 
 async def serves_clients(page):
@@ -244,7 +255,7 @@ def test_replicated_class_runs_in_each_way_of_the_guide(page, tls, capsys):
     assert capsys.readouterr().out == stated_output(blocking) + "4\n"
     asyncio.run(page.execute(asynchronous))
     assert capsys.readouterr().out == stated_output(asynchronous) == "2\n"
-    for part in (starts_reacts_and_closes, refuses, sweeps, serves_clients):
+    for part in (starts_reacts_and_closes, refuses, sweeps, watches, serves_clients):
         asyncio.run(asyncio.wait_for(part(page), PATIENCE))
     assert capsys.readouterr().out == "2\n8\n" * 2
     page.run("any-call")
@@ -457,7 +468,7 @@ def test_example_settings_are_valid(page):
 async def test_admin_listener_reports_the_member(page):
     first, second = (Participant(cluster="shop", state=stock(), **one_member(page)) for _ in "12")
     fetch = functools.partial(asyncio.to_thread, get, page, "http://127.0.0.1:7200/status")
-    await page.arun("import-admin", "got = await fetch()", participant=first, fetch=fetch)
+    await page.arun("import-admin", "got = await fetch()", participant=first, fetch=fetch, tls=None)
     assert b"shop" in page["got"]
     async with second:
         await page.arun("app-mount", participant=second, app=FastAPI())

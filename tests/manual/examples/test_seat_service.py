@@ -1,5 +1,6 @@
 """``examples/seat_service.py`` and its page: three servers, a deploy and an outage."""
 
+import asyncio
 import contextlib
 import functools
 import sys
@@ -7,12 +8,14 @@ import textwrap
 
 import pytest
 
+from tests.admin.browser import browser, needs_browser, until_shown
 from tests.harness import waiting
 from tests.harness.commands import run_process
 from tests.harness.ports import Ports
-from tests.harness.processes import ROOT, Process, at_home
+from tests.harness.processes import ROOT, Process
 from tests.harness.web import fetch
 from tests.manual.examples.programs import Client
+from tests.participant.environments import environment
 from tests.support.documents import example
 from tests.support.patience import PATIENCE
 
@@ -24,13 +27,14 @@ until = functools.partial(waiting.until, seconds=PATIENCE, pause=0.1)
 def second_version():
     method = textwrap.indent(example("service/new-method"), "    ")
     program = example("service/program").replace("(Machine)", "(Machine, version=2)")
-    program = program.replace("    def sweep", f"{method}\n    def sweep")
+    program = program.replace("    @timer", f"{method}\n    @timer")
     return program + "\n" + example("service/new-route")
 
 
 def python(*arguments, cwd):
     command = [sys.executable, *map(str, arguments)]
-    done = run_process(command, cwd=cwd, capture_output=True, text=True)
+    variables = environment(cluster="seats", directory=cwd / "unused")
+    done = run_process(command, cwd=cwd, env=variables, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -47,7 +51,7 @@ def test_unit_test_passes(tmp_path):
     python("-c", example("service/unit-test") + "\n" + call, cwd=tmp_path)
 
 
-def test_loop_for_expiry_is_in_the_program_that_mypy_checks():
+def test_timer_of_the_guide_is_in_the_program_that_mypy_checks():
     checked = (ROOT / "tests/project/interface/typed_program.py").read_text()
     assert example("classes/class-seats").strip() in checked.replace("  # noqa: RUF012", "")
 
@@ -65,8 +69,15 @@ def test_service_refuses_expires_deploys_and_reports_an_outage(tmp_path):
 
         def start(name, directory):
             port = ports.take().rpartition(":")[2]
-            variables = {"MEMBER": name, "MEMBERS": members, "ADMINS": listeners}
-            variables |= at_home(tmp_path) | {"HOLD_SECONDS": "0" if name == "c" else "3600"}
+            variables = environment(
+                cluster="seats",
+                name=name,
+                members=members,
+                directory=tmp_path / name,
+                client=admins[name],
+                others=listeners,
+            )
+            variables["HOLD_SECONDS"] = "0" if name == "c" else "3600"
             command = [sys.executable, "-m", "uvicorn", "seat_service:app", "--port", port]
             log = tmp_path / f"{port}.log"
             process = Process([*command, "--app-dir", str(directory)], log, env=variables)
@@ -94,7 +105,7 @@ def test_service_refuses_expires_deploys_and_reports_an_outage(tmp_path):
         until(lambda: served("c", "GET", "/seats/13") == (200, {"customer": None}))
 
         options = ["--state", "seat_service:Seats", "--previous", EXAMPLES]
-        output = python("-m", "clusterconsensus", "replay", "seats-data/c", *options, cwd=tmp_path)
+        output = python("-m", "clusterconsensus", "replay", "c", *options, cwd=tmp_path)
         assert "never called:  cancel\n" in output
         assert webs["a"]("DELETE", "/seats/12")[0] == 503
         stop("c")
@@ -111,12 +122,47 @@ def test_service_refuses_expires_deploys_and_reports_an_outage(tmp_path):
 
 
 @pytest.mark.slow
+@needs_browser
+def test_browser_follows_a_seat_through_an_expiry_and_a_restart(tmp_path):
+    def server(hold_seconds):
+        variables = environment(cluster="seats", directory=tmp_path / "data")
+        variables["HOLD_SECONDS"] = hold_seconds
+        command = [sys.executable, "-m", "uvicorn", "seat_service:app", "--port", port]
+        command += ["--app-dir", str(EXAMPLES), "--timeout-graceful-shutdown", "1"]
+        return Process(command, tmp_path / f"{hold_seconds}.log", env=variables)
+
+    async def put(path):
+        await asyncio.to_thread(until, lambda: fetch(f"http://{address}/seats/12"))
+        assert Client(int(port))("PUT", path)[0] == 200
+
+    async def main():
+        async with browser(tmp_path / "profile") as page:
+            with server("2") as first:
+                await put("/holds/1/bob")
+                await page.open(f"http://{address}/seats/12/page")
+                await until_shown(page, "h1", "Seat 12: free")
+                await put("/holds/12/%3Cb%3Eada")
+                await until_shown(page, "h1", "Seat 12: <b>ada")
+                await until_shown(page, "h1", "Seat 12: free")
+                first.terminate()
+                first.wait(PATIENCE)
+            with server("3600"):
+                await put("/holds/12/bob")
+                await until_shown(page, "h1", "Seat 12: bob")
+
+    with Ports() as ports:
+        address = ports.take()
+        port = address.rpartition(":")[2]
+        asyncio.run(main())
+
+
+@pytest.mark.slow
 def test_server_exits_when_an_error_stops_its_member(tmp_path):
     program = example("service/program").replace(
         "bookings = self.bookings.items()", "raise StateFailedError('the disk is gone')"
     )
     (tmp_path / "broken.py").write_text(f"from clusterconsensus import StateFailedError\n{program}")
-    variables = at_home(tmp_path) | {"MEMBERS": "a=127.0.0.1:0", "ADMINS": "a=127.0.0.1:0"}
+    variables = environment(cluster="seats", directory=tmp_path / "data")
     command = [sys.executable, "-m", "uvicorn", "broken:app", "--port", "0"]
     done = run_process(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
     assert done.returncode != 0

@@ -1,12 +1,8 @@
 """A program that `make check` passes to mypy. An ignored error that does not occur fails too."""
 
-import asyncio
-import contextlib
-import time
 from typing import Any, assert_type
 
 from clusterconsensus import (
-    ConsensusError,
     EventHandler,
     Machine,
     Participant,
@@ -14,6 +10,7 @@ from clusterconsensus import (
     calls,
     query,
     sync,
+    timer,
 )
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
@@ -210,19 +207,39 @@ class Seats(Machine):
     def hold(self, seat: int, seconds: float) -> None:
         self.held_until[seat] = self.context.time + seconds
 
+    def expired(self, now: float) -> list[int]:  # only reads, so it has no context
+        return [seat for seat, until in self.held_until.items() if until <= now]
+
+    @timer(when=expired)
     def sweep(self) -> None:
         for seat in self.expired(self.context.time):
             del self.held_until[seat]
 
-    def expired(self, now: float) -> list[int]:  # only reads, so it has no context
-        return [seat for seat, until in self.held_until.items() if until <= now]
+    @timer(when=hold)  # type: ignore[arg-type]
+    def misdeclared(self) -> None: ...
 
 
-async def sweep_seats(shop: Participant[Seats]) -> None:  # a task on every member
-    while True:
-        await asyncio.sleep(1)
-        if not shop.is_master:
-            continue
-        with contextlib.suppress(ConsensusError):  # the next round tries again
-            if await shop.read(Seats.expired, time.time()):
-                await shop.call(Seats.sweep)
+async def watches(
+    shop: Participant[Till],
+    client: Client,
+    blocking_shop: sync.Participant[Till],
+    blocking_client: sync.Client,
+) -> None:
+    async for sold in shop.watch(lambda till: till.sold):
+        assert_type(sold, int)
+    assert_type(await anext(shop.watch(Till.left, "apple", timeout=1)), list[str])
+    assert_type(await anext(shop.watch(Till.left, item="apple")), list[str])
+    async with client.watch(Till.left, "apple", timeout=1) as watch:
+        assert_type(await anext(watch), list[str])
+    assert_type(await anext(client.watch(Till.left, item="apple")), list[str])
+    assert_type(blocking_shop.watch(Till.left, "apple"), sync.Stream[list[str]])
+    for left in blocking_client.watch(Till.left, "apple", reserve=1):
+        assert_type(left, list[str])
+    shop.watch(Till.left, 5)  # type: ignore[arg-type]
+    client.watch(Till.left, 5)  # type: ignore[arg-type]
+    blocking_shop.watch(Till.left, 5)  # type: ignore[arg-type]
+    blocking_client.watch(Till.left, 5)  # type: ignore[arg-type]
+
+
+async def timers(shop: Participant[Seats]) -> None:
+    assert_type(await shop.call(Seats.sweep), None)
