@@ -29,9 +29,9 @@ SOURCES = {
     "log_cache_bytes": "local.log.cached_bytes",
     "recovering": "local.recovering",
     "diverged": "local.quarantined",
-    "divergence": "driver.reconciler.repairer.divergence",
-    "divergences": "driver.reconciler.repairer.divergences",
-    "repairs": "driver.reconciler.repairer.repairs",
+    "divergence": "driver.repairer.divergence",
+    "divergences": "driver.repairer.divergences",
+    "repairs": "driver.repairer.repairs",
     "snapshot_trouble": "driver.snapshots.snapshotter.trouble",
     "rival": "driver.quorum_monitor.rivals.trouble",
 }
