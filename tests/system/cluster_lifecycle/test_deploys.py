@@ -78,7 +78,7 @@ def certain_seq(directory):
     """Return the sequence up to which a member has recorded its copy as certainly right."""
     path = f"{directory}/{records.CHECKPOINTS}"
     found = records.read(RealFiles(), path, list[records.Checkpoint]) or []
-    return max([0, *(each.changed for each in found if each.trust >= certain(each.changed))])
+    return max([0, *(each.changed for each in found if each.rank >= certain(each.changed))])
 
 
 @pytest.mark.slow
