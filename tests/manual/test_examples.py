@@ -464,11 +464,14 @@ def test_example_settings_are_valid(page):
     assert page["settings"].validate().election_timeout_seconds == 3
 
 
+@pytest.mark.slow
 @examples_of("monitoring")
-async def test_admin_listener_reports_the_member(page):
+async def test_admin_listener_reports_the_member(page, tls):
     first, second = (Participant(cluster="shop", state=stock(), **one_member(page)) for _ in "12")
-    fetch = functools.partial(asyncio.to_thread, get, page, "http://127.0.0.1:7200/status")
-    await page.arun("import-admin", "got = await fetch()", participant=first, fetch=fetch, tls=None)
+    fetch = functools.partial(
+        asyncio.to_thread, get_with_certificate, page, "https://127.0.0.1:7200/status"
+    )
+    await page.arun("import-admin", "got = await fetch()", participant=first, fetch=fetch, tls=tls)
     assert b"shop" in page["got"]
     async with second:
         await page.arun("app-mount", participant=second, app=FastAPI())
