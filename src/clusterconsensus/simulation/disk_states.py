@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import random
 import shutil
 import tempfile
 import weakref
@@ -12,10 +13,25 @@ from pathlib import Path
 from typing import Self
 
 from clusterconsensus.simulation.world.disk import Disk
-from clusterconsensus.state import DiskState, State, whole
+from clusterconsensus.state import DiskState, State, TransactionalState, whole
 from clusterconsensus.storage.files import Files
 from clusterconsensus.storage.state_files import STATE, RealStateFiles, Stamp
 from clusterconsensus.util.checksum import crc32
+
+IMAGE_PROBABILITY = 0.7
+"""How often a power failure returns a ``TransactionalState`` to an earlier moment."""
+
+
+def begin_change(state: object) -> None:
+    """Write a mark to a ``TransactionalState``, as a member does before each change."""
+    if isinstance(state, TransactionalState):
+        state.write_bookmark(b"0")
+
+
+def commit(state: object) -> None:
+    """Commit a ``TransactionalState``, as a member does before a read or a change of thread."""
+    if isinstance(state, TransactionalState):
+        state.commit()
 
 
 def content_of(state: State) -> bytes:
@@ -25,6 +41,7 @@ def content_of(state: State) -> bytes:
     """
     if not isinstance(state, DiskState):
         return whole(state.snapshot())
+    commit(state)
     digest = getattr(state, "state_digest", None)
     return b"" if digest is None else whole(digest())
 
@@ -57,6 +74,7 @@ class Scratch:
             directory.mkdir(exist_ok=True)
             state.open(directory)
             self._open[id(state)] = state, directory
+            commit(state)
         return state
 
     def directory_of(self, state: State) -> Path:
@@ -72,6 +90,8 @@ class Scratch:
         """Close a state if it is open, ignoring its errors, and delete its files."""
         if (found := self._open.pop(id(state), None)) is not None:
             with contextlib.suppress(Exception):  # ``check_state`` reports it
+                commit(state)
+            with contextlib.suppress(Exception):
                 found[0].close()
             shutil.rmtree(found[1], ignore_errors=True)
 
@@ -90,12 +110,18 @@ class SimulatedStateFiles:
     Files that were not sealed then lose half of their content, but seem to be unchanged. A stamp
     holds a checksum instead of times, so that a seed always gives the same run.
 
+    The files of a ``TransactionalState`` may instead return to an *image*: a copy from an earlier
+    moment, even from within a change, an install or the member's commit.
+
     Arguments:
         disk: The machine's disk, whose faults also strike the operations here.
         scratch: Provides the real directory.
+        rng: Chooses the images; None unless the state is transactional.
     """
 
-    def __init__(self, disk: Disk, scratch: Scratch) -> None:
+    def __init__(self, disk: Disk, scratch: Scratch, rng: random.Random | None = None) -> None:
+        self._rng = rng
+        self._image: Path | None = None
         self._disk = disk
         self._scratch = scratch
         self._path = scratch.new_path()
@@ -115,12 +141,13 @@ class SimulatedStateFiles:
         self._disk.begin("remove", self._name)
         RealStateFiles().empty(path)
         self._is_torn = False
+        self._drop_image()
         return path
 
     def stamps(self, path: Path) -> list[Stamp]:
         if not self._is_torn:
             contents = {
-                os.fsencode(file.relative_to(path)): file.read_bytes() for file in _in(path)
+                os.fsencode(file.relative_to(path)): file.read_bytes() for file in files_in(path)
             }
             self._seen = [
                 Stamp(name, len(data), 0, 1 << 32 | crc32(data)) for name, data in contents.items()
@@ -130,6 +157,7 @@ class SimulatedStateFiles:
     def seal(self, path: Path) -> list[Stamp]:
         self._disk.begin("datasync", self._name)
         self.is_durable = True
+        self._drop_image()
         return self.stamps(path)
 
     def move(self) -> None:
@@ -137,16 +165,32 @@ class SimulatedStateFiles:
         old, self._path = self._path, self._scratch.new_path()
         shutil.copytree(old, self._path, symlinks=True)
 
+    def take_image(self, probability: float) -> None:
+        """With a probability, let a later power failure return the files to this moment."""
+        if self._rng is not None and self._rng.random() < probability:
+            self._drop_image()
+            self._image = Path(shutil.copytree(self._path, self._scratch.new_path(), symlinks=True))
+
+    def _drop_image(self) -> None:
+        if self._image is not None:
+            shutil.rmtree(self._image)
+            self._image = None
+
     def lose_power(self) -> None:
-        """Damage the files, unless they are durable."""
-        if not self.is_durable:
+        """Damage the files or undo their latest writes, unless they are durable."""
+        if self._rng is not None:
+            if self._image is not None and self._rng.random() < IMAGE_PROBABILITY:
+                shutil.rmtree(self._path)
+                self._path = self._image
+                self._image = None
+        elif not self.is_durable:
             self._is_torn = True
-            for file in _in(self._path):
+            for file in files_in(self._path):
                 data = file.read_bytes()
                 file.unlink()  # it may be read-only, or have other links
                 file.write_bytes(data[: len(data) // 2])
 
 
-def _in(directory: Path) -> list[Path]:
+def files_in(directory: Path) -> list[Path]:
     """Return the regular files below a directory."""
     return sorted(each for each in directory.rglob("*") if each.is_file() and not each.is_symlink())

@@ -24,6 +24,8 @@ def any_number(rng):
 class Rows(TransactionalState):
     """The part that does not depend on the database."""
 
+    survives_power_failure = False
+
     def __init__(self):
         self.calls = []
 
@@ -46,13 +48,11 @@ class Rows(TransactionalState):
 
 
 class SqliteRows(Rows):
-    synchronous = "OFF"
-
     def open(self, directory):
         self.path = directory / "rows.sqlite"
         self.db = sqlite3.connect(self.path, check_same_thread=False, isolation_level=None)
         try:
-            self.db.execute(f"PRAGMA synchronous = {self.synchronous}")
+            self.db.execute(f"PRAGMA synchronous = {int(self.survives_power_failure)}")
             self.db.execute("PRAGMA journal_mode = WAL")
             self.db.execute("CREATE TABLE IF NOT EXISTS rows (id INTEGER PRIMARY KEY, value)")
             self.db.execute("CREATE TABLE IF NOT EXISTS bookmark (id INTEGER PRIMARY KEY, value)")
@@ -106,7 +106,11 @@ class LmdbRows(Rows):
 
     def open(self, directory):
         self.environment = lmdb.open(
-            os.fspath(directory), map_size=1 << 24, max_dbs=1, sync=False, metasync=False
+            os.fspath(directory),
+            map_size=1 << 24,
+            max_dbs=1,
+            sync=self.survives_power_failure,
+            metasync=False,
         )
         self.table = self.environment.open_db(b"rows")
         self.open_transaction = None

@@ -10,7 +10,13 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
-from clusterconsensus import ConsensusError, ReadFailedError, SettingsError, StateFailedError
+from clusterconsensus import (
+    ConsensusError,
+    OutcomeUnknownError,
+    ReadFailedError,
+    SettingsError,
+    StateFailedError,
+)
 from clusterconsensus.runtime.disk_state.session_cache import SessionCache
 from clusterconsensus.state import check_state
 from clusterconsensus.storage import committer
@@ -292,7 +298,7 @@ class CommitsFirst(RollsBackAll):
 def test_rollback_of_earlier_changes_stops_the_member(tmp_path, make_state):
     async def main():
         async with running(tmp_path, make_state=make_state) as members:
-            with pytest.raises(ConsensusError):
+            with pytest.raises(OutcomeUnknownError):
                 await members["a"].submit(-1)
             with pytest.raises(StateFailedError, match="has rolled back earlier changes"):
                 await members["a"].wait_closed()

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from clusterconsensus import DiskFullError
+from clusterconsensus.settings import MIB
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.snapshot_store import SnapshotStore
 from tests.participant.helpers import STEADY, cluster, run
@@ -103,6 +104,28 @@ def test_snapshot_that_would_nearly_fill_the_volume_fails_and_the_member_serves(
                 await member.snapshot()
             assert "must stay free" in str(member.status())
             assert await member.submit(1) == sum(AMOUNTS) + 2
+
+    run(main())
+
+
+@pytest.mark.essential
+def test_snapshot_leaves_two_journal_segments_beside_the_space_for_the_state(tmp_path):
+    class Large(Ledger):
+        padding_mib = 0
+
+        def snapshot(self):
+            return [*[b" " * MIB] * self.padding_mib, *super().snapshot()]
+
+    async def main():
+        settings = replace(STEADY, segment_bytes=4 * MIB)
+        async with stopped(tmp_path, settings=settings) as members:
+            files = SmallVolume()
+            member = await members.start("a", state=Large(), files=files)
+            await member.submit(1)
+            files.spare_bytes = 82 * MIB
+            member.state.padding_mib = 46  # leaves 36 MiB instead of 32 + 2 * 4
+            with pytest.raises(DiskFullError, match="must stay free"):
+                await member.snapshot()
 
     run(main())
 

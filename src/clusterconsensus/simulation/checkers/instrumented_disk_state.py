@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
+from typing import Any, BinaryIO
 
 from clusterconsensus.simulation.checkers.instrumented_state import (
     APPLIED_BYTES,
@@ -13,8 +14,12 @@ from clusterconsensus.simulation.checkers.instrumented_state import (
     InstrumentedState,
 )
 from clusterconsensus.simulation.disk_states import SimulatedStateFiles, content_of
-from clusterconsensus.state import Codec, DiskState, State
+from clusterconsensus.state import Codec, Context, DiskState, State, TransactionalState
+from clusterconsensus.storage.committer import stored_bookmark
 from clusterconsensus.util.chunks import Chunks
+
+IMAGE_PROBABILITIES = {"apply": 0.02, "install": 0.5, "commit": 0.3}
+"""How often the files are copied at each kind of call. The copying limits the simulator's speed."""
 
 
 class InstrumentedDiskState(InstrumentedState, DiskState):
@@ -50,9 +55,14 @@ class InstrumentedDiskState(InstrumentedState, DiskState):
         own.mkdir(exist_ok=True)
         self._disk_state.open(own)
         self._count_file = count_file
-        self.applied = int.from_bytes(count_file.read_bytes(), "big") if count_file.exists() else 0
-        if has_resumed:
+        count = self._stored_count(count_file)
+        self.applied = count or 0
+        if has_resumed and count is not None:
             self._on_content(self.applied, content_of(self.state))
+
+    def _stored_count(self, count_file: Path) -> int | None:
+        """Return the number of changes in the files, or None if a member would not use them."""
+        return int.from_bytes(count_file.read_bytes(), "big") if count_file.exists() else 0
 
     def close(self) -> None:
         count_file, self._count_file = self._count_file, None
@@ -79,3 +89,43 @@ class InstrumentedDiskState(InstrumentedState, DiskState):
             self._chunks.close()
         with contextlib.suppress(Exception):
             self.close()
+
+
+class InstrumentedTransactionalState(InstrumentedDiskState, TransactionalState):
+    """An ``InstrumentedDiskState`` that also appends its number of changes to each bookmark."""
+
+    @property
+    def _database(self) -> TransactionalState:
+        assert isinstance(self._disk_state, TransactionalState)
+        return self._disk_state
+
+    def _stored_count(self, count_file: Path) -> int | None:
+        if count_file.exists():  # the state was closed
+            count = super()._stored_count(count_file)
+            count_file.unlink()
+            return count
+        stored = stored_bookmark(self._database)
+        if stored is None or stored[:-APPLIED_BYTES].isdigit():  # a mark describes no data
+            return None
+        return int.from_bytes(stored[-APPLIED_BYTES:], "big")
+
+    def write_bookmark(self, bookmark: bytes) -> None:
+        self._database.write_bookmark(bookmark + self.applied.to_bytes(APPLIED_BYTES, "big"))
+
+    def read_bookmark(self) -> bytes | None:
+        stored = stored_bookmark(self._database)
+        return None if stored is None else stored[:-APPLIED_BYTES]
+
+    def commit(self) -> None:
+        self._files.take_image(IMAGE_PROBABILITIES["commit"])
+        self._database.commit()
+
+    def apply(self, change: Any, context: Context) -> Any:
+        try:
+            return super().apply(change, context)
+        finally:
+            self._files.take_image(IMAGE_PROBABILITIES["apply"])
+
+    def install(self, snapshot: BinaryIO) -> None:
+        super().install(snapshot)
+        self._files.take_image(IMAGE_PROBABILITIES["install"])

@@ -22,11 +22,14 @@ The checks, by the name that their findings carry:
 - ``snapshot`` and ``install``: a snapshot is bytes, or chunks that later changes do not affect.
   Taking it changes nothing, and installing it into an empty or used state restores the original;
 - ``resume``: a ``DiskState`` that opens the files of a closed one continues where that has stopped;
+- ``transactions``: after a crash, the bookmark of a ``TransactionalState`` describes its data, and
+  no change rolls back another;
 - ``results``: every result can be encoded, and none is a mutable part of the state;
 - ``raising``: a change that raises leaves the state unchanged.
 
-Reading order: ``loading``, ``findings``, ``apply``, the in-process ``result_checks``, ``snapshots``
-and ``resume``, then ``determinism`` with ``messages`` and ``child``, and ``suite``.
+Reading order: ``loading``, ``findings``, ``apply``, the in-process ``result_checks``,
+``snapshots``, ``resume`` and ``transactions``, then ``determinism`` with ``messages`` and
+``child``, and ``suite``.
 """
 
 from clusterconsensus.simulation.state_checks.findings import Finding, Findings

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from clusterconsensus.errors import SettingsError
+from clusterconsensus.simulation.disk_states import commit
 from clusterconsensus.simulation.state_checks.apply import Answer, FoundError, first_difference
 from clusterconsensus.simulation.state_checks.findings import Finding
 from clusterconsensus.simulation.state_checks.result_checks import Trial
@@ -53,6 +54,7 @@ def _reopened(trial: Trial, state: State, moment: str) -> State:
     directory, new = trial.scratch.directory_of(state), trial.loaded.factory()
     method = "close"
     try:
+        commit(state)
         elsewhere(lambda: trial.scratch.close(state))
         method = "open"
         return elsewhere(lambda: trial.scratch.open(new, directory))

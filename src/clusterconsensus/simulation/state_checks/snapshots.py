@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
+from clusterconsensus.simulation.disk_states import commit
 from clusterconsensus.simulation.state_checks.apply import (
     Answer,
     FoundError,
@@ -68,6 +69,7 @@ def begin(trial: Trial, state: State, moment: str) -> bytes | Iterable[object]:
         FoundError: ``snapshot`` raised, or returned neither bytes nor an iterable.
     """
     try:
+        commit(state)
         snapshot: object = state.snapshot()
     except Exception as error:
         raise FoundError(
@@ -142,8 +144,14 @@ def put(trial: Trial, state: State, snapshot: bytes, moment: str) -> None:
     Raises:
         FoundError: ``install`` raised.
     """
+
+    def install() -> None:
+        install_snapshot(state.install, snapshot)
+        commit(state)
+
     try:
-        elsewhere(lambda: install_snapshot(state.install, snapshot))
+        commit(state)
+        elsewhere(install)
     except Exception as error:
         raise FoundError(
             Finding(

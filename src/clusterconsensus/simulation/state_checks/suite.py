@@ -32,7 +32,8 @@ from clusterconsensus.simulation.state_checks.snapshots import (
     check_install,
     check_snapshot,
 )
-from clusterconsensus.state import State
+from clusterconsensus.simulation.state_checks.transactions import check_transactions
+from clusterconsensus.state import State, TransactionalState
 
 MAX_FOREIGN_CHANGES = 100
 """The maximum number of unrelated changes used to build a non-empty state."""
@@ -140,8 +141,12 @@ class _Examination:
         """Run all checks.
 
         Raises:
-            FoundError: ``apply`` raised an exception that would stop a member.
+            FoundError: ``apply`` raised an exception that would stop a member, or the
+                transactions of a ``TransactionalState`` are wrong.
         """
+        if isinstance(trial.loaded.example, TransactionalState):
+            self.add(check_transactions(trial))
+            self.checked.append("the bookmark, rollbacks, and kills around a commit")
         answers = run_for_reference(trial)
         raised = sum(answer.raised for answer in answers)
         self.checked.append(
