@@ -18,14 +18,26 @@ from pathlib import Path
 
 import pytest
 
-from clusterconsensus import ConsensusError, Context, Member, StateFailedError, sync
+from clusterconsensus import (
+    ApplyError,
+    ConsensusError,
+    Context,
+    Member,
+    OutcomeUnknownError,
+    Refusal,
+    StateFailedError,
+    sync,
+)
+from clusterconsensus.simulation import check_state
 from clusterconsensus.state import whole
+from clusterconsensus.transport.http import HttpTransport
 from tests.harness import waiting
 from tests.harness.commands import process_output, run_process
 from tests.harness.ports import Ports
 from tests.harness.processes import ROOT, Process, read_text
 from tests.support import documents
 from tests.support.patience import PATIENCE
+from tests.system.cluster_lifecycle.releases import unpacked
 
 sys.path.append(str(ROOT / "examples"))
 import sqlite_ledger as example
@@ -215,6 +227,46 @@ def test_slow_queries_are_limited_and_let_changes_continue(opened, monkeypatch):
     asyncio.run(main())
 
 
+@pytest.mark.slow
+def test_ledger_passes_the_checks_of_a_state():
+    def any_change(rng):
+        accounts = rng.sample(["ada", "bob"], rng.choice([1, 2]))
+        return ["deposit" if len(accounts) == 1 else "transfer", *accounts, rng.randrange(99), ""]
+
+    findings = check_state(lambda: example.Ledger(), any_change, changes=30)
+    assert not findings.found, findings.describe()
+
+
+@pytest.mark.essential
+def test_request_that_has_timed_out_returns_its_result_or_raises_its_refusal(tmp_path, monkeypatch):
+    class Held(example.Ledger):
+        def apply(self, change, context):
+            assert has_timed_out.wait(PATIENCE)
+            return super().apply(change, context)
+
+    class Impatient(sync.Client):
+        def submit(self, change):
+            self.submit_all([TEA])  # opens the session
+            has_timed_out.clear()
+            with pytest.raises(OutcomeUnknownError) as raised:
+                super().submit(change, timeout=0.05)
+            has_timed_out.set()
+            raise raised.value
+
+    has_timed_out = threading.Event()
+    has_timed_out.set()
+    with Ports() as ports:
+        address = ports.take()
+        monkeypatch.setattr(example, "ADDRESSES", [address])
+        monkeypatch.setattr(example, "Client", Impatient)
+        options = {"state": Held(), "directory": tmp_path, "transport": HttpTransport(address)}
+        options["loop_thread"] = sync.LoopThread()  # its apply must not block the client
+        with sync.Participant(cluster="ledger", member="a", members={"a": address}, **options):
+            assert example.request("deposit", ["bob", 100, ""]) == 100
+            with pytest.raises((ApplyError, Refusal), match="has less than 500 cents"):
+                example.request("transfer", ["bob", "ada", 500, ""])
+
+
 class Hosts(contextlib.ExitStack):
     """The example's members, in one working directory."""
 
@@ -229,11 +281,14 @@ class Hosts(contextlib.ExitStack):
         }
         self.running = {}
 
-    def start(self, name, *options):
+    def start(self, name, *options, program=example.__file__, **variables):
+        self.spawn(name, [program, "serve", name, *options], variables)
+
+    def spawn(self, name, arguments, variables):
         log = self.directory / f"{name}.log"
         log.unlink(missing_ok=True)
-        command = [sys.executable, example.__file__, "serve", name, *options]
-        process = Process(command, log, env=self.variables, cwd=self.directory)
+        command = [sys.executable, *arguments]
+        process = Process(command, log, env=self.variables | variables, cwd=self.directory)
         self.running[name] = self.enter_context(process)
 
     def join(self, name):
@@ -401,3 +456,57 @@ def test_every_acknowledged_row_is_in_every_file_once(tmp_path):
                 hosts.join(name)
                 hosts.balance(name)
         assert hosts.stop_and_count_memos() == [Counter(acknowledged)] * 3
+
+
+@pytest.mark.slow
+def test_serve_with_the_state_continues_the_directory_of_the_example(tmp_path):
+    with Hosts(tmp_path) as hosts:
+        address = hosts.addresses["a"]
+        hosts.start("a", ADDRESSES=address)
+        with hosts.client("a") as client:
+            assert until(lambda: client.submit(TEA)) == 5
+        hosts.stop("a")
+        variables = {
+            "CLUSTERCONSENSUS_CLUSTER": "ledger",
+            "CLUSTERCONSENSUS_NAME": "a",
+            "CLUSTERCONSENSUS_MEMBERS": f"a={address}",
+            "CLUSTERCONSENSUS_DIRECTORY": str(tmp_path / "ledger-data/a"),
+            "PYTHONPATH": str(ROOT / "examples"),
+        }
+        arguments = ["-m", "clusterconsensus", "serve", "--state", "sqlite_ledger:Ledger"]
+        hosts.spawn("a", arguments, variables)
+        until(lambda: "member a started" in hosts.running["a"].logged(100_000))
+        command = [sys.executable, example.__file__, "deposit", "ada", "1", "more"]
+        assert process_output(command, env=hosts.variables | variables) == b"6\n"
+        assert "resumed" in hosts.running["a"].logged(100_000)
+
+
+@pytest.mark.slow
+def test_ledger_of_0_13_is_upgraded_and_rolled_back_under_load(tmp_path, tmp_path_factory):
+    commit = "bf797661"
+    old = {"PYTHONPATH": str(unpacked(commit, tmp_path_factory)), "program": tmp_path / "old.py"}
+    show = ["git", "show", f"{commit}:examples/sqlite_ledger.py"]
+    old["program"].write_bytes(process_output(show, cwd=ROOT))
+    acknowledged = []
+    with Hosts(tmp_path) as hosts:
+
+        def replace(name, end, release):
+            """Restart a member under load, and return whether it has resumed."""
+            progress()
+            end(name)
+            hosts.start(name, **release)
+            hosts.balance(name)
+            return "resumed the state" in hosts.running[name].logged(100_000)
+
+        for name in "abc":
+            hosts.start(name, **old)
+        with hosts.client("abc") as client, depositing(client, "mixed", acknowledged) as progress:
+            assert replace("a", hosts.stop, {})
+            assert replace("a", hosts.kill, {})
+            assert not replace("b", hosts.kill, {})
+            assert replace("c", hosts.stop, {})
+            assert replace("a", hosts.stop, old)
+            assert not replace("b", hosts.kill, old)
+            assert replace("c", hosts.stop, old)
+        assert hosts.stop_and_count_memos() == [Counter(acknowledged)] * 3
+        assert not any("diverged" in read_text(tmp_path / f"{name}.log") for name in "abc")
