@@ -194,7 +194,7 @@ TABLES = (
         {"": "a file of 1 GiB"},
         {
             "clean stop and start": "CPU time of a clean stop and start",
-            "rebuild": "CPU time of a rebuild after a kill",
+            "rebuild": "CPU time of a rebuild",
             "peak memory": "a member's peak memory, including a snapshot and a transfer",
             "longest block in a snapshot": (
                 "longest block of the event loop during a snapshot, in CPU time"

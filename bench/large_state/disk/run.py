@@ -1,8 +1,8 @@
 """Measures three members that keep ``examples/sqlite_ledger.py`` in a large file.
 
 The cluster starts from existing data, so two members receive it by a transfer. A follower is then
-stopped cleanly, and later killed, which makes it rebuild its file. The CPU time of a start ends at
-the member's first read, and does not include the start of the interpreter.
+stopped cleanly, and later made to rebuild its file. The CPU time of a start ends at the member's
+first read, and does not include the start of the interpreter.
 """
 
 from __future__ import annotations
@@ -31,8 +31,9 @@ def write_existing_data(path: Path, rows: int) -> None:
         print(2, file=file)
         print(json.dumps(["accounts", [["ada", rows]]]), file=file)
         for first in range(1, rows + 1, ROWS_PER_LINE):
-            entries = [[first + each, "ada", 1, MEMO, 0.5] for each in range(ROWS_PER_LINE)]
-            print(json.dumps(["entries", entries]), file=file)
+            numbers = range(first, first + ROWS_PER_LINE)
+            entries = ", ".join(f'[{number}, "ada", 1, "{MEMO}", 0.5]' for number in numbers)
+            print(f'["entries", [{entries}]]', file=file)  # much faster than json.dumps
 
 
 def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
@@ -77,6 +78,7 @@ def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
             raise BenchError("the member rebuilt its file after a clean stop")
         figures.add("disk.clean stop and start", stopping + resuming, "s")
         end(follower)
+        (directory / "2/bookmark").unlink()  # or else the member would resume
         follower = spawn(2)
         figures.add("disk.rebuild", run(follower, Command("start")), "s")
         for member in (master, other, follower):

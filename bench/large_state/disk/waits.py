@@ -85,6 +85,7 @@ class Cluster(contextlib.ExitStack):
     def kill_master(self) -> float:
         master = self._master()
         self._members.pop(master).end()
+        (self._directory / str(master) / "bookmark").unlink()  # or else it would resume
         self._start(master)
         return self._restart_during_install(master)
 
