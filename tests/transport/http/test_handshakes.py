@@ -1,17 +1,18 @@
 """A crowd of new TLS clients costs a listener few handshakes at a time, and none in vain."""
 
 import asyncio
+import itertools
 import socket
 import ssl
 import sys
 from contextlib import ExitStack, asynccontextmanager, suppress
+from types import SimpleNamespace
 
 import pytest
 
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.asgi import handshakes, listener
 from clusterconsensus.transport.asgi.handshakes import Handshakes
-from tests.store.client.rig import simulate
 from tests.support.patience import PATIENCE, until
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import run
@@ -76,32 +77,31 @@ def _at_any_speed(monkeypatch):
 def test_listener_starts_one_handshake_in_each_short_iteration(tmp_path, monkeypatch):
     async def main():
         async with crowded(tmp_path) as crowd:
-            for _ in range(handshakes.MAX_BATCH + 4):
+            for _ in range(10):
                 crowd.connect(b"")
-            counts = [0]
-            while counts[-1] < handshakes.MAX_BATCH + 4:
+            counts = {0}
+            while 10 not in counts:
                 await asyncio.sleep(0)
-                counts.append(len(crowd.started))
-            assert sorted(set(counts)) == [0, *range(handshakes.MAX_BATCH, counts[-1] + 1)]
+                counts.add(len(crowd.started))
+            assert counts == set(range(11))
 
     monkeypatch.setattr(handshakes, "BATCH_SECONDS", PATIENCE)
     run(main())
 
 
-@pytest.mark.parametrize(("seconds", "size"), [(0.01, 1), (0.06, 2), (0.21, 5), (9, 8)])
-def test_batch_grows_with_the_length_of_an_iteration(seconds, size):
-    async def main(rig):
+@pytest.mark.parametrize(("seconds", "size"), [(0.01, 1), (0.03, 2), (0.11, 5), (9, 8)])
+def test_batch_grows_with_the_cpu_time_of_an_iteration(monkeypatch, seconds, size):
+    async def main():
         pending = Handshakes()
-        pending.batch_size()
-        for _ in range(3):
-            await asyncio.sleep(seconds)
-            assert pending.batch_size() == size
+        assert [pending.batch_size() for _ in range(3)] == [size] * 3
 
-    simulate(main)
+    clock = SimpleNamespace(process_time=itertools.count(0, seconds).__next__)
+    monkeypatch.setattr(handshakes, "time", clock)
+    run(main())
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports that a peer has left")
-def test_clients_that_have_left_get_no_handshake_and_use_no_turn(tmp_path, monkeypatch):
+def test_clients_that_have_left_get_no_handshake_and_use_no_turn(tmp_path):
     async def main():
         async with crowded(tmp_path) as crowd:
             for _ in range(30):

@@ -5,7 +5,8 @@ or misses its heartbeats. A member of an earlier version has no streams, and is 
 So is an address that answers polls but no stream, as a proxy that buffers responses does.
 
 Silence may also mean that all members are slow. After a timeout, a ping therefore finds the member
-that responds first, and its response time extends the patience.
+that responds first, and its response time extends the patience. A silent stream stays open during
+that ping, because a member that was merely late would pay for a new connection of every client.
 """
 
 from __future__ import annotations
@@ -56,6 +57,10 @@ CLOCK_SECONDS = 18.0
 """How often a member that confirms watches gets the client's time. Its estimate falls behind."""
 
 
+class _SilentStreamError(Exception):
+    """A stream has stayed silent until the ping beside it ended."""
+
+
 class WatchFeed:
     """The connection of a client's watches.
 
@@ -83,6 +88,10 @@ class WatchFeed:
         self._requested_at = 0.0
         """When the latest request for the stream was made, by the clock ``now``."""
         self._task: asyncio.Task[None] | None = None
+        self._received_at = 0.0
+        """When the stream last delivered data."""
+        self._has_received = asyncio.Event()
+        """Set whenever it does."""
         self._has_updates = asyncio.Event()
         """Set when the member should get the added and removed watches."""
         self._failures: dict[str, Exception] = {}
@@ -150,6 +159,8 @@ class WatchFeed:
                     self._restart.clear()
                     # This ends early if a restore of the cluster makes the stream useless.
                     await _race(self._follow(address), self._restart.wait())
+                except _SilentStreamError:
+                    await self._on_failure(address, ResponseLostError(TIMED_OUT), has_pinged=True)
                 except TimeoutError:
                     await self._on_failure(address, ResponseLostError(TIMED_OUT))
                 except (ConnectError, ResponseLostError, ConsensusError) as failure:
@@ -158,7 +169,9 @@ class WatchFeed:
         finally:  # no reader may be left waiting, whatever ended this task
             self.subscriptions.end_all(ParticipantClosedError("the watch stream has stopped"))
 
-    async def _on_failure(self, address: str, failure: Exception) -> None:
+    async def _on_failure(
+        self, address: str, failure: Exception, *, has_pinged: bool = False
+    ) -> None:
         """Move on to the next member, and report a permanent error or an outage to the readers."""
         failover = self._failover
         clock = asyncio.get_running_loop().time
@@ -168,22 +181,27 @@ class WatchFeed:
         if failover.are_all_foreign(self._failures):
             await failover.names.refresh(self._report_outage_at)
         failover.note_failure(address, failure)
-        failover.move_on_from(address)
+        if not has_pinged:
+            failover.move_on_from(address)
         # If the failures show that the cluster was restored from a backup, switch to the new one.
         failover.cluster.follow_restore(self._failures)
         if isinstance(failure, ConsensusError) and self._is_permanent(failure):
             self.subscriptions.end_all(failure)
             return
-        # All members may just be slow. A ping moves the client to the one that responds first.
-        if is_timeout(failure) and clock() < self._report_outage_at:
-            with suppress(ConsensusError):  # the next stream reports what is wrong
-                await failover.ask(calls.Ping(), self._report_outage_at, patience=PATIENCE)
+        if is_timeout(failure) and not has_pinged:
+            await self._ping()
         if (now := clock()) >= self._report_outage_at:
             self._report_outage(now)
         # Pause each time that all addresses have failed, and longer with each such round.
         rounds, tried_in_round = divmod(self._failure_count, len(failover.addresses))
         if not tried_in_round:
             await asyncio.sleep(min(rounds * PAUSE_SECONDS, MAX_PAUSE_SECONDS))
+
+    async def _ping(self) -> None:
+        """Move the client to the member that responds first, because all may just be slow."""
+        if asyncio.get_running_loop().time() < self._report_outage_at:
+            with suppress(ConsensusError):  # the next stream reports what is wrong
+                await self._failover.ask(calls.Ping(), self._report_outage_at, patience=PATIENCE)
 
     def _is_permanent(self, error: ConsensusError) -> bool:
         """Return whether a member's error must end all watches, because no retry can succeed."""
@@ -230,8 +248,11 @@ class WatchFeed:
         request = self._take_request(stream_name, open=True)
         clock = asyncio.get_running_loop().time
         began = clock()
-        async with asyncio.timeout(seconds):
-            response = await failover.http.send(address, WATCH_ENDPOINT, {}, request, seconds)
+        try:
+            async with asyncio.timeout(seconds):
+                response = await failover.http.send(address, WATCH_ENDPOINT, {}, request, seconds)
+        except TimeoutError:
+            raise ConnectError(TIMED_OUT) from None
         with closing(response):
             try:
                 async with asyncio.timeout(seconds + len(request) / UPLOAD_BYTES_PER_SECOND):
@@ -248,7 +269,9 @@ class WatchFeed:
                 failover.http.check(address, WATCH_ENDPOINT, response, chunk)
                 failover.note_response(WATCH_ENDPOINT, clock() - began)
                 await _race(
-                    self._receive(response, chunk), self._send_updates(address, stream_name)
+                    self._receive(response, chunk),
+                    self._detect_silence(address),
+                    self._send_updates(address, stream_name),
                 )
                 return
         # The member refused the request as bad: it runs an earlier version, which has no streams.
@@ -312,6 +335,8 @@ class WatchFeed:
                 body=request,
                 seconds=seconds,
                 deadline=math.inf,
+                # The stream shows that the member is alive, even if it is slow to accept.
+                connect_seconds=max(seconds, self._outage_seconds),
             )
             if answer.body != b"true":  # the member does not have the stream
                 return
@@ -320,9 +345,10 @@ class WatchFeed:
         """Pass a stream's events, heartbeats and errors to the watches, beginning with ``chunk``.
 
         Returns when the stream ends, or has had no watches for two heartbeats. Raises if the stream
-        fails, falls silent, or ends without any heartbeat.
+        fails, or ends without any heartbeat.
         """
         subscriptions = self.subscriptions
+        clock = asyncio.get_running_loop().time
         reader = wire.FrameReader()
         events: list[Event] = []  # those of the revision that is being received
         last_position = None  # that of the previous heartbeat; None before the first
@@ -370,10 +396,33 @@ class WatchFeed:
                         raise calls.error(frame.failure)
                     if (cursor := subscriptions.active.get(frame.watch)) is not None:
                         subscriptions.end(cursor, calls.error(frame.failure))
-            async with asyncio.timeout(self._patience_seconds):
-                chunk = await response.read()
+            self._received_at = clock()
+            self._has_received.set()
+            chunk = await response.read()
         if last_position is None:  # no heartbeat has arrived
             raise ResponseLostError("the response is not a watch stream")
+
+    async def _detect_silence(self, address: str) -> None:
+        """Search for a responsive member whenever the stream is silent, until the stream resumes.
+
+        Raises ``_SilentStreamError`` if the search ends first.
+        """
+        failover = self._failover
+        clock = asyncio.get_running_loop().time
+        while True:
+            self._has_received.clear()
+            await asyncio.sleep(self._received_at + self._patience_seconds - clock())
+            if self._has_received.is_set():
+                continue
+            failover.drop_idle(address)  # they may be broken like the stream, and delay the ping
+            failover.names.on_failure()
+            failover.move_on_from(address)
+            began = clock()
+            await _race(self._has_received.wait(), self._ping())
+            if not self._has_received.is_set():
+                raise _SilentStreamError
+            failover.prefer(address)
+            failover.note_response(WATCH_ENDPOINT, clock() - began)  # the ping was no faster
 
     async def _poll(self, address: str) -> None:
         """Long-poll a member in place of a stream, until a stream is worth another attempt.

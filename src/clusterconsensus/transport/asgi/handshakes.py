@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 
 MAX_HANDSHAKES = 64
 MAX_BATCH = 8
-BATCH_SECONDS = 0.05
-"""A loop iteration starts one handshake, and one more for each such period since the last batch, up
-to ``MAX_BATCH``. A loop with long iterations thus still accepts about 20 connections a second."""
+BATCH_SECONDS = 0.025
+"""A loop iteration starts one handshake, and one more for each such amount of CPU time since the
+last batch, up to ``MAX_BATCH``. A busy loop thus still accepts dozens of connections a second.
+Elapsed time would not do: under a CPU limit, each batch would justify a larger one."""
 STALLED_SECONDS = 0.5
 """A client that has begun its handshake is not evicted before this. The member has paid for it."""
 
@@ -25,15 +27,16 @@ class Handshakes:
     def __init__(self) -> None:
         self.tasks: dict[asyncio.Task[None], float] = {}
         """For each task, oldest first, the time from which it may be evicted."""
-        self._batch_at = -math.inf
+        self._batch_cpu_seconds = time.process_time()
 
     def batch_size(self) -> int:
         """Return how many TLS handshakes may start now; 0 if new clients must wait."""
         now = asyncio.get_running_loop().time()
-        idle_periods = min((now - self._batch_at) / BATCH_SECONDS, MAX_BATCH - 1)
-        self._batch_at = now
+        cpu_seconds = time.process_time()
+        extra_count = int((cpu_seconds - self._batch_cpu_seconds) / BATCH_SECONDS)
+        self._batch_cpu_seconds = cpu_seconds
         protected_count = sum(now < evictable_at for evictable_at in self.tasks.values())
-        return min(1 + int(idle_periods), MAX_HANDSHAKES - protected_count)
+        return min(1 + extra_count, MAX_BATCH, MAX_HANDSHAKES - protected_count)
 
     def make_room(self) -> None:
         """If the limit is reached, evict the oldest client that is silent or has stalled."""
