@@ -152,12 +152,13 @@ def set_variables(monkeypatch, variables):
 @pytest.mark.parametrize(
     ("variables", "options", "expected"),
     [
-        (f"{LISTED} NAME=b ADDRESS=admin:7200 LISTEN=0.0.0.0:2", "", "store b h:2"),
-        (f"{LISTED} CLUSTER=shop", "", "shop host h:3"),
+        (f"{LISTED} NAME=b ADDRESS=admin:7200 LISTEN=0.0.0.0:2", "", "shop b h:2"),
+        (f"{LISTED} CLUSTER=bank", "", "bank host h:3"),
+        ("", "--name z --peer-address h:9", "shop z h:9"),
         (f"{LISTED} NAME=b CLUSTER=shop", "--cluster bank --member a", "bank a h:1"),
-        (f"{LISTED} NAME=b", "--name z --peer-address h:9", "store z h:9"),
+        (f"{LISTED} NAME=b", "--name z --peer-address h:9", "shop z h:9"),
         ("MEMBERS=invalid NAME=? CLUSTER=?", " ".join(MEMBER), "shop2 n 127.0.0.1:7001"),
-        ("DIRECTORY=/data", "", "store local 127.0.0.1:0"),
+        ("DIRECTORY=/data", "", "shop local 127.0.0.1:0"),
     ],
 )
 def test_new_cluster_defaults_to_the_variables_of_serve(
@@ -445,8 +446,8 @@ def test_full_disk_exits_with_4_and_leaves_no_partial_output(
         (["snapshot"], "ACTION"),
         (["snapshot", "save"], "FILE"),
         (["snapshot", "restore", "a", *MEMBER], "DIRECTORY"),
-        (["snapshot", "restore", "a", "b"], "--cluster, --member, --address"),
-        (["recover", "a", "b"], "--cluster, --member, --address"),
+        (["snapshot", "restore", "a", "b"], "give --member, --address"),
+        (["recover", "a", "b"], "give --member, --address"),
         (
             ["snapshot", "restore", "a", "b", "--cluster", "a b", *MEMBER[2:]],
             "--cluster: must be 1 to 64 letters, digits, '.', '_' or '-', not 'a b'",

@@ -11,7 +11,7 @@ import pytest
 
 from clusterconsensus.cli.examples import EXAMPLES
 from clusterconsensus.cli.main import build_parser, main
-from tests.harness.commands import process_output
+from tests.harness.commands import process_output, run_process
 from tests.support.patience import PATIENCE
 
 
@@ -94,3 +94,13 @@ def test_bash_completes_commands_actions_options_and_files(tmp_path):
         timeout=PATIENCE,
     )
     assert output.splitlines() == list(expected.values())
+
+
+@pytest.mark.parametrize("example", [each for each in EXAMPLES if ">" in each])
+def test_example_that_fails_leaves_the_previous_file(example, tmp_path):
+    previous = tmp_path / example.split()[-1].removeprefix("~/")
+    previous.write_text("yesterday")
+    script = f"set -o pipefail; clusterconsensus() {{ return 3; }}; clusterconsensus {example}"
+    environment = os.environ | {"HOME": str(tmp_path)}
+    ended = run_process(["bash", "-c", script], cwd=tmp_path, env=environment, timeout=PATIENCE)
+    assert (ended.returncode, previous.read_text()) == (3, "yesterday")
