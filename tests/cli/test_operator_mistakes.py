@@ -2,17 +2,21 @@
 
 import asyncio
 import gzip
+import socket
 import ssl
+import struct
 
 import aiohttp
 import pytest
 
 from clusterconsensus.cli import main
+from clusterconsensus.transport.asgi.listener import Listener
 from tests.etcd.helpers import ours
 from tests.participant.helpers import run
 from tests.support.patience import until
 from tests.system.cluster_lifecycle.served import Served, command
 from tests.transport.certificates import names_of, write
+from tests.transport.http.helpers import listening
 
 
 def serve(directory, *more):
@@ -94,3 +98,38 @@ def test_missing_client_certificate_is_logged_with_the_port(tmp_path, caplog):
             await until(lambda: line in caplog.text)
 
     run(scenario())
+
+
+@pytest.mark.parametrize("resets", [False, True])
+def test_port_check_of_a_tls_listener_is_not_logged(resets, tmp_path, caplog, monkeypatch):
+    async def app(scope, receive, send):
+        raise AssertionError("a port check sends no request")
+
+    async def noted(*arguments, handshake=Listener._handshake):
+        steps.append("began")
+        await handshake(*arguments)
+        steps.append("ended")
+
+    async def scenario():
+        tls = write(tmp_path / "tls", names_of("a"))
+        async with listening(app, tls=tls, lifespan=False) as held:
+            host, port = held.address.split(":")
+            with socket.create_connection((host, int(port))) as check:
+                if resets:
+                    check.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                await until(lambda: steps)
+            await until(lambda: "ended" in steps)
+
+    steps = []
+    monkeypatch.setattr(Listener, "_handshake", noted)
+    run(scenario())
+    assert not caplog.messages
+
+
+@pytest.mark.slow
+def test_serve_logs_its_clean_stop_but_no_start_of_an_application(tmp_path):
+    with Served(tmp_path, "a"):
+        pass
+    [log] = tmp_path.glob("*.log")
+    assert "a: stopped cleanly" in log.read_text()
+    assert "Application startup" not in log.read_text()

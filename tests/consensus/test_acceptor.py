@@ -402,7 +402,7 @@ def test_member_notified_of_removal_stops_running_for_election() -> None:
     for _ in range(5):
         assert not sent(one.tick(1.0), Probe)
     (ended,) = of_kind(one.turn(events.StartElection()), effects.ElectionEnded)
-    assert "M8" in ended.refusal
+    assert "was removed" in ended.refusal
     assert one.local.passive_role().value == "removed"
     # A master ignores a stale response.
     leader = One()

@@ -78,7 +78,7 @@ def test_recovering_member_neither_votes_nor_runs_for_election() -> None:
     for _ in range(5):
         assert all(probe.ballot == ZERO for probe in sent(one.tick(1.0), Probe))
     (ended,) = of_kind(one.turn(events.StartElection()), effects.ElectionEnded)
-    assert "W4" in ended.refusal
+    assert "still recovering" in ended.refusal
 
 
 def test_recovering_member_accepts_and_acknowledges_entries() -> None:

@@ -376,3 +376,21 @@ def test_second_process_with_copied_directory_is_reported(
                 assert await last.submit(["x", 1]) == 3
 
     run(main())
+
+
+@pytest.mark.slow
+def test_member_that_starts_later_is_not_called_unreachable(tmp_path, members) -> None:
+    async def main() -> None:
+        async with make(tmp_path, "a", members) as a:
+            await until(lambda: f"b ({members['b']}): failed to connect" in obstacle(a))
+            bootstrap = a._driver.roster._bootstrap
+            [b] = [each for each in bootstrap._others if each.member.id == "b"]
+            b.on_probe(100.0, 1.0)
+            assert bootstrap._describe_missing(b, 100.0).endswith("it has just started")
+            for now in 101.0, 102.0, 103.0:
+                b.on_probe(now, 1.0)
+            assert "running but unreachable" in bootstrap._describe_missing(b, 103.0)
+            b.on_probe(200.0, 1.0)  # after a restart
+            assert bootstrap._describe_missing(b, 200.0).endswith("it has just started")
+
+    run(main())

@@ -63,7 +63,7 @@ def test_member_without_cluster_suggests_init_master(tmp_path, log):
                 assert isinstance(error, kind)
                 assert "call init_master()" in str(error)
             await a.init_master()
-            await until(lambda: "a: there is a master again" in log())
+            await until(lambda: "a: there is a master now" in log())
             assert a.status().obstacle == ""
 
     run(main())

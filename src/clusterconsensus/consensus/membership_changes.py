@@ -34,6 +34,8 @@ MAX_PRIORITY = 1_000_000
 WITH_ADDRESS = frozenset({Action.ADD, Action.ADD_LEARNER, Action.REPLACE, Action.MOVE})
 """The actions that include a member's address."""
 
+USE_FORCE = "use --force, or force=True in a program"
+
 
 class MembershipChange(msgspec.Struct, frozen=True, gc=False):
     """A requested membership change, leadership transfer or reset of the clock.
@@ -198,11 +200,12 @@ def _same_disk_and_address(change: MembershipChange, facts: PlanInput, seat: Sea
 
 
 def _was_removed(change: MembershipChange, facts: PlanInput) -> Refuse | None:
+    """Refuse a member whose disk was removed from the cluster (I3)."""
     if incarnation(change.member.id, facts.disk_id) not in facts.configuration.removed:
         return None
     return Refuse(
         f"member {change.member.id!r} with its current disk was removed from this cluster "
-        "permanently (I3): it needs an empty directory to come back"
+        "permanently: it needs an empty directory to come back"
     )
 
 
@@ -273,7 +276,7 @@ def _replace(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> P
         return removed
     if seat.incarnation in facts.alive and not change.force:
         return Refuse(
-            f"member {seat.id!r} is alive with its old disk; use force to replace it anyway",
+            f"member {seat.id!r} is alive with its old disk; to replace it anyway, {USE_FORCE}",
             passing=True,
         )
     newcomer = replace(
@@ -312,13 +315,13 @@ def _cannot_live(
             "elected. Raise another voter's priority first"
         )
     # Recovering members acknowledge entries but cannot vote, so losing the master would stall the
-    # cluster.
+    # cluster (M9).
     living = len(facts.alive.difference(facts.recovering).intersection(voters))
     if living < majority_size(len(voters)) and not force:
         return Refuse(
             f"without member {leaving.id!r} only {living} of {len(voters)} voters would be alive "
-            f"and able to vote, and a majority is {majority_size(len(voters))} (M9); use force to "
-            "proceed anyway",
+            f"and able to vote, and a majority is {majority_size(len(voters))}; to proceed "
+            f"anyway, {USE_FORCE}",
             passing=True,
         )
     return None

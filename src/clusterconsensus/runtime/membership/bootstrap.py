@@ -44,7 +44,15 @@ MAX_LOGGED = 100
 class ExpectedMember:
     """A member expected at an address, and the results of probing that address."""
 
-    __slots__ = ("answered_probe_at", "asked_at", "last_contact_at", "member", "response", "source")
+    __slots__ = (
+        "answered_probe_at",
+        "asked_at",
+        "contact_began_at",
+        "last_contact_at",
+        "member",
+        "response",
+        "source",
+    )
 
     def __init__(self, member: Member) -> None:
         """Track the probes of one address at which ``member`` is expected, and their responses."""
@@ -58,6 +66,14 @@ class ExpectedMember:
         """When the oldest unanswered probe was sent."""
         self.last_contact_at = -math.inf
         """When a probe last arrived from the expected member, advertising this address."""
+        self.contact_began_at = -math.inf
+        """Since when its probes have arrived without a long gap."""
+
+    def on_probe(self, now: float, max_gap_seconds: float) -> None:
+        """Record a probe from the member, which shows that it is running."""
+        if now - self.last_contact_at > max_gap_seconds:
+            self.contact_began_at = now
+        self.last_contact_at = now
 
     def on_response(
         self, source: Incarnation, response: FormTell, answered_probe_at: float
@@ -236,7 +252,11 @@ class Bootstrap:
         """Describe a missing member and, if known, why it is missing."""
         reason = printable(self._messenger.reason(other.member))
         do_its_probes_arrive = now - other.last_contact_at <= self._max_response_age
-        if reason and do_its_probes_arrive:
+        # Until the next attempt to connect, the reason may date from before that member's start.
+        is_reason_outdated = now - other.contact_began_at <= LISTEN_SECONDS
+        if reason and do_its_probes_arrive and is_reason_outdated:
+            reason = "it has just started"
+        elif reason and do_its_probes_arrive:
             reason = f"it is running but unreachable at that address: {reason}"
         elif not reason and other.unanswered_seconds(now) > self._max_response_age:
             own = self._parts.member.address

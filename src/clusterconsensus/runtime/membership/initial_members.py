@@ -174,7 +174,7 @@ class Roster:
             return
         target = self._others.get(at.id)
         if target and at == target.member:
-            target.last_contact_at = now  # lets the log tell an unreachable peer from a stopped one
+            target.on_probe(now, self._max_response_age)
         # The sender may be the last member that the bootstrap waits for. Probe it right away,
         # unless this same incarnation of it has responded recently.
         if target and (target.source != source or not target.is_fresh(now, self._max_response_age)):

@@ -98,6 +98,8 @@ class QuorumMonitor:
         """On the master, the members that are currently unreachable."""
         self._no_master_backoff: LogBackoff | None = None
         """Spaces the warnings while there is no master."""
+        self._had_master = False
+        """Whether this member knew a master before those warnings began."""
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -325,7 +327,9 @@ class QuorumMonitor:
         else:
             self._contact_at.clear()  # tracked only while there is no master
             if self._no_master_backoff is not None and self._no_master_backoff.logged:
-                self._logger.warning("there is a master again")
+                self._logger.warning(
+                    "there is a master again" if self._had_master else "there is a master now"
+                )
             self._no_master_backoff = None
         if self._local.leads:
             self._log_absences(now)
@@ -333,6 +337,7 @@ class QuorumMonitor:
     def _log_no_master(self, seconds: float) -> None:
         if self._no_master_backoff is None:
             self._no_master_backoff = LogBackoff(LEADERLESS_SECONDS)
+            self._had_master = bool(self._leadership.elections["masters_seen"])
         if not self._local.removed and self._no_master_backoff.is_due(seconds):
             obstacle = self.obstacle()
             why = f": {obstacle}" if obstacle else ""
