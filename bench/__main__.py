@@ -32,6 +32,7 @@ from bench.engine.cluster import run as ours
 from bench.engine.growth import run as growth
 from bench.engine.limits import run as limits
 from bench.engine.many import run as many
+from bench.engine.service import run as service
 from bench.large_state.disk import run as disk_state
 from bench.large_state.disk import waits as disk_waits
 from bench.large_state.expiry import run as expiry
@@ -71,6 +72,7 @@ STAGES = (
     "transports",
     "many",
     "growth",
+    "service",
     "restart",
     "expiry",
     "large",
@@ -157,6 +159,8 @@ class Benchmark:
             self._attempt("many", self._many)
         if "growth" in self._stages:
             self._attempt("growth", self._growth)
+        if "service" in self._stages:
+            self._attempt("service", self._service)
         if "restart" in self._stages:
             self._attempt("restart", self._restart)
         if "expiry" in self._stages:
@@ -222,6 +226,9 @@ class Benchmark:
 
     def _growth(self) -> None:
         growth.measure(self.figures, self._directory / "growth", self._plan.load_seconds)
+
+    def _service(self) -> None:
+        service.measure(self.figures, self._directory / "service", quick=self._plan.rounds == 1)
 
     def _restart(self) -> None:
         restart.measure(self.figures, self._directory / "restart", quick=self._plan.rounds == 1)

@@ -107,6 +107,7 @@ def test_master_with_a_fast_clock_makes_no_early_call():
     simulated(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "text"),
     [("body", "in the body"), ("stays", "still due"), ("condition", "in the condition")],

@@ -18,11 +18,11 @@ from pathlib import Path
 
 from bench.support.figures import Figures, resident_bytes
 from bench.support.processes import BenchError, Child, Command
+from bench.support.releases import source_of
 from bench.support.workload import closed_loop
 from clusterconsensus.store import Put, StoreClient
 from clusterconsensus.store.model.atomic_validation import MAX_CACHE_WRITES
 from clusterconsensus.store.model.layout import QueueKeys, entry_name
-from tests.harness.commands import run_process
 from tests.harness.ports import free_ports
 from tests.harness.processes import ROOT
 
@@ -65,7 +65,7 @@ def measure(figures: Figures, directory: Path, *, quick: bool, brief: bool) -> N
     try:
         sources = {"current": ROOT / "src"}
         if not brief:
-            sources[BASELINE] = _baseline(directory)
+            sources[BASELINE] = source_of(BASELINE_COMMIT, directory)
         for name, source in sources.items():
             with contextlib.closing(Cluster(directory / name, source)) as cluster:
                 asyncio.run(Scenario(figures, name, cluster, sessions).run())
@@ -79,16 +79,6 @@ def measure(figures: Figures, directory: Path, *, quick: bool, brief: bool) -> N
         limit = MAX_BLOCK_MS if is_block else MAX_MEMORY_RATIO
         if (is_block or each.name == ratio) and each.max > limit:
             figures.fail(each.name, f"{each.max:.2f} {each.unit} exceeds the target of {limit}")
-
-
-def _baseline(directory: Path) -> Path:
-    """Unpack the source of the baseline release, and return its path."""
-    command = ["git", "archive", BASELINE_COMMIT, "src"]
-    archive = run_process(command, cwd=ROOT, capture_output=True)
-    if archive.returncode:
-        raise BenchError(f"this clone lacks {BASELINE_COMMIT}: run 'git fetch --unshallow'")
-    run_process(["tar", "-x"], input=archive.stdout, cwd=directory, check=True)
-    return directory / "src"
 
 
 class Cluster:

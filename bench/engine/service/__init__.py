@@ -1,0 +1,1 @@
+"""The cost of a class's watches, and the lateness of its timers."""
