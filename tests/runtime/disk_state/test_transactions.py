@@ -4,7 +4,9 @@ A crash is a copy of a running member's directory, made within one iteration of 
 """
 
 import asyncio
+import itertools
 import shutil
+import time
 from contextlib import suppress
 
 import pytest
@@ -19,7 +21,8 @@ from clusterconsensus import (
 )
 from clusterconsensus.runtime.disk_state.session_cache import SessionCache
 from clusterconsensus.state import check_state
-from clusterconsensus.storage import committer
+from clusterconsensus.storage import backup, committer, disaster_recovery
+from clusterconsensus.storage.files import RealFiles
 from tests.participant.helpers import STEADY, error_of, run
 from tests.runtime.disk_state.databases import (
     ENGINES,
@@ -168,6 +171,101 @@ def test_member_resumes_after_it_has_installed_a_snapshot(tmp_path, engine):
             member = await crash(members, engine(), "b")
             assert await member.read(rows) == [*AMOUNTS, 4]
             assert has_resumed(member)
+
+    run(main())
+
+
+def test_member_resumes_beyond_the_commit_that_its_journal_records(tmp_path):
+    async def main():
+        async with running(tmp_path, "ab", make_state=SqliteRows) as members:
+            await members["a"].read(rows)
+            applied = memory_of(members["a"])[0]
+            (save_crash(members) / "replay-checkpoints").unlink(missing_ok=True)
+            await members.stop("b")
+            member = await start_crashed(members, SqliteRows())
+            assert has_resumed(member)
+            local = driver_of(member).replica.local
+            assert (local.commit, local.trust.changed) == (applied, applied)
+
+    run(main())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ENGINES)
+def test_diverged_copy_is_repaired_and_then_resumes(tmp_path, engine):
+    async def main():
+        async with running(tmp_path, "abc", engine) as members:
+            await members["b"].read(rows)
+            members["b"].state.replace([])
+            await members["a"].submit(4)
+            await until(lambda: members["b"].status().repairs)
+            await members["a"].submit(5)
+            await members["b"].read(rows)
+            member = await crash(members, engine(), "b")
+            assert await member.read(rows) == [*AMOUNTS, 4, 5]
+            assert has_resumed(member)
+
+    run(main())
+
+
+def test_commit_that_is_due_is_not_postponed_by_a_backlog(tmp_path, monkeypatch):
+    monkeypatch.setattr(committer, "COMMIT_SECONDS", 0.0)
+    committed = []
+
+    class Padded(Hooked):
+        def add(self, change):
+            return super().add(int(change))
+
+    def work(state):
+        committed.append(len(state.rows()))
+        time.sleep(0.006)  # so that each slice ends just after a change, inside its entry
+
+    async def main():
+        settings = replace(STEADY, apply_slice_seconds=0.005, max_batch_bytes=1024)
+        async with running(tmp_path, make_state=Padded, settings=settings) as members:
+            state = members["a"].state
+            state.on_change = lambda _: work(state)
+            await asyncio.gather(*(members["a"].submit("1".rjust(900)) for _ in range(10)))
+
+    run(main())
+    assert committed[-1] >= len(AMOUNTS) + 8
+
+
+def test_replay_is_committed_in_parts_without_a_bookmark(tmp_path):
+    state = SqliteRows()
+    state.open(tmp_path)
+    clock = itertools.count(step=600.0)
+    replay = committer.Committer(state, lambda: next(clock))
+    for number in range(1, 8):
+        replay.apply(number, None)
+    assert 3 < len(state.rows()) < 7
+    replay.stop()
+    assert len(state.rows()) == 7
+    assert state.read_bookmark().isdigit()
+    state.close()
+
+
+def test_writes_of_the_callback_after_a_restore_are_committed(tmp_path):
+    class Restored(SqliteRows):
+        def on_cluster_restored(self, floor):
+            assert self.read_bookmark().isdigit()
+            assert self.db.in_transaction
+            self.add(9)
+
+    async def main():
+        async with running(tmp_path, make_state=Restored) as members:
+            await members.stop("a")
+            files = RealFiles()
+            file = str(tmp_path / "backup")
+            backup.save(files, members.directory("a"), file)
+            identity = {"cluster": "shop", "cluster_id": "c", "disk_id": "d"}
+            directory = members.directory("b")
+            disaster_recovery.restore(
+                files, file, directory, member=members.member("b"), **identity
+            )
+            member = await members.start("b", state=Restored())
+            assert await member.read(rows) == [*AMOUNTS, 9]
+            assert await (await crash(members, Restored(), "b")).read(rows) == [*AMOUNTS, 9]
 
     run(main())
 
