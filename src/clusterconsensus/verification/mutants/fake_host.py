@@ -8,7 +8,7 @@ from typing import Any, cast
 from clusterconsensus.consensus import events, messages
 from clusterconsensus.consensus.types import NO_MEMBER, Incarnation, Member
 from clusterconsensus.errors import DiskFullError, RemovedError
-from clusterconsensus.runtime.host import MemberComponents
+from clusterconsensus.runtime.host import MemberComponents, SnapshotCost
 from clusterconsensus.runtime.messenger import Messenger
 from clusterconsensus.runtime.status import ParticipantEvent
 from clusterconsensus.settings import Settings
@@ -28,7 +28,13 @@ class FakeHost:
         environment = SimpleNamespace(
             wall_seconds=lambda: 1.0, pause=lambda seconds: None, cpu_seconds=lambda: 0.0
         )
-        held = {"environment": environment, "settings": self.settings, "forker": None, **parts}
+        held = {
+            "environment": environment,
+            "settings": self.settings,
+            "forker": None,
+            "resumed_cost": SnapshotCost(),
+            **parts,
+        }
         self.parts = cast(MemberComponents, SimpleNamespace(**held))
         self.messenger = cast(Messenger, self)
         self.leader: Incarnation | None = None
