@@ -127,9 +127,9 @@ def test_port_check_of_a_tls_listener_is_not_logged(resets, tmp_path, caplog, mo
 
 
 @pytest.mark.slow
-def test_serve_logs_its_clean_stop_but_no_start_of_an_application(tmp_path):
+def test_serve_logs_its_clean_stop_but_no_start_of_an_application(tmp_path, capfd):
     with Served(tmp_path, "a"):
         pass
-    [log] = tmp_path.glob("*.log")
-    assert "a: stopped cleanly" in log.read_text()
-    assert "Application startup" not in log.read_text()
+    log = capfd.readouterr().err
+    assert "a: stopped cleanly" in log
+    assert "Application startup" not in log
