@@ -8,6 +8,7 @@ import socket
 import sys
 import threading
 from contextlib import ExitStack, closing
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
@@ -27,7 +28,7 @@ from clusterconsensus import (
 from clusterconsensus.cli import main
 from clusterconsensus.client import Client
 from clusterconsensus.monitoring.tracing import TracedParticipant
-from clusterconsensus.service.lifecycle import EXIT_SECONDS
+from clusterconsensus.service.lifecycle import EXIT_SECONDS, Lifecycle
 from clusterconsensus.storage.endpoint import FOLDER, OWN_STATE
 from clusterconsensus.util.paths import SOCKET
 from tests.harness.commands import run_process
@@ -288,6 +289,29 @@ async def _counting(coroutine, steps, notify):
                     resume, value = coroutine.throw, error
 
     await Counted()
+
+
+def test_socket_file_is_removed_before_the_member_releases_its_directory():
+    """Afterwards, the file could be that of a successor."""
+    listeners = MagicMock()
+    lifecycle = Lifecycle(listeners, exit_on_failure=False)
+
+    async def stop_member():
+        listeners.remove_socket_file.assert_called_once()
+
+    async def main():
+        await lifecycle.start(AsyncMock(), AsyncMock())
+        listeners.socket.assert_called_once()
+        await lifecycle.stop(stop_member)
+
+    run(main())
+
+
+def test_member_that_is_closed_as_its_start_ends_gets_no_socket():
+    listeners = MagicMock()
+    lifecycle = Lifecycle(listeners, exit_on_failure=False)
+    run(lifecycle.start(lambda: lifecycle.stop(AsyncMock()), AsyncMock()))
+    listeners.socket.assert_not_called()
 
 
 @pytest.mark.slow
