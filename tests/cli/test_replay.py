@@ -4,6 +4,7 @@ import contextlib
 import json
 import re
 import runpy
+import shlex
 import sys
 import tempfile
 import threading
@@ -14,9 +15,10 @@ import pytest
 from clusterconsensus import Settings
 from clusterconsensus.cli import progress
 from clusterconsensus.cli.main import main
-from clusterconsensus.cli.replay import comparison
+from clusterconsensus.cli.replay import comparison, states
 from clusterconsensus.cli.replay.values import describe, first_difference
 from clusterconsensus.sync import Participant
+from tests.support.documents import example
 
 SHOP = """
 import logging, os
@@ -164,8 +166,8 @@ class Project:
         ) as member:
             yield member
 
-    def log(self, calls=CALLS):
-        with self.member() as member:
+    def log(self, calls=CALLS, **settings):
+        with self.member(**settings) as member:
             member.submit_all(calls)
 
     def run(self, *options, source=None):
@@ -189,8 +191,13 @@ def project(tmp_path, capsys, monkeypatch):
     return Project(tmp_path, capsys, monkeypatch)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", CARELESS)
+def all_slow_but(names, quick):
+    """Return cases of which one checks a main promise in the quick tests."""
+    marks = {quick: pytest.mark.essential}
+    return [pytest.param(name, marks=marks.get(name, pytest.mark.slow)) for name in names]
+
+
+@pytest.mark.parametrize("name", all_slow_but(CARELESS, "constant"))
 def test_careless_edit_is_named_by_call_and_value(project, name):
     parts, expected = CARELESS[name]
     project.edit(parts)
@@ -198,14 +205,132 @@ def test_careless_edit_is_named_by_call_and_value(project, name):
     assert project.difference() == expected
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", CORRECT)
+@pytest.mark.parametrize("name", all_slow_but(CORRECT, "refactor"))
 def test_correct_edit_passes(project, name):
     project.edit(CORRECT[name])
     project.log()
     report = project.report(0)
     assert (report["calls"], report["unexercised"]) == (6, ["cancel"])
     assert report["new_version"] == (None if "version" in CORRECT[name] else 2)
+    assert report["is_same_code"] == (name == "pod-name")
+
+
+@pytest.mark.essential
+def test_call_that_raises_another_exception_is_a_difference(project):
+    project.write(TOTAL % ("«{}[1]|[][1]»", ""))
+    project.log([1], snapshot_on_close=False)
+    _, path, previous, current = project.difference()
+    assert path == "the result"
+    assert "KeyError" in previous
+    assert "IndexError" in current
+
+
+@pytest.mark.essential
+def test_edit_that_removes_the_digest_is_unchecked(project):
+    digest = "    def «state_digest|checksum»(self):\n        return b'%d' % self.total\n"
+    project.write(TOTAL % ("change«| ** 2»", "") + digest)
+    project.log([1, 2, 3], snapshot_on_close=False)
+    assert project.report(3)["verdict"] == "unchecked"
+
+
+@pytest.mark.slow
+def test_wrong_previous_directory_gets_a_warning(project):
+    project.edit(FEE)
+    project.log(snapshot_on_close=False)
+    status, output, _ = project.run("--previous", ".")
+    assert status == 0
+    assert "both sides have the same code" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("moment", ["import", "call"])
+def test_class_that_needs_django_gets_a_remedy_that_works(project, monkeypatch, moment):
+    project.edit({"version": 1})
+    project.log(snapshot_on_close=False)
+    models = "import django.contrib.contenttypes.models"
+    if moment == "import":
+        project.write(SHOP % (BASE | {"version": 1}) + models)
+    else:
+        project.edit({"version": 1, "place": f"{models}; {PUT}{EURO}"})
+    status, _, errors = project.run()
+    assert status == 2
+    assert "calls django.setup() before it imports the class" in errors
+    project.write("INSTALLED_APPS = ['django.contrib.contenttypes']", "site_settings")
+    project.write("import django\ndjango.setup()\nfrom shop import Shop", "prepared")
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "site_settings")
+    assert project.report(0, "--state", "prepared:Shop")["calls"] == 6
+
+
+@pytest.mark.slow
+def test_fixture_of_the_manual_is_small_and_finds_a_careless_edit(project, monkeypatch):
+    first = example("changing/version-1")
+    (project.path / "deployed").mkdir()
+    (project.path / "deployed/shop.py").write_text(first)
+    Path("shop.py").write_text(first.replace("Order(item)", "Order(item.title())"))
+    exec(example("replay-fixture/record"), runpy.run_path("../deployed/shop.py"))
+    assert sum(each.stat().st_size for each in Path("tests").rglob("*")) < 300_000
+    assert main(shlex.split(example("replay-fixture/command"))[1:]) == 1
+    assert "orders[0].item, after place('tea')" in project.capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_replay_begins_at_a_later_snapshot_if_an_older_one_cannot_be_loaded(project):
+    project.edit({"field": "«note: str = ''|»", "version": 1})
+    with project.member(segment_bytes=1 << 16, keep_log_entries=1) as member:
+        for _ in range(40):
+            member.submit(["place", ["x" * 4_000], {}])
+    noted = SHOP % (BASE | {"field": "note: str = 'old'", "version": 1})
+    (project.path / "previous/shop.py").write_text(noted)
+    with project.member(segment_bytes=1 << 16, keep_log_entries=1) as member:
+        member.submit(["cancel", ["x" * 4_000], {}])
+        member.snapshot()
+        member.submit(CALLS[1])
+        report = project.report(0)
+    assert report["calls"] == 1
+    assert "its value would be lost" in report["skipped"]
+
+
+@pytest.mark.slow
+def test_deleted_branch_is_a_difference_until_a_snapshot_has_the_next_version(project):
+    project.edit({})
+    project.log()
+    project.edit({"version": "«2|3, oldest_version=2»"})
+    with project.member(snapshot_on_close=False) as member:
+        member.submit(CALLS[1])
+    assert "supports version 1" in project.difference()[-1]
+    project.log([CALLS[1]])
+    assert project.report(0)["calls"] == 8
+
+
+@pytest.mark.slow
+def test_careless_edit_of_a_method_that_only_an_older_version_has_run_is_found(project):
+    project.edit({})
+    project.log()
+    project.edit({"version": "«2|3»", "swept": "«3|4»"})
+    project.log([CALLS[1]])
+    assert project.difference() == CARELESS["sweep"][1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("parts", "path"),
+    [
+        (GIFT | {"place": PUT + "Order(«|gift=True»)"}, "orders['web1'].gift"),
+        ({"place": PUT + f"Order(«|fee=None if {NEW} else 0»)"}, "the next snapshot"),
+    ],
+)
+def test_harmful_value_that_a_later_call_deletes_is_found(project, parts, path):
+    project.edit(parts)
+    project.log([CALLS[1], ["cancel", ["web1"], {}], CALLS[0]], snapshot_on_close=False)
+    assert project.difference()[:2] == ["place('web1')", path]
+
+
+@pytest.mark.slow
+def test_first_call_is_found_among_skipped_ones_if_states_are_slow(project, monkeypatch):
+    monkeypatch.setattr(states, "CHECK_SECONDS", 1e-9)
+    project.edit(FEE | {"ship": "«ship|_ship»"})
+    project.log([CALLS[0], CALLS[2]] + [CALLS[4]] * 29 + [CALLS[1]] + [CALLS[4]] * 40)
+    assert project.difference() == OTHER_FEE
 
 
 @pytest.mark.slow
@@ -226,7 +351,7 @@ def test_value_that_a_later_call_deletes_is_found_and_no_file_changes(project, m
 
 @pytest.mark.slow
 def test_first_call_is_found_if_states_are_too_slow_to_compare_after_each(project, monkeypatch):
-    monkeypatch.setattr(comparison, "DIGEST_SECONDS", 1e-9)
+    monkeypatch.setattr(states, "CHECK_SECONDS", 1e-9)
     monkeypatch.setattr(comparison, "MAX_CALLS", 7)
     project.edit(FEE | {"shipped": "«None|1 / 0»"})
     project.log([CALLS[0]] * 103 + CALLS + [CALLS[0]] * 211)
@@ -299,7 +424,7 @@ def test_removed_method_is_a_difference_until_a_snapshot_covers_its_calls(projec
         member.snapshot()
         member.submit(CALLS[1])
         report = project.report(0)
-    assert report["calls"] == 1
+    assert report["calls"] == 5
     assert "ship" in report["skipped"]
 
 
@@ -337,7 +462,7 @@ def test_new_initial_value_of_an_attribute_that_a_snapshot_has_saved_passes(proj
         member.submit(CALLS[1])
         member.snapshot()
         member.submit(CALLS[1])
-        assert project.report(0)["skipped"].startswith("limit")
+        assert project.report(0)["calls"] == 8
 
 
 @pytest.mark.slow

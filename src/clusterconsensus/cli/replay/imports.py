@@ -1,4 +1,7 @@
-"""Keeps the edited code out of the previous code's process, where it would equal itself."""
+"""Imports one version of the application.
+
+The edited code must stay out of the previous code's process, where it would equal itself.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,12 @@ from pathlib import Path
 
 from clusterconsensus.cli.replay.messages import Code
 from clusterconsensus.simulation.state_checks.loading import LoadError
+from clusterconsensus.util.checksum import crc32
+
+DJANGO_REMEDY = (
+    "The class needs Django: set DJANGO_SETTINGS_MODULE, and give --state a module that calls "
+    "django.setup() before it imports the class. Both versions must have that module"
+)
 
 _LIBRARIES = [Path(sysconfig.get_path("stdlib")).resolve(), Path(__file__).resolve().parents[2]]
 
@@ -45,21 +54,44 @@ def state_file(code: Code, roots: list[Path]) -> str:
 
 def edited_imports(previous: Code) -> list[str]:
     """Return the files of the edited code that this process has imported."""
-    files = [getattr_static(module, "__file__", None) for module in list(sys.modules.values())]
-    paths = [Path(file).resolve() for file in files if isinstance(file, str)]
     is_nested = Path(previous.directory).is_relative_to(previous.edited_directory)
     return [
         str(path)
-        for path in paths
+        for path in _imported_files().values()
         if _is_edited(path, previous)
         if not (is_nested and path.is_relative_to(previous.directory))
     ]
 
 
+def code_checksum(code: Code) -> int:
+    """Return a checksum of the imported files of the state's package, and of uninstalled code."""
+    package = code.state.partition(":")[0].partition(".")[0]
+    checksum = 0
+    for name, path in sorted(_imported_files().items()):
+        if path.is_file() and (name.partition(".")[0] == package or not _is_installed(path)):
+            checksum = crc32(path.read_bytes(), checksum)
+    return checksum
+
+
+def needs_django_setup(error: BaseException | None) -> bool:
+    """Return whether Django has raised an error because it was not set up."""
+    kind = type(error)
+    if kind.__module__ != "django.core.exceptions":
+        return False
+    return kind.__name__ == "AppRegistryNotReady" or "settings are not configured" in str(error)
+
+
+def _imported_files() -> dict[str, Path]:
+    modules = list(sys.modules.items())
+    files = {name: getattr_static(module, "__file__", None) for name, module in modules}
+    return {name: Path(file).resolve() for name, file in files.items() if isinstance(file, str)}
+
+
 def _is_edited(path: Path, code: Code) -> bool:
     """Return whether a path belongs to the edited code, and not to an environment beside it."""
-    return (
-        path.is_relative_to(code.edited_directory)
-        and {"site-packages", "dist-packages"}.isdisjoint(path.parts)
-        and not any(map(path.is_relative_to, _LIBRARIES))
-    )
+    return path.is_relative_to(code.edited_directory) and not _is_installed(path)
+
+
+def _is_installed(path: Path) -> bool:
+    is_package = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+    return is_package or any(map(path.is_relative_to, _LIBRARIES))

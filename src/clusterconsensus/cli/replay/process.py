@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection, Pipe
 from typing import IO, TypeVar
 
@@ -61,6 +61,11 @@ class Process:
         except (EOFError, OSError):
             raise self._ended() from None
 
+    def ask(self, request: messages.Request, kind: type[T]) -> T:
+        """Send a request, and wait for its response."""
+        self.send(request)
+        return self.receive(kind)
+
     def loaded(self) -> messages.Loaded:
         """Wait for the import. An ``Applied`` without calls follows, once the state is installed.
 
@@ -83,15 +88,25 @@ class Process:
         )
 
 
+def ask_all(processes: Sequence[Process], request: messages.Request, kind: type[T]) -> list[T]:
+    """Return the responses of processes, which work in parallel."""
+    for process in processes:
+        process.send(request)
+    return [process.receive(kind) for process in processes]
+
+
 @contextlib.contextmanager
 def started(
     code: messages.Code,
     source_path: str,
+    mode: messages.Mode,
     on_wait: Callable[[], None],
-    *,
-    uses_newest_version: bool = False,
+    hash_seed: int = 0,
 ) -> Iterator[Process]:
-    """Start a replay. The end of the block kills its process, and removes its files."""
+    """Start a replay. The end of the block kills its process, and removes its files.
+
+    The hash seed is fixed, because a custom snapshot may iterate over a set.
+    """
     own_end, child_end = Pipe()
     # -P keeps the current code off the path.
     command = [sys.executable, "-P", "-m", f"{__package__}.child", str(child_end.fileno())]
@@ -105,13 +120,13 @@ def started(
             stdout=subprocess.DEVNULL,
             stderr=log,
             pass_fds=[child_end.fileno()],
-            env=os.environ | {"PYTHONHASHSEED": "0"},  # a custom snapshot may iterate over a set
+            env=os.environ | {"PYTHONHASHSEED": str(hash_seed)},
         ) as child,
     ):
         try:
             child_end.close()
             process = Process(code.label, child, own_end, log, on_wait)
-            process.send(messages.Load(code, source_path, scratch, uses_newest_version))
+            process.send(messages.Load(code, source_path, scratch, mode))
             yield process
         finally:
             child.kill()

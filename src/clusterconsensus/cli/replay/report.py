@@ -8,6 +8,11 @@ from clusterconsensus.cli.replay.messages import Call
 
 MAX_LISTED_CALLS = 20
 
+RESULT = "the result"
+SAVED_STATE = "the saved state"
+NEXT_SNAPSHOT = "the next snapshot"
+"""These three are the paths of differences that concern no value of the state."""
+
 
 class Difference(msgspec.Struct, frozen=True):
     """A value or result that differs after a call. Without a call, the loaded states differ."""
@@ -17,6 +22,12 @@ class Difference(msgspec.Struct, frozen=True):
     path: str
     previous: str = ""
     current: str = ""
+
+    @property
+    def summary(self) -> str:
+        """A short text that names the difference."""
+        effect = self.current if self.path in (RESULT, SAVED_STATE) else f"{self.path} differs"
+        return f"{self.call or self.path} at log entry {self.seq} ({effect})"
 
 
 class RaisingCall(msgspec.Struct, frozen=True):
@@ -36,6 +47,8 @@ class Report(msgspec.Struct):
     last_seq: int
     previous_file: str = ""
     current_file: str = ""
+    is_same_code: bool = False
+    """Whether both sides have imported files with the same content."""
     calls: int = 0
     comparisons: int = 0
     """The number of calls after which the states were compared."""
@@ -44,11 +57,11 @@ class Report(msgspec.Struct):
     uncompared: list[str] = []
     """The parts of the previous state that have no counterpart in the current one."""
     new_version: int | None = None
-    """The version with which the calls were repeated."""
+    """The version with which the calls were repeated. A ``difference`` then concerns it."""
     newly_raising: list[RaisingCall] = []
     newly_raising_count: int = 0
     skipped: str = ""
-    """Why the replay did not begin at an older snapshot."""
+    """Why some of the calls that a snapshot covers were not compared."""
 
     def add_raising(self, call: Call, *, is_repeated: bool) -> None:
         """Count a call that newly raises, and list it if it is repeated or among the first."""

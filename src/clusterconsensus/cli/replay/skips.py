@@ -1,0 +1,73 @@
+"""Decides which differing samples a deploy will not see again.
+
+No member replays a call that its snapshot covers. Such a call is only a *sample* of those that
+callers will make during the deploy. A sample that differs is skipped in these cases:
+
+* It was made for other parameters or fields than the previous code has.
+* It calls a method that the edit removes.
+* It is *outdated*, and a later call of its method shows that callers have moved on. An outdated
+  call uses a removed parameter or field, or is older than the version in force.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from clusterconsensus.cli.replay.messages import Call
+from clusterconsensus.cli.replay.report import Difference
+
+
+class Skips:
+    """The skipped samples of one comparison."""
+
+    def __init__(self) -> None:
+        self.may_differ = False
+        """Whether a skippable call has been applied since the states were last equal."""
+        self.refused: set[int] = set()
+        """The positions of the calls that one of the versions has refused."""
+        self.dropped_field: Difference | None = None
+        """A skipped result that had a value in a removed field."""
+        self._causes: dict[str, str] = {}
+        """For each method, its first skipped call."""
+        self._outdated: dict[str, Difference] = {}
+        """By method, its latest call so far, if that is outdated and has differed."""
+        self._is_outdated = False
+        """Whether the last call is outdated."""
+
+    @property
+    def summary(self) -> str:
+        """The first skipped call of each method."""
+        return "; ".join(self._causes.values())
+
+    def skips(self, position: int, before: Call, after: Call, found: Difference | None) -> bool:
+        """Note a call's outcome with each version, and return whether the call is skipped.
+
+        ``found`` is the difference between the two outcomes.
+        """
+        is_refused = before.is_refused or after.is_refused
+        is_foreign = before.is_refused or before.has_other_signature
+        is_outdated = after.is_refused or after.lacks_result_fields or after.has_older_version
+        self._is_outdated = is_outdated and not is_foreign
+        self.may_differ |= is_refused or is_foreign or after.has_older_version
+        if is_refused:
+            self.refused.add(position)
+        self._outdated.pop(after.method, None)
+        if found is None:
+            return is_refused
+        if after.lacks_result_fields and not (is_refused or is_foreign):
+            self.dropped_field = found
+        elif not self.may_differ:
+            return False
+        self.add(after.method, found)
+        return True
+
+    def add(self, method: str, found: Difference) -> None:
+        """Note a difference that has followed the last call, which is skipped."""
+        self._causes.setdefault(method, found.summary)
+        if self._is_outdated:
+            self._outdated[method] = found
+
+    def still_in_use(self, removed_methods: Collection[str]) -> Difference | None:
+        """Return the last call of a remaining method, if even that one is outdated and differs."""
+        uses = self._outdated.items()
+        return next((found for method, found in uses if method not in removed_methods), None)

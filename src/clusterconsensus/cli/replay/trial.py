@@ -1,0 +1,99 @@
+"""Repeats the calls with the new version in force, after which no rollback is possible."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from clusterconsensus.cli.replay import messages
+from clusterconsensus.cli.replay.messages import Applied, Call
+from clusterconsensus.cli.replay.process import MAX_CALLS, Process, ask_all
+from clusterconsensus.cli.replay.report import RESULT, Difference, Report
+from clusterconsensus.cli.replay.source import Source
+from clusterconsensus.cli.replay.states import Pace, States
+
+
+class Trial:
+    """A pass in which each code uses its newest version, so an earlier deploy's rules are not new.
+
+    Arguments:
+        processes: The previous code, and the current code twice, like two members.
+        on_applied: Receives the number of calls that were applied since its last call.
+    """
+
+    def __init__(
+        self,
+        source: Source,
+        processes: Sequence[Process],
+        report: Report,
+        on_applied: Callable[[int], None],
+    ) -> None:
+        self._source = source
+        self._processes = processes
+        self._report = report
+        self._on_applied = on_applied
+        previous, current, peer = processes
+        self._versions = States(previous, current, f"{source.path}.saved")
+        self._members = States(current, peer, f"{source.path}.saved")
+
+    def join(self) -> None:
+        """Give all processes the state of the previous code."""
+        self._versions.hand_over()
+        self._members.hand_over()
+
+    def run(self, previous: Applied, current: Applied) -> None:
+        """Add the calls that newly raise to the report, and a fault that would harm a member.
+
+        The arguments have the calls that were repeated on the latest state. They reveal a migration
+        that fails only on data that the logged calls have written. The new version may also forbid
+        a repetition as such, but then it does so on the state that it has built itself, too.
+        """
+        self._report.difference = self._replay()
+        on_own_state = self._processes[1].ask(messages.Repeat(), Applied)
+        forbidden = {(call.method, call.exception) for call in on_own_state.calls}
+        outcomes = {call.method: call.exception for call in previous.calls}
+        for call in current.calls:
+            is_new = call.exception not in ("", outcomes.get(call.method, call.exception))
+            if is_new and (call.method, call.exception) not in forbidden:
+                self._report.add_raising(call, is_repeated=True)
+        if current.fatal and not previous.fatal:
+            self._report.add_raising(current.fatal, is_repeated=True)
+
+    def _replay(self) -> Difference | None:
+        pace = Pace()
+        unchecked = 0
+        while True:
+            due = pace.count(self._source.calls)
+            request = messages.Advance(min(due - unchecked, MAX_CALLS))
+            previous, current, peer = ask_all(self._processes, request, Applied)
+            self._on_applied(len(current.calls))
+            for before, after in zip(previous.calls, current.calls, strict=False):
+                if after.exception not in ("", before.exception):
+                    self._report.add_raising(after, is_repeated=False)
+            for one, other in zip(current.calls, peer.calls, strict=False):
+                if one.checksum != other.checksum:
+                    return Difference(one.seq, one.text, RESULT, one.outcome, other.outcome)
+            if current.fatal:
+                if not previous.fatal:
+                    self._report.add_raising(current.fatal, is_repeated=False)
+                return None
+            unchecked += len(current.calls)
+            has_ended = len(current.calls) < request.count
+            if has_ended:
+                return self._check(None) if unchecked else None
+            if unchecked == due:
+                with pace.checking():
+                    if found := self._check(current.calls[-1]):
+                        return found
+                unchecked = 0
+
+    def _check(self, call: Call | None) -> Difference | None:
+        """Check the states after a call, or at the end."""
+        found = self._versions.unsavable() or self._members.difference()
+        if found is None:
+            return None
+        if found[0] == messages.SNAPSHOT:  # its order may depend on the hash seed
+            self._members.uncompared.add(messages.SNAPSHOT)
+            return None
+        if call is None:
+            return Difference(self._source.last_seq, "", *found)
+        return Difference(call.seq, call.text, *found)
