@@ -19,6 +19,7 @@ from clusterconsensus.cli.replay import comparison, states
 from clusterconsensus.cli.replay.values import describe, first_difference
 from clusterconsensus.sync import Participant
 from tests.support.documents import example
+from tests.sync.helpers import until
 
 SHOP = """
 import logging, os
@@ -119,6 +120,39 @@ class Shop:
         return b"%s%%d" %% self.total
     def install(self, snapshot):
         self.total = int(snapshot.read())
+"""
+TIMED = """
+from clusterconsensus import Machine, timer
+
+class Shop(Machine):
+    waiting: int = 0
+    served: int = 0
+
+    def join(self) -> None:
+        self.waiting += 1
+
+    def _has_queue(self, now: float) -> bool:
+        return self.waiting > 0
+
+    @timer(when=_has_queue)
+    def serve(self) -> None:
+        self.waiting -= 1
+        self.served += «1|2»
+"""
+BUFFERED = """
+from clusterconsensus import TransactionalState
+
+class Shop(TransactionalState):
+    total = committed = 0
+    bookmark = None
+    def open(self, directory): pass
+    def close(self): pass
+    def write_bookmark(self, bookmark): self.bookmark = bookmark
+    def read_bookmark(self): return self.bookmark
+    def commit(self): self.committed = self.total
+    def apply(self, change, context): self.total += change«| ** 2»
+    def snapshot(self): return b"%d" % self.committed
+    def install(self, snapshot): self.total = int(snapshot.read())
 """
 LEDGER = (Path(__file__).parents[2] / "examples/sqlite_ledger.py").read_text() + "\nShop = Ledger\n"
 
@@ -231,6 +265,22 @@ def test_edit_that_removes_the_digest_is_unchecked(project):
     project.write(TOTAL % ("change«| ** 2»", "") + digest)
     project.log([1, 2, 3], snapshot_on_close=False)
     assert project.report(3)["verdict"] == "unchecked"
+
+
+@pytest.mark.slow
+def test_call_of_a_timer_is_replayed(project):
+    project.write(TIMED)
+    with project.member(snapshot_on_close=False) as member:
+        member.submit(["join", [], {}])
+        until(lambda: member.read(lambda shop: shop.served))
+    assert project.difference() == ["serve()", "served", "1", "2"]
+
+
+@pytest.mark.slow
+def test_transactional_state_is_committed_before_it_is_compared(project):
+    project.write(BUFFERED)
+    project.log([1, 2, 3], snapshot_on_close=False)
+    assert project.difference()[:2] == ["2", "snapshot()"]
 
 
 @pytest.mark.slow
