@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 
 from tests.system.network_faults.hosts import Hosts
 from tests.system.rehearsal import findings, resources
 from tests.system.rehearsal.balancer import Balancer, NotSentError
+from tests.system.rehearsal.crowd import Crowd
 from tests.system.rehearsal.host import ADMIN_PORTS, WEB_PORT, Host
 from tests.system.rehearsal.installation import Installation
 from tests.system.rehearsal.load import Load
 from tests.system.rehearsal.plan import DELAY_SECONDS, Plan
-from tests.system.rehearsal.results import HEADER, PLANNED, Limits
+from tests.system.rehearsal.results import HEADER, PLANNED, Limits, Result
 from tests.system.rehearsal.steps import Operator
 
 STEPS = {
@@ -35,6 +38,8 @@ STEPS = {
     Operator.restore: findings.HEALTHY,
 }
 """Each step, and what ``status`` must report after it."""
+CROWDED_STEP = Operator.reboot_each_host
+"""The step with the light clients. It ends all their connections."""
 SAMPLE_SECONDS = 0.5
 BURSTS = 10
 BURST_REQUESTS = 32
@@ -67,6 +72,9 @@ class Life:
         self._load = Load(self._balancer, plan, stack.enter_context(work.open()), self._log)
         prices = self._load.prices
         self._operator = Operator(self._hosts, self._balancer, installation, prices, base)
+        folder = installation.application.parent
+        log = base / "scanners.log"
+        self._start_crowd = partial(Crowd, plan, self._hosts, network.inside("l"), folder, log)
 
     def run(self) -> None:
         """Run all steps."""
@@ -77,7 +85,8 @@ class Life:
         for step, report in STEPS.items():
             name = step.__name__.replace("_", " ")
             print(time.strftime("%X"), "--", name, file=self._log)
-            limits = step(self._operator)
+            with self._light_clients(name) if step is CROWDED_STEP else nullcontext():
+                limits = step(self._operator)
             steady_until = time.monotonic() + self._plan.steady_seconds
             self._operator.check_status(report)
             time.sleep(max(0, steady_until - time.monotonic()))
@@ -106,6 +115,15 @@ class Life:
         for name, series in samples.items():
             self.violations += [f"host {name}: {each}" for each in resources.growth(series)]
 
+    @contextmanager
+    def _light_clients(self, step: str) -> Iterator[None]:
+        """Run the light clients during a step. Their only time limit is their calls' timeout."""
+        with self._start_crowd() as crowd:
+            crowd.await_connections()
+            yield
+            name = f"{step}: {self._plan.light_clients} light clients"
+            self._report(name, crowd.audit(), Limits())
+
     async def _fill_pools(self) -> None:
         """Make the web workers open the connections that they keep for concurrent threads.
 
@@ -123,7 +141,9 @@ class Life:
     def _audit(self, name: str, limits: Limits) -> None:
         for host in self._hosts:
             host.check()
-        result = self._balancer.run(self._load.audit())
+        self._report(name, self._balancer.run(self._load.audit()), limits)
+
+    def _report(self, name: str, result: Result, limits: Limits) -> None:
         print(result.row(name), flush=True)
         found = limits.violations(result, has_time_limits=self._plan.has_time_limits)
         self.violations += [f"{name}: {each}" for each in found]

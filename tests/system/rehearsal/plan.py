@@ -36,6 +36,12 @@ class Plan:
     """Further expiring keys in the long run, so that it spans several compactions of the log."""
     visitors_per_second: int = 3
     """Clients in the long run that connect over TLS, write, read and leave."""
+    light_clients: int = 300
+    """Clients that call the store's members over TLS while the hosts reboot."""
+    light_gap_seconds: float = 10.0
+    """The mean pause between two calls of a light client."""
+    light_timeout_seconds: float = 10.0
+    """The timeout of those calls. The full form has the library's default."""
     tick_seconds: int = 1
     steady_seconds: float = 5.0
     """How long the load continues after the actions of each step."""
@@ -51,6 +57,7 @@ SHORT = Plan(
     keys=2000,
     records=10_000,  # too many for the members to compare at once
     requests_per_second=20,
+    light_timeout_seconds=30.0,
     tick_seconds=5,
     steady_seconds=1.0,
     lock_seconds=30.0,

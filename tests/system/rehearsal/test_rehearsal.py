@@ -7,6 +7,7 @@ import pytest
 from tests.system.cluster_lifecycle.releases import ALL_RELEASES
 from tests.system.rehearsal import findings, resources
 from tests.system.rehearsal.commands import StepError
+from tests.system.rehearsal.crowd import Call, Report
 from tests.system.rehearsal.installation import FIRST_LEVEL, FIRST_RELEASE
 from tests.system.rehearsal.ledger import Count, Keys, Prices, Work
 from tests.system.rehearsal.results import FAILURE, KILLED, NEW_PACKAGES, PLANNED, Limits, Result
@@ -52,6 +53,23 @@ def test_each_value_of_a_counter_belongs_to_one_request(values, unknown, total, 
         count.acknowledge(value, time)
     assert (count.lost(total, read_from=9), count.repeated(total)) == (lost, repeated)
     assert (count.lost(total, read_from=9), count.repeated(total)) == ([], 0)
+
+
+@pytest.mark.parametrize(
+    ("values", "total", "violations"),
+    [
+        ([2, 1, 3], 3, []),
+        ([1, None, 2], 2, ["failed requests: 1"]),
+        ([1, None, 3], 3, ["failed requests: 1"]),
+        ([1, 2, 2], 2, ["lost writes: 1"]),
+        ([1, 2, 3], 2, ["lost writes: 1"]),
+        ([1, 2, 4], 4, ["repeated writes: 1"]),
+        ([1, 2, 3], 4, ["repeated writes: 1"]),
+    ],
+)
+def test_each_call_of_a_light_client_must_succeed_and_count_once(values, total, violations):
+    result = Report([Call(value, seconds=9) for value in values], total).result()
+    assert Limits().violations(result, has_time_limits=True) == violations
 
 
 @pytest.mark.parametrize(
