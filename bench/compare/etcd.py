@@ -173,13 +173,13 @@ def running(commands: list[list[str]], port: int, directory: Path) -> Iterator[C
         yield cluster
 
 
-def theirs(directory: Path) -> tuple[list[list[str]], int]:
-    """Return the command lines of three etcd members, and the first one's client port."""
+def theirs(directory: Path, names: str = "abc") -> tuple[list[list[str]], int]:
+    """Return the command lines of etcd members, and the first one's client port."""
     program = shutil.which("etcd")
     if program is None:
         raise BenchError("etcd was not found on the PATH: install it (Debian: etcd-server)")
-    ports = free_ports(6)
-    peers = {name: f"http://127.0.0.1:{port}" for name, port in zip("abc", ports[3:], strict=True)}
+    ports = free_ports(len(names))
+    peers = {name: f"http://127.0.0.1:{free_ports(1)[0]}" for name in names}
     return [
         [
             program,
@@ -191,24 +191,24 @@ def theirs(directory: Path) -> tuple[list[list[str]], int]:
             f"--initial-advertise-peer-urls={peer}",
             "--initial-cluster=" + ",".join(f"{each}={url}" for each, url in peers.items()),
         ]
-        for (name, peer), port in zip(peers.items(), ports[:3], strict=True)
+        for (name, peer), port in zip(peers.items(), ports, strict=True)
     ], ports[0]
 
 
-def ours(directory: Path) -> tuple[list[list[str]], int]:
-    """Return the command lines of three store members, and the first one's etcd port."""
-    ports = free_ports(9)
-    members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", ports, strict=False))
+def ours(directory: Path, names: str = "abc") -> tuple[list[list[str]], int]:
+    """Return the command lines of store members, and the first one's etcd port."""
+    ports = free_ports(len(names))
+    members = ",".join(f"{name}=127.0.0.1:{free_ports(1)[0]}" for name in names)
     return [
         [
             *(sys.executable, "-m", "clusterconsensus", "serve", f"--name={name}"),
             f"--members={members}",
             f"--directory={directory / name}",
-            f"--etcd=127.0.0.1:{ports[3 + number]}",
-            f"--client=127.0.0.1:{ports[6 + number]}",
+            f"--etcd=127.0.0.1:{port}",
+            f"--client=127.0.0.1:{free_ports(1)[0]}",
         ]
-        for number, name in enumerate("abc")
-    ], ports[3]
+        for name, port in zip(names, ports, strict=True)
+    ], ports[0]
 
 
 def ports_of(commands: list[list[str]], option: str) -> list[int]:

@@ -16,6 +16,7 @@ from rich.table import Table
 
 from bench.compare.brokers import table as brokers
 from bench.compare.django import table as django
+from bench.compare.overload import table as overload
 from bench.compare.pysyncobj import run as theirs
 from bench.compare.remote import table as remote
 from bench.compare.store.table import add_ratios, comparison_table
@@ -266,7 +267,7 @@ def print_table(report: Report) -> None:
     table.add_column("unit")
     group = ""
     store, workers, sites = {}, {}, {}
-    celery, clients = {}, {}
+    celery, clients, crowds = {}, {}, {}
     for summary in (*report.figures, *report.ratios):
         if summary.name.startswith(("store.", "ratio.store.")):
             store[summary.name] = summary
@@ -283,6 +284,9 @@ def print_table(report: Report) -> None:
         if summary.name.startswith(("celery.", "ratio.celery.")):
             celery[summary.name] = summary
             continue
+        if summary.name.startswith("overload."):
+            crowds[summary.name] = summary
+            continue
         head = summary.name.partition(".")[0]
         if group and head != group:
             table.add_section()
@@ -298,6 +302,8 @@ def print_table(report: Report) -> None:
         console.print(comparison_table(store))
     if clients:
         console.print(remote.comparison_table(clients))
+    if crowds:
+        console.print(overload.comparison_table(crowds))
     delay = report.simulated_sync_delay_ms
     disk = f"simulated disk: {delay:g} ms added to each sync" if delay else "measured disk"
     if workers:

@@ -38,6 +38,43 @@ def make_certificates(folder: Path) -> None:
         raise BenchError(f"failed to create certificates: {done.stderr.strip()}")
 
 
+def _tls_flags(
+    certificates: Path | None, name: str, certificate: str, key: str, authority: str
+) -> list[str]:
+    """Return these three flags, each followed by its file; nothing without TLS."""
+    if certificates is None:
+        return []
+    files = tls_files(certificates, f"member-{name}")
+    return [certificate, files["certificate"], key, files["key"], authority, files["authority"]]
+
+
+def _our_members(
+    directory: Path, certificates: Path | None, names: str
+) -> tuple[list[list[str]], list[int]]:
+    commands, _ = etcd.ours(directory, names)
+    for name, command in zip(names, commands, strict=True):
+        command[:] = [word for word in command if not word.startswith("--etcd=")]
+        command += _tls_flags(certificates, name, "--certificate", "--key", "--authority")
+    return commands, etcd.ports_of(commands, "--client")
+
+
+def _etcd_members(
+    directory: Path, certificates: Path | None, names: str
+) -> tuple[list[list[str]], list[int]]:
+    commands, _ = etcd.theirs(directory, names)
+    if certificates is not None:
+        for name, command in zip(names, commands, strict=True):
+            command[:] = [word.replace("http://", "https://") for word in command]
+            for prefix in ("--", "--peer-"):
+                flags = (prefix + each for each in ("cert-file", "key-file", "trusted-ca-file"))
+                command += [*_tls_flags(certificates, name, *flags), f"{prefix}client-cert-auth"]
+    return commands, etcd.ports_of(commands, "--listen-client-urls")
+
+
+MEMBERS = {"ours": _our_members, "etcd": _etcd_members}
+"""Each function returns the command lines of a system's members, and their ports for clients."""
+
+
 class Deployment:
     """Three servers of one system and their clients, which run until ``stack`` is closed.
 
@@ -52,7 +89,10 @@ class Deployment:
         self._directory = directory
         self._certificates = certificates
         self._stack = stack
-        commands, ports = {"ours": self._ours, "etcd": self._etcd, "valkey": self._valkey}[system]()
+        if system == "valkey":
+            commands, ports = self._valkey()
+        else:
+            commands, ports = MEMBERS[system](directory, certificates, HOSTS)
         start = partial(Process, log=directory / "servers.log", env=environment())
         self._servers = [stack.enter_context(start(command)) for command in commands]
         addresses = [f"127.0.0.1:{port}" for port in ports]
@@ -83,30 +123,6 @@ class Deployment:
             await_start(f"{self.system} accepts puts", put, PATIENCE_SECONDS)
             return client.call(Command("leads"), bool)
 
-    def _tls_flags(self, name: str, certificate: str, key: str, authority: str) -> list[str]:
-        """Return these three flags, each followed by its file; nothing without TLS."""
-        if self._certificates is None:
-            return []
-        files = tls_files(self._certificates, f"member-{name}")
-        return [certificate, files["certificate"], key, files["key"], authority, files["authority"]]
-
-    def _ours(self) -> tuple[list[list[str]], list[int]]:
-        commands, _ = etcd.ours(self._directory)
-        for name, command in zip(HOSTS, commands, strict=True):
-            command[:] = [word for word in command if not word.startswith("--etcd=")]
-            command += self._tls_flags(name, "--certificate", "--key", "--authority")
-        return commands, etcd.ports_of(commands, "--client")
-
-    def _etcd(self) -> tuple[list[list[str]], list[int]]:
-        commands, _ = etcd.theirs(self._directory)
-        if self._certificates is not None:
-            for name, command in zip(HOSTS, commands, strict=True):
-                command[:] = [word.replace("http://", "https://") for word in command]
-                for prefix in ("--", "--peer-"):
-                    flags = (prefix + each for each in ("cert-file", "key-file", "trusted-ca-file"))
-                    command += [*self._tls_flags(name, *flags), f"{prefix}client-cert-auth"]
-        return commands, etcd.ports_of(commands, "--listen-client-urls")
-
     def _valkey(self) -> tuple[list[list[str]], list[int]]:
         commands, ports = [], free_ports(len(HOSTS))
         for name, port in zip(HOSTS, ports, strict=True):
@@ -118,8 +134,8 @@ class Deployment:
                 command += ["--port", str(port)]
             else:
                 command += ["--port", "0", "--tls-port", str(port), "--tls-replication", "yes"]
-            command += self._tls_flags(
-                name, "--tls-cert-file", "--tls-key-file", "--tls-ca-cert-file"
+            command += _tls_flags(
+                self._certificates, name, "--tls-cert-file", "--tls-key-file", "--tls-ca-cert-file"
             )
             if port != ports[0]:
                 command += ["--replicaof", "127.0.0.1", str(ports[0])]
