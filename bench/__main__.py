@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from bench.compare import etcd, workers
 from bench.compare.brokers import scenarios as brokers
 from bench.compare.django import scenarios as django
+from bench.compare.overload import scenarios as overload
 from bench.compare.pysyncobj import run as theirs
 from bench.compare.remote import scenarios as remote
 from bench.compare.snapshot_pause import scenarios as snapshot_pause
@@ -70,6 +71,7 @@ STAGES = (
     *MEMORY_STAGES,
     *OUTAGE_STAGES,
     "transports",
+    "overload",
     "many",
     "growth",
     "service",
@@ -155,6 +157,8 @@ class Benchmark:
                 self._attempt("transports", partial(self._transports, path))
             shutil.rmtree(path, ignore_errors=True)
         self._with_cluster(self._directory / "outages", OUTAGE_STAGES)
+        if "overload" in self._stages:
+            self._attempt("overload", self._overload)
         if "many" in self._stages:
             self._attempt("many", self._many)
         if "growth" in self._stages:
@@ -219,6 +223,9 @@ class Benchmark:
 
     def _transports(self, path: Path) -> None:
         ours.measure_transports(self.figures, path / "transports", self._plan.load_seconds)
+
+    def _overload(self) -> None:
+        overload.measure(self.figures, self._directory / "overload", quick=self._plan.rounds == 1)
 
     def _many(self) -> None:
         plan = self._plan
