@@ -146,6 +146,22 @@ def test_timer_whose_work_keeps_arriving_does_not_back_off():
     simulated(scenario, names="a")
 
 
+def test_timer_that_stayed_due_fails_no_more_once_a_call_clears_it():
+    async def scenario(cluster):
+        master = cluster.machines["a"]
+        await submit(master, "set", 0, "stays")
+        assert await cluster.until(lambda: statistics(master).failures, 1)
+        await submit(master, "set", 0)
+        await asyncio.sleep(1)
+        assert (statistics(master).calls, statistics(master).failures) == (2, 1)
+        cluster.runs_timers = False
+        await submit(master, "set", 0)
+        await asyncio.sleep(1)
+        assert statistics(master).calls == 2
+
+    simulated(scenario, names="a")
+
+
 def test_body_runs_only_while_its_condition_holds():
     alarm = Alarm()
     with_context(alarm.set, time=100)(10)
