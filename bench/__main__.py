@@ -34,6 +34,7 @@ from bench.engine.growth import run as growth
 from bench.engine.limits import run as limits
 from bench.engine.many import run as many
 from bench.engine.service import run as service
+from bench.large_state.disk import crash as disk_crash
 from bench.large_state.disk import run as disk_state
 from bench.large_state.disk import waits as disk_waits
 from bench.large_state.expiry import run as expiry
@@ -82,6 +83,7 @@ STAGES = (
     "pauses",
     "disk",
     "disk_waits",
+    "disk_crash",
 )
 
 
@@ -179,6 +181,8 @@ class Benchmark:
             self._attempt("disk", self._disk_state)
         if "disk_waits" in self._stages:
             self._attempt("disk_waits", self._disk_waits)
+        if "disk_crash" in self._stages:
+            self._attempt("disk_crash", self._disk_crash)
 
     def _store(self, path: Path) -> None:
         seconds = 4 * self._plan.turn_seconds
@@ -261,6 +265,10 @@ class Benchmark:
     def _disk_waits(self) -> None:
         path = self._directory / "disk_waits"
         disk_waits.measure(self.figures, path, quick=self._plan.rounds == 1)
+
+    def _disk_crash(self) -> None:
+        path = self._directory / "disk_crash"
+        disk_crash.measure(self.figures, path, quick=self._plan.rounds == 1)
 
     def _with_cluster(self, path: Path, stages: tuple[str, ...]) -> None:
         """Run the selected ones of these stages in order, on one fresh cluster."""

@@ -19,8 +19,8 @@ from bench.large_state.disk.run import (
 )
 from bench.support.figures import Figures
 from bench.support.processes import BenchError, Child, Command
+from bench.support.releases import source_of
 from bench.support.slow_disk import slow_disk
-from tests.harness.commands import run_process
 from tests.harness.ports import free_ports
 from tests.harness.processes import ROOT
 
@@ -79,16 +79,6 @@ class Member:
         return seconds
 
 
-def _unpack_baseline(directory: Path) -> Path:
-    command = ["git", "archive", BASELINE_COMMIT, "src", "examples/sqlite_ledger.py"]
-    archive = run_process(command, cwd=ROOT, capture_output=True)
-    if archive.returncode:
-        raise BenchError(f"this clone lacks {BASELINE_COMMIT}: run 'git fetch --unshallow'")
-    directory.mkdir()
-    run_process(["tar", "-x"], input=archive.stdout, cwd=directory, check=True)
-    return directory
-
-
 def _add(figures: Figures, name: str, member: Member, value: float, unit: str) -> str:
     """Record a figure, and after the current release its ratio to the baseline's. Name that."""
     figures.add(f"disk_crash.{name}.{member.release}", value, unit)
@@ -99,6 +89,8 @@ def _add(figures: Figures, name: str, member: Member, value: float, unit: str) -
 
 
 def _measure_loads(figures: Figures, members: list[Member], case: str, seconds: float) -> None:
+    for member in members:  # after a clean stop, that runs in the background
+        member.run(Command("finish_verification"))
     for load, (do, callers) in LOADS.items():
         for member in members:
             command = Command(do, seconds=seconds, outstanding=callers)
@@ -109,8 +101,9 @@ def _measure_loads(figures: Figures, members: list[Member], case: str, seconds: 
 
 def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
     """Measure the ``disk_crash.*`` figures."""
-    directory.mkdir(parents=True)
-    checkouts = {BASELINE: _unpack_baseline(directory / "baseline"), CURRENT: ROOT}
+    checkouts = {BASELINE: directory / "baseline", CURRENT: ROOT}
+    checkouts[BASELINE].mkdir(parents=True)
+    source_of(BASELINE_COMMIT, checkouts[BASELINE], "examples/sqlite_ledger.py")
     existing = directory / "existing.jsonl"
     write_existing_data(existing, (QUICK_BYTES if quick else FULL_BYTES) // ROW_BYTES)
     seconds = 0.5 if quick else 3.0

@@ -16,11 +16,13 @@ from bench.engine.cluster.child import serve
 from bench.large_state.disk.run import PATIENCE_SECONDS
 from bench.support.figures import proc_field
 from bench.support.processes import Command, die_with_parent
-from clusterconsensus import Member, Participant
+from clusterconsensus import Member, Participant, Settings
 
 DEPOSIT = ["deposit", "bob", 1, "benchmark"]
 TIMER_SECONDS = 0.001
 SESSION_OPENERS = 50
+SETTINGS = Settings(scrub_bytes_per_second=2**30)
+"""Shortens the verification of the snapshot after a clean stop, for which the loads wait."""
 
 
 class Host:
@@ -30,7 +32,11 @@ class Host:
         sys.path.insert(0, examples)
         ledger = importlib.import_module("sqlite_ledger").Ledger()
         self._member = Participant(
-            cluster="ledger", member=Member("a", address), state=ledger, directory=directory
+            cluster="ledger",
+            member=Member("a", address),
+            state=ledger,
+            directory=directory,
+            settings=SETTINGS,
         )
 
     async def handle(self, command: Command) -> float | list[float]:
@@ -46,6 +52,11 @@ class Host:
                 return await self._balance()
             case "stop":
                 await self._member.aclose()
+            case "finish_verification":
+                driver = self._member.client_access.driver()
+                assert driver is not None
+                while driver.snapshots.scrubber.is_verifying:  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
             case "deposit":
                 return await self._deposit()
             case "write":
