@@ -89,13 +89,23 @@ def test_listener_starts_one_handshake_in_each_short_iteration(tmp_path, monkeyp
     run(main())
 
 
-@pytest.mark.parametrize(("seconds", "size"), [(0.01, 1), (0.03, 2), (0.11, 5), (9, 8)])
-def test_batch_grows_with_the_cpu_time_of_an_iteration(monkeypatch, seconds, size):
+@pytest.mark.parametrize(
+    ("cpu_seconds", "seconds", "size"),
+    [
+        *[(0.01, 0.01, 1), (0.03, 0.03, 2), (0.11, 0.11, 5), (9, 9, 8)],  # a busy loop
+        *[(0.01, 0.09, 1), (0.03, 0.12, 2)],  # a CPU limit
+        *[(0, 0.11, 2), (0, 0.25, 3), (0, 1, 8)],  # a blocked loop
+    ],
+)
+def test_batch_grows_with_the_length_of_an_iteration(monkeypatch, cpu_seconds, seconds, size):
     async def main():
         pending = Handshakes()
         assert [pending.batch_size() for _ in range(3)] == [size] * 3
 
-    clock = SimpleNamespace(process_time=itertools.count(0, seconds).__next__)
+    clock = SimpleNamespace(
+        process_time=itertools.count(5, cpu_seconds).__next__,
+        monotonic=itertools.count(50, seconds).__next__,
+    )
     monkeypatch.setattr(handshakes, "time", clock)
     run(main())
 

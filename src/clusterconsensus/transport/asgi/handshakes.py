@@ -15,8 +15,10 @@ MAX_HANDSHAKES = 64
 MAX_BATCH = 8
 BATCH_SECONDS = 0.025
 """A loop iteration starts one handshake, and one more for each such amount of CPU time since the
-last batch, up to ``MAX_BATCH``. A busy loop thus still accepts dozens of connections a second.
-Elapsed time would not do: under a CPU limit, each batch would justify a larger one."""
+last batch, up to ``MAX_BATCH``. A busy loop thus still accepts dozens of connections a second."""
+ELAPSED_SHARE = 0.25
+"""At least this share of the elapsed time counts as CPU time, because a blocked loop uses none. All
+of it must not count: under a CPU limit, each batch would justify a larger one."""
 STALLED_SECONDS = 0.5
 """A client that has begun its handshake is not evicted before this. The member has paid for it."""
 
@@ -28,15 +30,22 @@ class Handshakes:
         self.tasks: dict[asyncio.Task[None], float] = {}
         """For each task, oldest first, the time from which it may be evicted."""
         self._batch_cpu_seconds = time.process_time()
+        self._batch_at = time.monotonic()
 
     def batch_size(self) -> int:
         """Return how many TLS handshakes may start now; 0 if new clients must wait."""
         now = asyncio.get_running_loop().time()
-        cpu_seconds = time.process_time()
-        extra_count = int((cpu_seconds - self._batch_cpu_seconds) / BATCH_SECONDS)
-        self._batch_cpu_seconds = cpu_seconds
+        extra_count = int(self._take_busy_seconds() / BATCH_SECONDS)
         protected_count = sum(now < evictable_at for evictable_at in self.tasks.values())
         return min(1 + extra_count, MAX_BATCH, MAX_HANDSHAKES - protected_count)
+
+    def _take_busy_seconds(self) -> float:
+        """Return the time that counts for the next batch, and start counting again."""
+        cpu_seconds = time.process_time() - self._batch_cpu_seconds
+        elapsed_seconds = time.monotonic() - self._batch_at
+        self._batch_cpu_seconds += cpu_seconds
+        self._batch_at += elapsed_seconds
+        return max(cpu_seconds, ELAPSED_SHARE * elapsed_seconds)
 
     def make_room(self) -> None:
         """If the limit is reached, evict the oldest client that is silent or has stalled."""
