@@ -91,3 +91,27 @@ def test_close_interrupts_a_handshake_with_a_frozen_member(tmp_path):
                     await call
 
     run(main())
+
+
+def test_close_interrupts_a_dial_at_any_step(tmp_path):
+    async def close_after(iterations):
+        with socket.create_server(("127.0.0.1", 0)) as frozen:
+            address = f"127.0.0.1:{frozen.getsockname()[1]}"
+            connector = HttpConnector([address], "shop", tls, context)
+            call = asyncio.create_task(fetch(connector, address))
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            await connector.aclose()
+            for _ in range(10):
+                await asyncio.sleep(0)
+            assert call.done(), iterations
+            with pytest.raises(ConnectError):
+                await call
+
+    async def main():
+        for iterations in range(1, 10):
+            await close_after(iterations)
+
+    tls = write(tmp_path, names_of("a"))
+    context = tls.client_context()
+    run(main())
