@@ -16,8 +16,9 @@ import math
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
+from functools import partial
 from http import HTTPStatus
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -41,6 +42,8 @@ from clusterconsensus.store.model.limits import MAX_INTEGER
 from clusterconsensus.store.model.operations import Event
 from clusterconsensus.transport.paths import WATCH_ENDPOINT
 
+ResultT = TypeVar("ResultT")
+
 MAX_REQUEST_BYTES = 4 * 1024 * 1024
 """The size of the watches in one request; the rest follow as updates."""
 MAX_UNWANTED_FRAMES = 16
@@ -58,7 +61,7 @@ CLOCK_SECONDS = 18.0
 
 
 class _SilentStreamError(Exception):
-    """A stream has stayed silent until the ping beside it ended."""
+    """A stream or its update has stayed silent until the ping beside it ended."""
 
 
 class WatchFeed:
@@ -328,7 +331,7 @@ class WatchFeed:
                 continue  # nothing to send, so wait again
             request = self._take_request(name)
             seconds = self._patience_seconds + len(request) / UPLOAD_BYTES_PER_SECOND
-            answer = await self._failover.http.post(
+            update = self._failover.http.post(
                 address,
                 WATCH_ENDPOINT,
                 headers={},
@@ -338,8 +341,18 @@ class WatchFeed:
                 # The stream shows that the member is alive, even if it is slow to accept.
                 connect_seconds=max(seconds, self._outage_seconds),
             )
+            has_others = len(self._failover.addresses) > 1
+            answer = await (_race(update, self._leave(address, seconds)) if has_others else update)
+            if answer is None:
+                raise _SilentStreamError
             if answer.body != b"true":  # the member does not have the stream
                 return
+
+    async def _leave(self, address: str, seconds: float) -> None:
+        """Wait for ``seconds``, and then search for another member that responds."""
+        await asyncio.sleep(seconds)
+        self._failover.move_on_from(address)
+        await self._ping()
 
     async def _receive(self, response: Response, chunk: bytes) -> None:
         """Pass a stream's events, heartbeats and errors to the watches, beginning with ``chunk``.
@@ -471,9 +484,16 @@ async def _first_chunk(response: Response) -> bytes:
     return bytes(body)
 
 
-async def _race(*work: Coroutine[Any, Any, object]) -> None:
-    """Run coroutines until one ends, cancel the others, and raise the first error."""
-    tasks = [asyncio.create_task(each, name="store watch stream") for each in work]
+async def _race(
+    main: Coroutine[Any, Any, ResultT], *rivals: Coroutine[Any, Any, object]
+) -> ResultT | None:
+    """Run coroutines until one ends, cancel the others, and raise the first error.
+
+    Returns the result of ``main``, or None if it was cancelled.
+    """
+    start = partial(asyncio.create_task, name="store watch stream")
+    main_task = start(main)
+    tasks = [main_task, *map(start, rivals)]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -483,3 +503,4 @@ async def _race(*work: Coroutine[Any, Any, object]) -> None:
     for result in results:
         if isinstance(result, Exception):
             raise result
+    return None if main_task.cancelled() else main_task.result()
