@@ -5,6 +5,7 @@ import contextlib
 import errno
 import json
 import os
+import shlex
 import signal
 
 import pytest
@@ -31,9 +32,9 @@ def connecting_commands():
     """Return the words of one example of each command that connects to a cluster."""
     parser, found = build_parser(), {}
     for example in EXAMPLES:
-        words = example.replace("\\\n", "").partition(" --address")[0].split()
+        words = shlex.split(example.replace("\\\n", "").partition(" --address")[0])
         if not {"|", ">>"} & set(words) and "timeout" in (options := parser.parse_args(words)):
-            found[f"{options.command} {vars(options).get('action', '')}".strip()] = words
+            found.setdefault(f"{options.command} {vars(options).get('action', '')}".strip(), words)
     return found
 
 
