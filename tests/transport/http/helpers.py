@@ -26,6 +26,24 @@ from clusterconsensus.transport.asgi.listener import Listener
 from tests.harness.processes import Process
 from tests.support.patience import PATIENCE
 
+GET = b"GET /hello HTTP/1.1\r\nHost: x\r\n\r\n"
+
+
+async def echo(scope: Any, receive: Any, send: Any) -> None:
+    """Answers with the path and what it was sent."""
+    assert scope["type"] == "http"
+    body, more = b"", True
+    while more:
+        message = await receive()
+        if message["type"] == "http.disconnect":
+            return
+        body += message["body"]
+        more = message["more_body"]
+    answer = scope["path"].encode() + body
+    length = (b"content-length", b"%d" % len(answer))
+    await send({"type": "http.response.start", "status": 200, "headers": [length]})
+    await send({"type": "http.response.body", "body": answer})
+
 
 class Scripted:
     """A client handler that records calls and returns scripted responses in order. An exception is

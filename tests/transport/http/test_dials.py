@@ -14,8 +14,7 @@ from clusterconsensus.client.upgrade import NoUpgradeError
 from tests.support.patience import PATIENCE
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import run
-from tests.transport.http.helpers import listening
-from tests.transport.http.test_listener import echo
+from tests.transport.http.helpers import echo, listening
 
 
 async def fetch(connector, address):

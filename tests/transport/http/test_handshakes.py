@@ -16,8 +16,7 @@ from clusterconsensus.transport.asgi.handshakes import Handshakes
 from tests.support.patience import PATIENCE, until
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import run
-from tests.transport.http.helpers import listening, raw
-from tests.transport.http.test_listener import GET, echo
+from tests.transport.http.helpers import GET, echo, listening, raw
 
 
 class Crowd:

@@ -28,25 +28,7 @@ from clusterconsensus.transport.http.transport import HttpTransport
 from tests.support.patience import PATIENCE, until
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import Recorder, run
-from tests.transport.http.helpers import Raw, listening, raw
-
-GET = b"GET /hello HTTP/1.1\r\nHost: x\r\n\r\n"
-
-
-async def echo(scope: Any, receive: Any, send: Any) -> None:
-    """Answers with the path and what it was sent."""
-    assert scope["type"] == "http"
-    body, more = b"", True
-    while more:
-        message = await receive()
-        if message["type"] == "http.disconnect":
-            return
-        body += message["body"]
-        more = message["more_body"]
-    answer = scope["path"].encode() + body
-    length = (b"content-length", b"%d" % len(answer))
-    await send({"type": "http.response.start", "status": 200, "headers": [length]})
-    await send({"type": "http.response.body", "body": answer})
+from tests.transport.http.helpers import GET, Raw, echo, listening, raw
 
 
 def post(body: bytes, length: int | None = None) -> bytes:

@@ -144,7 +144,8 @@ class _Examination:
             FoundError: ``apply`` raised an exception that would stop a member, or the
                 transactions of a ``TransactionalState`` are wrong.
         """
-        if isinstance(trial.loaded.example, TransactionalState):
+        example: object = trial.loaded.example
+        if isinstance(example, TransactionalState):
             self.add(check_transactions(trial))
             self.checked.append("the bookmark, rollbacks, and kills around a commit")
         answers = run_for_reference(trial)
