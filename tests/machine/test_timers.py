@@ -7,7 +7,7 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from clusterconsensus import Machine, Participant, Settings, SettingsError, query, timer
+from clusterconsensus import Machine, Participant, QueryError, Settings, SettingsError, query, timer
 from clusterconsensus.runtime.versions.replay.fingerprint import fingerprint
 from clusterconsensus.simulation import Cluster, OwnWorkload, World, draw, run
 from clusterconsensus.testing import with_context
@@ -29,6 +29,8 @@ class Alarm(Machine):
     def is_due(self, now: float) -> bool:
         if self.fault == "condition":
             raise KeyError("in the condition")
+        if self.fault == "query":
+            raise QueryError("in a query")
         return self.due_at is not None and self.due_at <= now
 
     @timer(when=is_due)
@@ -110,7 +112,12 @@ def test_master_with_a_fast_clock_makes_no_early_call():
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "text"),
-    [("body", "in the body"), ("stays", "still due"), ("condition", "in the condition")],
+    [
+        ("body", "in the body"),
+        ("stays", "still due"),
+        ("condition", "in the condition"),
+        ("query", "in a query"),
+    ],
 )
 def test_failing_timer_backs_off_warns_and_recovers(fault, text, caplog):
     async def scenario(cluster):
@@ -121,7 +128,7 @@ def test_failing_timer_backs_off_warns_and_recovers(fault, text, caplog):
         assert statistics(master).backoff_seconds == 10
         pauses = [after - before for before, after in pairwise(await read(master, "rung_at"))]
         assert all(0.2 <= each <= 10.3 for each in pauses)
-        assert bool(pauses) == (fault != "condition")
+        assert bool(pauses) == (fault in ("body", "stays"))
         await submit(master, "set", 0.5)
         await asyncio.sleep(1)
         assert statistics(master).backoff_seconds == 0
@@ -168,6 +175,21 @@ def test_body_runs_only_while_its_condition_holds():
     for time in (109, 110, 111):
         with_context(alarm.ring, time=time)()
     assert alarm.rung_at == [110]
+
+
+def test_call_that_is_not_due_returns_none_whatever_the_annotation(tmp_path):
+    class Counting(Alarm):
+        @timer(when=Alarm.is_due)
+        def ring(self) -> int:
+            return 1
+
+    async def main():
+        async with helpers.cluster(tmp_path, "a", state=Counting()) as members:
+            assert await members["a"].call(Counting.ring) is None
+            await members["a"].call(Counting.set, 0)
+            assert await members["a"].call(Counting.ring) == 1
+
+    helpers.run(main())
 
 
 def test_subclass_may_override_the_condition():
