@@ -19,6 +19,9 @@ class Tills(Machine):
         self.tills.setdefault(item, Till()).sold += 1
         return self.tills[item].sold
 
+    def remove(self, item: str) -> None:
+        del self.tills[item]
+
     @query
     def count(self, item: str) -> int:
         return self.tills.get(item, Till()).sold

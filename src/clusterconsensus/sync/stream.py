@@ -9,6 +9,7 @@ import weakref
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Generic, Self, TypeVar
 
+from clusterconsensus.calls.watch import QueryWatch
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.store.caller.arguments import ATTEMPT_SECONDS
 from clusterconsensus.store.closing import AsyncClosing
@@ -36,11 +37,13 @@ class _Reader(Generic[ValueT]):
         self.entered = Latch()
         """Set when a watch has fixed its start, or has failed to."""
         self.request: Latch | None = None
-        self.items: list[ValueT | ConsensusError] = []
+        self.items: list[ValueT | Exception] = []
         self.call = Call(self._run, self._wake)
 
     async def _run(self) -> None:
         source = self._make()
+        # A query may raise anything, and its watch continues afterwards.
+        resumable = Exception if isinstance(source, QueryWatch) else ConsensusError
         self._check_stream()
         try:
             self.opened.set()
@@ -53,7 +56,7 @@ class _Reader(Generic[ValueT]):
                     self.items.append(await anext(source))
                 except StopAsyncIteration:
                     return
-                except ConsensusError as error:  # the source decides whether it can continue
+                except resumable as error:  # the source decides whether it can continue
                     self.items.append(error)
                 self._wake()
         finally:
@@ -88,8 +91,8 @@ class Stream(Generic[ValueT]):
     """A blocking iterator, as returned by ``watch`` and ``observe``.
 
     It ends on ``close``, at the end of its ``with`` block, when it is garbage collected, and when
-    a signal handler interrupts a read. After a ``ConsensusError`` it continues if the async
-    iterator does.
+    a signal handler interrupts a read. After a ``ConsensusError``, or the error of a watched query,
+    it continues if the async iterator does.
     """
 
     def __init__(self, bridge: AnyBridge[Any], make: Callable[[], AsyncIterator[ValueT]]) -> None:
@@ -148,12 +151,12 @@ class Stream(Generic[ValueT]):
             raise
         if not items:
             raise TimeoutError(f"timed out after {timeout} s waiting for the next item")
-        if isinstance(items[0], ConsensusError):
+        if isinstance(items[0], Exception):
             raise items[0]
         return items[0]
 
     @unlocks_on_error
-    def _read(self, deadline: float | None) -> list[ValueT | ConsensusError]:
+    def _read(self, deadline: float | None) -> list[ValueT | Exception]:
         """Return the next item in a list, which is empty if the deadline passed."""
         while True:
             with self._lock:
