@@ -151,7 +151,7 @@ def _find(name: str, what: str, form: str) -> Any:
                 f"module {error.name!r} for {name!r} was not found in {here} or on the Python path"
             ) from error
         raise LoadError(f"importing {module_name!r} failed: {error}") from error
-    except Exception as error:
+    except (Exception, SystemExit) as error:  # a script may call ``sys.exit`` when it is imported
         raise LoadError(
             f"importing {module_name!r} raised {type(error).__name__}: {error}"
         ) from error
