@@ -71,7 +71,7 @@ class Committer:
         self._clock = clock
         self._make_bookmark: Callable[[], bytes | None] | None = None
         """Describes what is applied, if a start could resume there. None unless the member runs."""
-        self._numbers = itertools.count()
+        self._numbers = itertools.count(1)
         self._written: bytes | None = None
         """The latest bookmark or mark; None if none has been written."""
         self._bookmarked_seq = 0
@@ -97,7 +97,8 @@ class Committer:
             try:
                 self._check_transaction()
             finally:
-                self.commit_mark()
+                self._write(b"0")  # a mark that the next run cannot mistake for one of its own
+                self._commit()
 
     # -- changes
 

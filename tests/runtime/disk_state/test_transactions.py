@@ -7,7 +7,7 @@ import asyncio
 import itertools
 import shutil
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 from msgspec.structs import replace
@@ -423,6 +423,24 @@ def test_rollback_between_changes_is_detected_by_the_next_step(tmp_path, caplog,
 
     run(main())
     assert "did not stop cleanly" in rebuild_reason(caplog)
+
+
+@pytest.mark.parametrize("earlier_changes", range(1, 4))
+@pytest.mark.parametrize("replayed_changes", range(1, 4))
+def test_rollback_to_the_mark_of_the_last_run_is_detected(
+    tmp_path, earlier_changes, replayed_changes
+):
+    state = RollsBackAll()
+    state.open(tmp_path)
+    last_run = committer.Committer(state, lambda: -1.0)
+    for _ in range(earlier_changes):
+        last_run.apply(1, None)
+    last_run.stop()
+    replay = committer.Committer(state, lambda: -1.0)
+    for _ in range(replayed_changes):
+        replay.apply(1, None)
+    with closing(state), pytest.raises(StateFailedError, match="has rolled back earlier changes"):
+        replay.apply(-1, None)
 
 
 def test_rollback_that_loses_no_other_change_is_tolerated(tmp_path, caplog):
