@@ -23,6 +23,16 @@ def records(**fields):
             records(Purchase="to lines", Address="id city", Item="id count tax"),
             {"Purchase": "Order", "Item": "Line"},
         ),
+        (
+            records(Done="id", Failed="id reason"),
+            records(Refused="id reason", Accepted="id"),
+            {"Accepted": "Done", "Refused": "Failed"},
+        ),
+        (
+            records(Order="buyer line", Buyer="id", Line="id count"),
+            records(Order="shop buyer line", Shop="id city", Customer="id", Item="id count"),
+            {"Customer": "Buyer", "Item": "Line"},
+        ),
         (records(Order="item"), records(Order="item gift", Gift="item"), {}),
         (records(Order="item"), records(Refund="cents"), {}),
     ],
