@@ -41,6 +41,7 @@ FACTORIES = [
     "lambda: Config.NAME",
     "lambda: HERE.name",
     "lambda name=POD: name",
+    "lambda *, name=POD: name",
     "constant(POD)",
     "functools.cache(pod)",
     "functools.partial(str, POD)",
