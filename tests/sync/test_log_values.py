@@ -9,6 +9,7 @@ from collections import ChainMap, Counter, OrderedDict, UserList, defaultdict, d
 from pathlib import Path
 from types import SimpleNamespace
 from uuid import UUID
+from weakref import WeakKeyDictionary
 
 import pydantic
 import pytest
@@ -208,6 +209,11 @@ def test_object_finds_the_values_of_keys_that_are_objects(key, mapping):
     basket.counts.clear()
     assert plain.getMessage() == str(plain.basket) == str(structured.msg["basket"]) == "1 tea"
     assert event.source[key(event.items[0])] == 1
+
+
+def test_object_finds_the_values_of_weak_keys():
+    basket = Basket([Product("tea")], lambda each: each, WeakKeyDictionary)
+    assert str(frozen(basket=basket).basket) == "1 tea"
 
 
 def test_key_finds_its_value_from_another_field_and_from_outside_the_record():
