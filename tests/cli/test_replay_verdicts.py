@@ -39,6 +39,7 @@ class Shop(Machine, version=%(version)s, %(options)s):
 
     def put(self, key: str, order: %(Order)s%(parameter)s) -> None:
         self.orders[key] = order
+        %(put)s
 
     def get(self, key: str)%(returns)s:
         return self.orders[key]
@@ -52,7 +53,7 @@ class Shop(Machine, version=%(version)s, %(options)s):
 """
 BASE = dict.fromkeys(["line", "order", "options", "attribute", "place", "parameter"], "") | {
     "Line": "Line", "Order": "Order", "version": "«1|2|3»", "returns": " -> Order",
-    "tag": "", "cancel": "cancel", "tidy": "tidy", "reset": "pass",
+    "tag": "", "cancel": "cancel", "tidy": "tidy", "reset": "pass", "put": "",
 }  # fmt: skip
 NEW = "self.context.version >= 2"
 NOTE = "note: str = ''"
@@ -192,6 +193,36 @@ def test_edit_passes_only_if_its_deploy_is_harmless(tmp_path, monkeypatch, name,
     assert status == (1 if harm else 0), (output, harm)
     assert bool(harm) == bool(edit.finding), harm
     assert edit.finding in output
+
+
+EARLIER_EDITS = {
+    "field-of-result": (
+        {"order": f"«|{NOTE}|{NOTE}»", "line": "«||count: int = 0»"}
+        | {"place": "«||order.lines[0].count = 1»"},
+        ["place", "tea"],
+    ),
+    "parameter": (
+        {"parameter": "«|, count: int = 1|, count: int = 1»", "put": "«||order.item = 'Jam'»"},
+        ["put", "jam", {"item": "jam", "lines": []}],
+    ),
+}
+
+
+@pytest.mark.parametrize("name", EARLIER_EDITS)
+def test_careless_edit_of_a_method_that_the_last_release_has_extended(tmp_path, monkeypatch, name):
+    parts, call = EARLIER_EDITS[name]
+
+    async def scenario(cluster):
+        await cluster.call([call])
+        assert not await cluster.roll_out(1, lambda _: [["tidy"]])
+        await cluster.keep_data(2, "stopped")
+        assert await cluster.roll_out(2, lambda _: [call])
+
+    cluster = Rollout(tmp_path, monkeypatch, sources(Edit(parts, releases=3), "dataclass"))
+    cluster.run(scenario)
+    status, output = cluster.replay(2, "stopped")
+    assert status == 1, output
+    assert f"after {call[0]}(" in output
 
 
 @pytest.mark.parametrize("origin", ["stopped", "backup"])

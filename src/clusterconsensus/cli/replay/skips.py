@@ -3,7 +3,8 @@
 No member replays a call that its snapshot covers. Such a call is only a *sample* of those that
 callers will make during the deploy. A sample that differs is skipped in these cases:
 
-* It was made for other parameters or fields than the previous code has.
+* It was made for other parameters or fields than the previous code has, and the two versions may
+  complete it differently.
 * It calls a method that the edit removes.
 * It is *outdated*, and a later call of its method shows that callers have moved on. An outdated
   call uses a removed parameter or field, or is older than the version in force.
@@ -45,7 +46,8 @@ class Skips:
         ``found`` is the difference between the two outcomes.
         """
         is_refused = before.is_refused or after.is_refused
-        is_foreign = before.is_refused or before.has_other_signature
+        is_completed_alike = bool(before.signature) and before.signature == after.signature
+        is_foreign = before.is_refused or (before.has_other_signature and not is_completed_alike)
         is_outdated = after.is_refused or after.lacks_result_fields or after.has_older_version
         self._is_outdated = is_outdated and not is_foreign
         self.may_differ |= is_refused or is_foreign or after.has_older_version
