@@ -106,6 +106,7 @@ def test_commit_by_apply_is_a_warning():
     (finding,) = findings_of(CommitsItself).found
     assert finding.severity == "warning"
     assert "most crashes rebuild" in finding.seen
+    assert finding.advice.startswith("Remove the commit from apply")
 
 
 @pytest.mark.slow

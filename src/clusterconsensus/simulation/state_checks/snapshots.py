@@ -24,7 +24,7 @@ from clusterconsensus.simulation.state_checks.apply import (
 )
 from clusterconsensus.simulation.state_checks.findings import Finding, shown
 from clusterconsensus.simulation.state_checks.result_checks import Trial
-from clusterconsensus.state import State
+from clusterconsensus.state import State, TransactionalState
 from clusterconsensus.util.streams import install_snapshot
 
 ResultT = TypeVar("ResultT")
@@ -193,13 +193,19 @@ def check_snapshot(trial: Trial, answers: list[Answer]) -> list[Finding]:
     index = first_difference(answers, after)
     if index is None:
         return []
+    advice = (
+        "snapshot must not alter the state: look for pop, clear, an in-place sort, or an iterator "
+        "that it consumes."
+    )
+    example: object = state
+    if isinstance(example, TransactionalState):
+        advice += " A commit precedes each snapshot, so apply must read only in its transaction."
     return [
         Finding(
             "snapshot",
             f"the state returned {after[index].shown} after snapshots were taken, but "
             f"{answers[index].shown} without them",
-            "snapshot must not alter the state: look for pop, clear, an in-place sort, or an "
-            "iterator that it consumes.",
+            advice,
             trial.where("snapshot"),
             trial.describe(trial.steps[index]),
         )

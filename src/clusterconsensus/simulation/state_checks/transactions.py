@@ -111,7 +111,8 @@ class _Database:
         if not has_committed_itself:
             return []
         seen = "changes were committed before the member called commit, so most crashes rebuild"
-        return [Finding(RULE, seen, SAME_TRANSACTION, trial.where("apply"), severity="warning")]
+        advice = "Remove the commit from apply, and let all changes share the open transaction."
+        return [Finding(RULE, seen, advice, trial.where("apply"), severity="warning")]
 
     def _check_partial_commits(self, before: Path, after: Path, bookmark: bytes) -> None:
         """Check that a commit which has written only one of its files leaves no new bookmark."""
