@@ -178,7 +178,8 @@ def test_waiting_clients_are_accepted_in_few_iterations_and_none_is_evicted(tls)
                         context.check_hostname = False
                         wrapped = context.wrap_socket(sock, do_handshake_on_connect=False)
                         waiting.append(opened.enter_context(wrapped))
-                for _ in range(clients // 3):
+                # TLS handshakes take turns with the open connections, one in each iteration.
+                for _ in range(clients // 3 + (clients if tls else 0)):
                     for sock in waiting:
                         with suppress(ssl.SSLWantReadError):
                             sock.do_handshake()

@@ -92,7 +92,7 @@ def test_server_does_not_collect_its_imported_modules():
         from clusterconsensus.cli.commands import serve
         from clusterconsensus.cli.main import main
 
-        serve.run = lambda options: any(each is serve.Admin for each in gc.get_objects())
+        serve.run = lambda options: any(each is serve.Listeners for each in gc.get_objects())
         sys.argv[1:] = "serve --name a --members a=127.0.0.1:1 --directory unused".split()
         sys.exit(main())
     """)
