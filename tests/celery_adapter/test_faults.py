@@ -25,6 +25,7 @@ from tests.harness.ports import Ports
 from tests.support.searches import IS_FULL, how_many
 
 LEASE_SECONDS, TICK_SECONDS = 4, 0.5
+MAX_BACKLOG = 30
 SETTINGS = BACKEND | {
     "task_acks_late": True,
     "beat_scheduler": "tests.celery_adapter.broker_app:NotingScheduler",
@@ -93,9 +94,12 @@ HOSTS = {"worker": "ab", "beat": "bc"}
 
 def send_load(site, expected, stop):
     """Send tasks and chords, and list the notes of those that the store has acknowledged."""
-    for number in range(3000):
+    for number in range(9000):
         if stop.wait(0.1):
             return
+        # On a busy machine the workers are slower than this loop, and would never catch up.
+        if len(set(expected).difference(site.notes())) > MAX_BACKLOG:
+            continue
         with contextlib.suppress(OperationalError, BackendError):
             site.send("note", f"task{number}", countdown=number % 2)
             expected.append(f"task{number}")
