@@ -418,14 +418,18 @@ class WatchFeed:
     async def _detect_silence(self, address: str) -> None:
         """Search for a responsive member whenever the stream is silent, until the stream resumes.
 
-        Raises ``_SilentStreamError`` if the search ends first.
+        Raises ``_SilentStreamError`` if the search ends first. A stream that has resumed gets more
+        patience, but only for one wait: otherwise a hiccup would delay a failover days later.
         """
         failover = self._failover
         clock = asyncio.get_running_loop().time
+        extra_seconds = 0.0
         while True:
             self._has_received.clear()
-            await asyncio.sleep(self._received_at + self._patience_seconds - clock())
+            silent_at = self._received_at + self._patience_seconds + extra_seconds
+            await asyncio.sleep(silent_at - clock())
             if self._has_received.is_set():
+                extra_seconds = 0.0
                 continue
             failover.drop_idle(address)  # they may be broken like the stream, and delay the ping
             failover.names.on_failure()
@@ -435,7 +439,7 @@ class WatchFeed:
             if not self._has_received.is_set():
                 raise _SilentStreamError
             failover.prefer(address)
-            failover.note_response(WATCH_ENDPOINT, clock() - began)  # the ping was no faster
+            extra_seconds = RESPONSE_MARGIN * (clock() - began)  # the ping was no faster
 
     async def _poll(self, address: str) -> None:
         """Long-poll a member in place of a stream, until a stream is worth another attempt.
