@@ -8,6 +8,7 @@ from array import array
 from collections import ChainMap, Counter, OrderedDict, UserList, defaultdict, deque, namedtuple
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
@@ -15,7 +16,7 @@ import pydantic
 import pytest
 from django.utils.functional import SimpleLazyObject
 
-from clusterconsensus.sync.log_values import MAX_VALUES, freeze_values
+from clusterconsensus.sync.log_values import MAX_VALUES, _Keys, freeze_values
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -223,8 +224,11 @@ def test_key_finds_its_value_from_another_field_and_from_outside_the_record():
     assert (record.msg, record.args) == ("%s", ("sold",))
 
 
-def test_message_shows_its_keys_as_they_were_at_logging():
+@pytest.mark.parametrize("hash_function", [Box.__hash__, None], ids=["hashable", "unhashable"])
+def test_message_shows_its_keys_as_they_were_at_logging(hash_function):
     class Stock(Box):
+        __hash__ = hash_function
+
         def __str__(self):
             return " ".join(each.name for each in self.content)
 
@@ -238,3 +242,21 @@ def test_key_that_refers_to_its_dictionary_is_shared():
     counts = {}
     counts[Offer(Product(counts))] = 1
     assert frozen(counts=counts).counts == counts
+
+
+@pytest.mark.slow
+def test_many_keys_do_not_prevent_the_copy_of_a_field():
+    first, second = ({Product(n): n for n in range(MAX_VALUES // 2 + 1)} for _ in range(2))
+    record = frozen(first=first, second=second, product=Product("tea"))
+    first.clear()
+    second.clear()
+    assert len(record.first) == len(record.second) > MAX_VALUES // 2
+
+
+def test_keys_are_not_examined_if_no_copied_object_can_be_one(monkeypatch):
+    monkeypatch.setattr(_Keys, "add", add := Mock())
+    counts = {Offer(Product("tea")): Sale([], 1)}
+    record = frozen(msg=[counts], counts=counts)
+    assert record.msg == [counts]
+    assert record.counts is not counts
+    add.assert_not_called()
