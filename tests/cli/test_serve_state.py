@@ -50,6 +50,13 @@ def test_state_is_served_and_survives_a_stop_and_a_kill(state, add_two, tmp_path
 
 
 @pytest.mark.slow
+def test_variable_that_names_no_class_leaves_the_member_a_store(tmp_path, monkeypatch):
+    monkeypatch.setenv("CLUSTERCONSENSUS_STATE", "production")
+    with Served(tmp_path, "a") as members:
+        assert members.command("status").stdout.startswith("store:")
+
+
+@pytest.mark.slow
 def test_failed_state_ends_the_process_with_status_1(tmp_path):
     with served(tmp_path, "tests.participant.environments:Failing") as members:
         with sync.Client(members.clients["a"], "shop", timeout=3) as client:
