@@ -479,6 +479,20 @@ def test_removed_method_is_a_difference_until_a_snapshot_covers_its_calls(projec
 
 
 @pytest.mark.slow
+def test_removed_field_passes_although_the_last_call_of_a_rare_method_has_used_it(project):
+    rare = "\n    def put(self, order: Order) -> None:\n        self.orders['put'] = order"
+    project.edit({"field": "«note: str = ''|»", "place": PUT + EURO + rare})
+    with project.member() as member:
+        member.submit_all([["put", [{"note": "gift"}], {}], ["cancel", ["put"], {}]])
+        member.snapshot()
+        assert project.difference()[0].startswith("put(")
+        member.submit(CALLS[1])
+        report = project.report(0)
+    assert "its value would be lost" in report["skipped"]
+    assert "put" in report["unexercised"]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "repeated"),
     [

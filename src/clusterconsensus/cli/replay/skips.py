@@ -6,6 +6,7 @@ callers will make during the deploy. A sample that differs is skipped in these c
 * It was made for other parameters or fields than the previous code has, and the two versions may
   complete it differently.
 * It calls a method that the edit removes.
+* The current code refuses it, and calls that it accepts follow the newest snapshot.
 * It is *outdated*, and a later call of its method shows that callers have moved on. An outdated
   call uses a removed parameter or field, or is older than the version in force.
 """
@@ -26,6 +27,8 @@ class Skips:
         """Whether a skippable call has been applied since the states were last equal."""
         self.refused: set[int] = set()
         """The positions of the calls that one of the versions has refused."""
+        self.last_refused: set[str] = set()
+        """The methods whose latest call the current code has refused."""
         self.dropped_field: Difference | None = None
         """A skipped result that had a value in a removed field."""
         self._causes: dict[str, str] = {}
@@ -53,6 +56,9 @@ class Skips:
         self.may_differ |= is_refused or is_foreign or after.has_older_version
         if is_refused:
             self.refused.add(position)
+        self.last_refused.discard(after.method)
+        if after.is_refused:
+            self.last_refused.add(after.method)
         self._outdated.pop(after.method, None)
         if found is None:
             return is_refused
@@ -69,7 +75,7 @@ class Skips:
         if self._is_outdated:
             self._outdated[method] = found
 
-    def still_in_use(self, removed_methods: Collection[str]) -> Difference | None:
-        """Return the last call of a remaining method, if even that one is outdated and differs."""
+    def still_in_use(self, excused_methods: Collection[str]) -> Difference | None:
+        """Return the last call of any other method, if even that one is outdated and differs."""
         uses = self._outdated.items()
-        return next((found for method, found in uses if method not in removed_methods), None)
+        return next((found for method, found in uses if method not in excused_methods), None)
