@@ -106,6 +106,7 @@ def test_member_list_difference_is_described_briefly() -> None:
     assert difference(many, ()).endswith("'m004', at h:5; and 95 more")
 
 
+@pytest.mark.slow
 def test_missing_member_is_reported_with_reason(tmp_path: Path, members: Members) -> None:
     """The cases: not running, listening at an unlisted address, and another cluster name."""
 
