@@ -245,8 +245,7 @@ class Benchmark:
         restart.measure(self.figures, self._directory / "restart", quick=self._plan.rounds == 1)
 
     def _expiry(self) -> None:
-        path, plan = self._directory / "expiry", self._plan
-        expiry.measure(self.figures, path, quick=plan.rounds == 1, brief=plan.brief)
+        expiry.measure(self.figures, self._directory / "expiry", quick=self._plan.rounds == 1)
 
     def _large(self) -> None:
         large.measure(self.figures, self._directory / "large", quick=self._plan.rounds == 1)

@@ -17,8 +17,8 @@ from bench.support.figures import Summary
 from bench.support.report import Report
 
 STAGES = (
-    *("store", "remote", "web", "celery", "pysyncobj", "submit", "read", "idle"),
-    *("expiry", "large", "snapshot", "pauses", "disk", "disk_waits"),
+    *("store", "remote", "web", "celery", "pysyncobj", "submit"),
+    *("overload", "service", "snapshot", "pauses", "disk_crash"),
 )
 WEB_ROWS = (
     *("get", "get_local", "increment", "lock", "increment_8"),
@@ -27,7 +27,7 @@ WEB_ROWS = (
 SLOW_DISK_ROWS = ("increment", "lock", "increment_8")
 SIMULATED = "simulated."
 """The prefix that tells the figures of a simulated disk from the others."""
-SUFFIXES = {"1/s": "/s", "% of a core": " %"}
+SUFFIXES = {"1/s": "/s", "% of a core": " %", "us": " \N{MICRO SIGN}s"}
 
 
 class Table(NamedTuple):
@@ -72,6 +72,24 @@ TABLES = (
         )
         for security, title in (("plain", "without TLS"), ("tls", "with mutual TLS"))
     ),
+    Table(
+        "Many clients after a fault",
+        ["etcd, one member", "store, one member", "etcd, three", "store, three"],
+        {
+            text: [f"overload.{size}.{row}.{each}" for size in (1, 3) for each in ("etcd", "ours")]
+            for row, text in {
+                "pause.recovery": "a pause of 3 s: time below 70 %",
+                "pause.failed": "a pause of 3 s: failed calls",
+                "restart.recovery": "a restart: time below 70 %",
+                "restart.failed": "a restart: failed calls",
+                "kill.recovery": "a killed master: time below 70 %",
+                "kill.failed": "a killed master: failed calls",
+                "write_cpu": "CPU time of one write, in all members",
+                "handshake_cpu": "CPU time of one TLS handshake",
+                "client_memory": "memory for each client",
+            }.items()
+        },
+    ),
     _grid(
         "The store beside etcd",
         "store.{}.{}",
@@ -86,13 +104,9 @@ TABLES = (
             "lock": f"{_LOCK}, at a follower",
             "put": "one put at a time, at the master",
             "range": "read 10,000 keys, at a follower",
-            "cli": "`etcdctl get`; for `StoreClient`, `clusterconsensus kv get`",
-            "lock_line": "lock handovers, 30 waiters that acquire once",
             "lock_30": "lock handovers, 30 contenders that acquire repeatedly",
             "put_64": "puts with 64 in flight, at the master",
-            "take": "take and acknowledge a queue entry, at a follower",
             "delivery_1": "from a queue's put to its acknowledgement, one idle consumer",
-            "delivery_100": "the same with 100 idle consumers",
         },
     ),
     _grid(
@@ -179,47 +193,36 @@ TABLES = (
         {"longest_call": "longest call"},
     ),
     _grid(
-        "A large `Machine`, with nested records",
-        r"large.\d+ orders.{}",
-        {"": "longest pause"},
+        "Watches of a class",
+        "service.{1}.{0}",
         {
-            "comparison_delay": "a write, during comparisons, a follower's restart and a transfer",
-            "snapshot_block": "the event loop, during a snapshot",
-            "install_block": "the event loop, during a follower's repair",
+            "plain": "no watches",
+            "local_watches": "on the member",
+            "remote_watches": "of remote clients",
         },
+        {
+            "cpu_per_call": "CPU time of a call, with many in flight",
+            "serial_remote_call": "one remote call at a time",
+            "idle_cpu": "share of a core without calls",
+        },
+    ),
+    _grid(
+        "Timers of a class",
+        "service.timer.lateness.{1}",
+        {"median": "median", "max": "longest"},
+        {"": "a timer is late by"},
     ),
     _grid(
         "A state on disk",
-        "disk.{}",
-        {"": "a file of 1 GiB"},
+        "disk_crash.{}.{}",
+        {"0.13.0": "`DiskState`", "current": "`TransactionalState`"},
         {
-            "clean stop and start": "CPU time of a clean stop and start",
-            "rebuild": "CPU time of a rebuild",
-            "peak memory": "a member's peak memory, including a snapshot and a transfer",
-            "longest block in a snapshot": (
-                "longest block of the event loop during a snapshot, in CPU time"
-            ),
-        },
-    ),
-    _grid(
-        "A state on disk of 1 GiB, under steady writes",
-        "disk_waits.{}.{}",
-        {"write": "longest wait for a write", "stop": "longest stop of a member"},
-        {
-            "deploy": "a rolling deploy with an undeclared edit",
-            "kill_master": "a killed master, and its rebuild",
-            "join": "a join",
-            "repair": "a repair",
-        },
-    ),
-    _grid(
-        "Expiring keys",
-        r"expiry.\d+.ttl.mass_expiry.{}",
-        {"": "200,000 keys"},
-        {
-            "duration": "expiry takes",
-            "rate_limit_of_1_s_resets": "meanwhile, a one-second rate limit resets after",
-            "dead_lock_is_late": "meanwhile, a dead holder's lock is late by",
+            "start after a kill": "from a start after a kill until it serves",
+            "memory under load": "memory under load",
+            "plain.writes.rate": "concurrent writes",
+            "plain.one writer.rate": "one write at a time",
+            "plain.reads and writes.rate": "alternating reads and writes",
+            ".*longest block": "longest block of the event loop",
         },
     ),
     _grid(
@@ -234,18 +237,6 @@ TABLES = (
             "1.median": "one change at a time",
             "64.per_second": "64 in flight",
             "512.per_second": "512 in flight",
-        },
-    ),
-    Table(
-        "The engine, reads and idle cost",
-        ["master", "follower"],
-        {
-            "one linearizable read at a time": ["read.master.1.median", "read.follower.1.median"],
-            "64 in flight": ["read.master.64.per_second", "read.follower.64.per_second"],
-            "share of a core when idle": [
-                "clusterconsensus.idle_cpu.master",
-                "clusterconsensus.idle_cpu.follower_[12]",
-            ],
         },
     ),
     Table(
@@ -270,7 +261,7 @@ TABLES = (
 def _rounded(value: float) -> str:
     """Format a number with two significant digits."""
     value = float(f"{value:.2g}")
-    return f"{value:,.0f}" if value >= 10 else f"{value:#.2g}"
+    return f"{value:,.0f}" if value >= 10 or value == 0 else f"{value:#.2g}"
 
 
 def _cell(figures: Mapping[str, Summary], name: str, *, has_range: bool) -> str:
@@ -278,6 +269,8 @@ def _cell(figures: Mapping[str, Summary], name: str, *, has_range: bool) -> str:
     if not found:
         return ""
     figure = max(found, key=lambda each: each.median)
+    if not figure.unit:
+        return f"{figure.median:,.0f}"  # a count
     text = _rounded(figure.median) + SUFFIXES.get(figure.unit, f" {figure.unit}")
     least, most = _rounded(figure.min), _rounded(figure.max)
     if has_range and least != most:

@@ -152,6 +152,13 @@ class TestTablesOfTheManual:
         assert "| get one key | | 0.40 ms (0.30\N{EN DASH}10) | |" in lines
         assert lines[-1] == "| get one key | 0.40 ms | | | |"
 
+    def test_count_is_exact(self, tmp_path):
+        values = {
+            "overload.1.restart.failed.etcd": ("", 6),
+            "overload.1.restart.failed.ours": ("", 144),
+        }
+        assert markdown(tmp_path, values)[-1] == "| a restart: failed calls | 6 | 144 | | |"
+
     def test_simulated_disk_fills_only_its_own_table(self, tmp_path):
         lines = markdown(tmp_path, {"web.increment_8.durable": ("1/s", 2149)}, delay=2)
         [title] = [line for line in lines if line.startswith("#")]

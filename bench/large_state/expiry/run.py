@@ -26,12 +26,12 @@ TTL_SECONDS = 3_000
 PATIENCE_SECONDS = 900.0
 
 
-def measure(figures: Figures, directory: Path, *, quick: bool, brief: bool) -> None:
-    """Measure the ``expiry.*`` figures; with ``brief``, only for the fewest keys with a TTL."""
+def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
+    """Measure the ``expiry.*`` figures."""
     sizes = QUICK_SIZES if quick else SIZES
-    for count, kinds in ({min(sizes): ("ttl",)} if brief else sizes).items():
+    for count, kinds in sizes.items():
         for kind in kinds:
-            measure_kind(figures, directory, kind, count, 5.0 if quick or brief else 60.0)
+            measure_kind(figures, directory, kind, count, 5.0 if quick else 60.0)
         for kind in kinds[1:]:
             above, below = ([f"expiry.{count}.{each}.longest_write"] for each in (kind, "plain"))
             figures.ratio(f"ratio.expiry.{count}.longest_write.{kind}_vs_plain", above, below)
