@@ -93,8 +93,8 @@ def test_listener_starts_one_handshake_in_each_short_iteration(tmp_path, monkeyp
     [
         *[(0.01, 0.01, 1), (0.03, 0.03, 2), (0.11, 0.11, 5), (9, 9, 8)],  # a busy loop
         *[(0.01, 0.09, 1), (0.03, 0.12, 2)],  # a CPU limit
-        *[(0, 0.11, 2), (0, 0.25, 3), (0, 1, 3)],  # a blocked loop
-        (0.04, 2, 3),  # a starved host
+        *[(0, 0.03, 2), (0.01, 0.25, 4), (0, 1, 4)],  # a blocked loop
+        *[(0.02, 0.15, 1), (0.02, 0.3, 1)],  # a starved host
     ],
 )
 def test_batch_grows_with_the_length_of_an_iteration(monkeypatch, cpu_seconds, seconds, size):

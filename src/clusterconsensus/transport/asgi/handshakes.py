@@ -16,10 +16,11 @@ MAX_BATCH = 8
 BATCH_SECONDS = 0.025
 """A loop iteration starts one handshake, and one more for each such amount of CPU time since the
 last batch, up to ``MAX_BATCH``. A busy loop thus still accepts dozens of connections a second."""
-ELAPSED_SHARE = 0.25
-MAX_ELAPSED_SECONDS = 0.25
-"""At least this share of the elapsed time, up to this limit, counts as CPU time, because a blocked
-loop uses none. More must not count: on a starved host, each batch would justify a larger one."""
+BLOCKED_SHARE = 0.05
+MAX_BLOCKED_SECONDS = 0.08
+"""If the process used less than this share of a core, its loop was blocked or idle, and the elapsed
+time counts instead, up to this limit. It must not count on a starved host, where the handshakes
+themselves take that time: each batch would justify a larger one, and delay the heartbeats."""
 STALLED_SECONDS = 0.5
 """A client that has begun its handshake is not evicted before this. The member has paid for it."""
 
@@ -46,7 +47,9 @@ class Handshakes:
         elapsed_seconds = time.monotonic() - self._batch_at
         self._batch_cpu_seconds += cpu_seconds
         self._batch_at += elapsed_seconds
-        return max(cpu_seconds, ELAPSED_SHARE * min(elapsed_seconds, MAX_ELAPSED_SECONDS))
+        if cpu_seconds < BLOCKED_SHARE * elapsed_seconds:
+            return max(cpu_seconds, min(elapsed_seconds, MAX_BLOCKED_SECONDS))
+        return cpu_seconds
 
     def make_room(self) -> None:
         """If the limit is reached, evict the oldest client that is silent or has stalled."""
