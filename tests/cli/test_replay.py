@@ -15,7 +15,7 @@ import pytest
 from clusterconsensus import Settings
 from clusterconsensus.cli import progress
 from clusterconsensus.cli.main import main
-from clusterconsensus.cli.replay import comparison, states
+from clusterconsensus.cli.replay import comparison, messages, process, states
 from clusterconsensus.cli.replay.values import describe, first_difference
 from clusterconsensus.sync import Participant
 from tests.support.documents import example
@@ -138,6 +138,20 @@ class Shop(Machine):
     def serve(self) -> None:
         self.waiting -= 1
         self.served += «1|2»
+"""
+UNSAVABLE = """
+from clusterconsensus import Machine
+
+class Shop(Machine, version=«1|2»):
+    name: str = ""
+    «|added: int = 0»
+
+    def spoil(self) -> None:
+        self.name = None
+        «|self.added = 1»
+
+    def repair(self) -> None:
+        self.name = ""
 """
 BUFFERED = """
 from clusterconsensus import TransactionalState
@@ -373,6 +387,30 @@ def test_harmful_value_that_a_later_call_deletes_is_found(project, parts, path):
     project.edit(parts)
     project.log([CALLS[1], ["cancel", ["web1"], {}], CALLS[0]], snapshot_on_close=False)
     assert project.difference()[:2] == ["place('web1')", path]
+
+
+@pytest.mark.slow
+def test_each_state_is_loaded_once_to_check_an_added_field(project, monkeypatch):
+    requests = []
+    send = process.Process.send
+
+    def record(self, request):
+        requests.append(type(request))
+        send(self, request)
+
+    monkeypatch.setattr(process.Process, "send", record)
+    project.edit(GIFT)
+    project.log(CALLS[:1])
+    project.log([CALLS[1]] * 5 + [CALLS[2]] * 5, snapshot_on_close=False)
+    assert project.report(0)["calls"] == 11
+    assert requests.count(messages.CompareSaved) == 3
+
+
+@pytest.mark.slow
+def test_added_attribute_that_is_filled_while_no_snapshot_succeeds_is_found(project):
+    project.write(UNSAVABLE)
+    project.log([["spoil", [], {}], ["repair", [], {}]], snapshot_on_close=False)
+    assert project.difference()[:2] == ["repair()", "added"]
 
 
 @pytest.mark.slow

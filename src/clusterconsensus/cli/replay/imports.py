@@ -13,7 +13,7 @@ from inspect import getattr_static
 from pathlib import Path
 
 from clusterconsensus.cli.replay.messages import Code
-from clusterconsensus.simulation.state_checks.loading import LoadError
+from clusterconsensus.machine.loading import LoadError
 from clusterconsensus.util.checksum import crc32
 
 DJANGO_REMEDY = (

@@ -52,6 +52,8 @@ class States:
         self._path = path
         self.uncompared: set[str] = set()
         """The parts of the previous state that have no counterpart in the current one."""
+        self.unfilled: set[int] = set()
+        """The hashes of the digests with which no call had filled an addition, in any pass."""
 
     def hand_over(self) -> str:
         """Let the current code install the previous code's state. Return an error's text, or ""."""
@@ -83,38 +85,53 @@ class States:
             is_comparable = "#" in part and attribute_of(part) in attributes
             if is_comparable and (found := self._differing_value(part)):
                 return found
-        added = own.keys() - with_names_of(own, previous)
-        return self._filled_addition(added - {messages.STATE_DIGEST, messages.SNAPSHOT})
+        return self._filled_addition(previous, own)
 
     def has_dropped_values(self) -> bool:
         """Return whether the previous state has a value in a field that the current one lacks."""
-        attributes = map(attribute_of, self._current.ask(messages.Digest(), dict[str, int]))
-        return bool(self._compare_saved(self._current, self._previous, frozenset(attributes)))
+        previous, current = ask_all(self._both, messages.Digest(), dict[str, int])
+        attributes = frozenset(map(attribute_of, current))
+        compared = self._compare_saved(self._current, self._previous, attributes, previous)
+        return compared.difference is not None
 
     def _differing_value(self, part: str) -> Finding | None:
         attribute = attribute_of(part)
         values = ask_all(self._both, messages.Describe(attribute), Value)
         return first_difference(attribute, *values, skips_missing=part in self.uncompared)
 
-    def _filled_addition(self, parts: set[str]) -> Finding | None:
+    def _filled_addition(self, previous: dict[str, int], own: dict[str, int]) -> Finding | None:
         """Return a value that old calls have written to an added attribute or field.
 
         A member that is updated early runs those calls. One that is updated later loads their
         effect from the previous code's snapshot, and both must then hold the same values.
         """
-        attributes = frozenset(map(attribute_of, parts))
-        if attributes and (found := self._compare_saved(self._previous, self._current, attributes)):
-            path, loaded, written = found
+        added = own.keys() - with_names_of(own, previous)
+        attributes = frozenset(
+            map(attribute_of, added - {messages.STATE_DIGEST, messages.SNAPSHOT})
+        )
+        key = hash((_digests_in(attributes, previous), _digests_in(attributes, own)))
+        if not attributes or key in self.unfilled:  # loading a large state takes long
+            return None
+        compared = self._compare_saved(self._previous, self._current, attributes, own)
+        if compared.difference:
+            path, loaded, written = compared.difference
             return (
                 path,
                 MISSING if loaded == MISSING else f"{MISSING}, and loaded as {loaded}",
                 written,
             )
+        if compared.is_loaded:
+            self.unfilled.add(key)
         return None
 
     def _compare_saved(
-        self, writer: Process, reader: Process, attributes: frozenset[str]
-    ) -> list[str]:
+        self, writer: Process, reader: Process, attributes: frozenset[str], digests: dict[str, int]
+    ) -> messages.Compared:
         if writer.ask(messages.Save(self._path), str):
-            return []
-        return reader.ask(messages.CompareSaved(self._path, attributes), list[str])
+            return messages.Compared(is_loaded=False)
+        request = messages.CompareSaved(self._path, attributes, digests)
+        return reader.ask(request, messages.Compared)
+
+
+def _digests_in(attributes: frozenset[str], digests: dict[str, int]) -> frozenset[tuple[str, int]]:
+    return frozenset(item for item in digests.items() if attribute_of(item[0]) in attributes)

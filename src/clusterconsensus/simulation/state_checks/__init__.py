@@ -27,19 +27,18 @@ The checks, by the name that their findings carry:
 - ``results``: every result can be encoded, and none is a mutable part of the state;
 - ``raising``: a change that raises leaves the state unchanged.
 
-Reading order: ``loading``, ``findings``, ``apply``, the in-process ``result_checks``,
-``snapshots``, ``resume`` and ``transactions``, then ``determinism`` with ``messages`` and
-``child``, and ``suite``.
+Reading order: ``findings``, ``apply``, the in-process ``result_checks``, ``snapshots``, ``resume``
+and ``transactions``, then ``determinism`` with ``messages`` and ``child``, and ``suite``.
 """
 
-from clusterconsensus.simulation.state_checks.findings import Finding, Findings
-from clusterconsensus.simulation.state_checks.loading import (
+from clusterconsensus.machine.loading import (
     LoadedState,
     LoadError,
     Workload,
     load_state,
     load_workload,
 )
+from clusterconsensus.simulation.state_checks.findings import Finding, Findings
 from clusterconsensus.simulation.state_checks.suite import check_state
 
 __all__ = [

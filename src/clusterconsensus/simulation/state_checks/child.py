@@ -14,10 +14,10 @@ import time
 
 import msgspec
 
+from clusterconsensus.machine.loading import load_state, load_workload
 from clusterconsensus.simulation.disk_states import Scratch, content_of
 from clusterconsensus.simulation.state_checks.apply import draw, perform, place_in_log
 from clusterconsensus.simulation.state_checks.findings import shown
-from clusterconsensus.simulation.state_checks.loading import load_state, load_workload
 from clusterconsensus.simulation.state_checks.messages import ChildReply, Task, digest, digest_all
 from clusterconsensus.state import DiskState
 

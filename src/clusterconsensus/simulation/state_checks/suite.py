@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from clusterconsensus.machine.loading import (
+    Workload,
+    import_name,
+    load_state,
+    load_workload,
+)
 from clusterconsensus.machine.protection.forbidden_calls import CallDetector
 from clusterconsensus.simulation.disk_states import Scratch
 from clusterconsensus.simulation.machine_calls import with_omitted_fields
 from clusterconsensus.simulation.state_checks.apply import FoundError, draw, place_in_log
 from clusterconsensus.simulation.state_checks.determinism import compare_processes
 from clusterconsensus.simulation.state_checks.findings import Finding, Findings
-from clusterconsensus.simulation.state_checks.loading import (
-    Workload,
-    import_name,
-    load_state,
-    load_workload,
-)
 from clusterconsensus.simulation.state_checks.result_checks import (
     Trial,
     check_live_results,
