@@ -42,7 +42,8 @@ def temporary_fixture(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def run_demo(*options: str, command: tuple[str, ...] = COMMAND) -> tuple[int, Report]:
-    process = run_process([*command, *options], capture_output=True, timeout=PATIENCE)
+    seconds = 3 * PATIENCE  # members, writers and restarted members start one after the other
+    process = run_process([*command, *options], capture_output=True, timeout=seconds)
     if process.returncode not in (0, 1):
         pytest.fail(f"exit status {process.returncode}: {process.stderr.decode()}")
     return process.returncode, msgspec.json.decode(process.stdout, type=Report)

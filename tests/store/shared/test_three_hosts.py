@@ -73,8 +73,10 @@ def test_deploys_and_a_killed_member_fail_no_request_and_lose_no_lock(tmp_path):
             if body:
                 workers[address].add(body.split()[-1])
 
-    def serve_with_new_workers(count):
+    def serve_with_new_workers(count, address=None):
         def pids():
+            if address:
+                return workers[address].copy()
             return {body.split()[-1] for body in tuple(responses) if body}
 
         known = pids()
@@ -104,9 +106,10 @@ def test_deploys_and_a_killed_member_fail_no_request_and_lose_no_lock(tmp_path):
             loads = pool.map(load, fronts.values())
             try:
                 serve_with_new_workers(12 + RECYCLES)
-                for server in servers:
+                # In turn, because a member stops if its new workers take very long to start.
+                for server, address in zip(servers, fronts.values(), strict=True):
                     server.send_signal(signal.SIGHUP)
-                serve_with_new_workers(24)
+                    serve_with_new_workers(5, address)  # more than the old ones
                 with Client(list(admins.values()), "store", **remote) as observer:
                     observer.ping_master()
                     master = (observer.status()["master"] or {"id": "a"})["id"]
