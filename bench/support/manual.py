@@ -39,7 +39,6 @@ class Table(NamedTuple):
     title: str
     headings: Sequence[str]
     rows: Mapping[str, Sequence[str]]
-    has_ranges: bool = True
 
 
 def _grid(title: str, name: str, columns: Mapping[str, str], rows: Mapping[str, str]) -> Table:
@@ -253,7 +252,6 @@ TABLES = (
                 "celery.failover_start": "Celery: pause after the leader is killed",
             }.items()
         },
-        has_ranges=False,
     ),
 )
 
@@ -264,7 +262,7 @@ def _rounded(value: float) -> str:
     return f"{value:,.0f}" if value >= 10 or value == 0 else f"{value:#.2g}"
 
 
-def _cell(figures: Mapping[str, Summary], name: str, *, has_range: bool) -> str:
+def _cell(figures: Mapping[str, Summary], name: str) -> str:
     found = [figure for each, figure in figures.items() if re.fullmatch(name, each)]
     if not found:
         return ""
@@ -273,7 +271,7 @@ def _cell(figures: Mapping[str, Summary], name: str, *, has_range: bool) -> str:
         return f"{figure.median:,.0f}"  # a count
     text = _rounded(figure.median) + SUFFIXES.get(figure.unit, f" {figure.unit}")
     least, most = _rounded(figure.min), _rounded(figure.max)
-    if has_range and least != most:
+    if least != most:
         text += f" ({least}\N{EN DASH}{most})"
     return text
 
@@ -293,7 +291,7 @@ def tables(reports: Iterable[Report]) -> str:
     for table in TABLES:
         lines = []
         for label, names in table.rows.items():
-            cells = [_cell(figures, name, has_range=table.has_ranges) for name in names]
+            cells = [_cell(figures, name) for name in names]
             if any(cells):
                 lines.append(_line([label, *cells]))
         if lines:

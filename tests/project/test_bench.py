@@ -147,10 +147,10 @@ def markdown(tmp_path, values, delay=0):
 
 
 class TestTablesOfTheManual:
-    def test_readme_has_the_medians_of_the_page(self, tmp_path):
+    def test_readme_has_the_cells_of_the_page(self, tmp_path):
         lines = markdown(tmp_path, {"web.get.shared": ("ms", 0.404, 0.3, 9.97)})
         assert "| get one key | | 0.40 ms (0.30\N{EN DASH}10) | |" in lines
-        assert lines[-1] == "| get one key | 0.40 ms | | | |"
+        assert lines[-1] == "| get one key | 0.40 ms (0.30\N{EN DASH}10) | | | |"
 
     def test_count_is_exact(self, tmp_path):
         values = {
