@@ -18,6 +18,7 @@ from clusterconsensus.jobs.tasks import registered
 from clusterconsensus.jobs.tasks.execution import MARGIN_SECONDS
 from clusterconsensus.jobs.worker import pool_child, process, threads_child
 from clusterconsensus.jobs.worker.process import CLOSE_SECONDS, REPLACE_SECONDS
+from clusterconsensus.store.running import loops
 from tests.jobs.imitated_system import arguments_of, imitate, line_of, messages_in
 from tests.jobs.virtual_tasks import now
 from tests.store.virtual import at_levels, started
@@ -287,6 +288,41 @@ async def test_child_retires_after_a_job_of_any_length(cluster, worker, caplog, 
     assert (beats[5]["run"], beats[5]["run"]["claim"]["tries"]) == (run, 1)
     assert (reason in caplog.text, caplog.text.count("the old job failed")) == (True, 1)
     assert await cluster.process().queue("q").size() == 1
+
+
+async def start_with_slow_handler(cluster, worker, monkeypatch, max_jobs):
+    """Start a child whose first job fails, and is logged 20 s later. Its second job takes 1 s."""
+
+    async def fail(value: int):
+        raise ConnectionError
+
+    monkeypatch.setattr(loops, "until_logged", lambda: asyncio.sleep(20))
+    jobs = worker.connect(cluster, "queues")
+    await jobs.queue("failing", max_tries=1)(fail).put(0)
+    await jobs.queue("healthy")(sleep).put(1, delay=1)
+    worker.parent.job.jobs_left = max_jobs
+    return await worker.start()
+
+
+@at_levels(9)
+@pytest.mark.parametrize("max_jobs", [1, 2, 3], ids=["last job", "earlier job", "not needed"])
+async def test_child_retires_only_after_a_failure_is_logged(cluster, worker, monkeypatch, max_jobs):
+    serving = await start_with_slow_handler(cluster, worker, monkeypatch, max_jobs)
+    await asyncio.sleep(5)
+    if max_jobs == 3:
+        worker.hear(line_of("retire"))
+    assert (await serving, now()) == (0, about(20))
+    assert worker.reports()[-2] == {"run": None, "is_retiring": True}
+    assert await cluster.process().queue("healthy").size() == (max_jobs == 1)
+
+
+@at_levels(9)
+async def test_stop_ends_a_retiring_childs_wait_for_the_log(cluster, worker, monkeypatch):
+    serving = await start_with_slow_handler(cluster, worker, monkeypatch, max_jobs=1)
+    await asyncio.sleep(5)
+    worker.hear(line_of(None))
+    assert (await serving, now()) == (0, about(5))
+    assert not any("is_retiring" in each for each in worker.reports())
 
 
 @at_levels(9)
