@@ -290,6 +290,18 @@ async def test_child_retires_after_a_job_of_any_length(cluster, worker, caplog, 
     assert await cluster.process().queue("q").size() == 1
 
 
+@at_levels(9)
+async def test_child_without_any_loop_retires(cluster, worker):
+    async def on_tick():
+        pass
+
+    worker.connect(cluster, "queues").schedule("s", every=1)(on_tick)
+    serving = await worker.start()
+    worker.hear(line_of("retire"))
+    assert (await asyncio.wait_for(serving, 10), now()) == (0, about(0))
+    assert worker.reports()[-2] == {"run": None, "is_retiring": True}
+
+
 async def start_with_slow_handler(cluster, worker, monkeypatch, max_jobs):
     """Start a child whose first job fails, and is logged 20 s later. Its second job takes 1 s."""
 
