@@ -363,8 +363,10 @@ def leave_in_cycle(rows):
     cycle = []
     cycle.append(keep(cycle))
     next(cycle[0])
+    generator = weakref.ref(cycle[0])
     del cycle
-    gc.collect()
+    while generator() is not None:
+        gc.collect()  # does nothing while another thread is collecting
 
 
 each_early_exit = pytest.mark.parametrize(
