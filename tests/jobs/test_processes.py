@@ -504,6 +504,29 @@ def leak():
 
 
 @slow
+def test_stop_while_the_last_jobs_failure_waits_for_a_handler_is_no_retirement(site):
+    more = """
+import logging
+
+class Stuck(logging.Handler):
+    def emit(self, record):
+        note("handling")
+        wait()
+
+logging.getLogger("clusterconsensus").addHandler(Stuck(logging.ERROR))
+jobs.queue("failing", str, max_tries=1)(lambda value: 1 / 0)
+"""
+    site.store.queue("failing", str).put("")
+    worker = start(site, 1, "--max-jobs", "1", "--grace", "0", more=more)
+    until(lambda: site.lines("handling"))
+    worker.terminate()
+    assert worker.wait(PATIENCE) == 0
+    assert site.logged("ZeroDivisionError")
+    assert not site.logged("has reached --max-jobs")
+    assert not site.logged("has left a thread running")
+
+
+@slow
 def test_ticks_that_together_outlast_their_period_get_a_further_process(site):
     more = """
 for name in "ab":
