@@ -270,7 +270,7 @@ class WatchFeed:
                 return
             if response.status != HTTPStatus.BAD_REQUEST:
                 failover.http.check(address, WATCH_ENDPOINT, response, chunk)
-                failover.note_response(WATCH_ENDPOINT, clock() - began)
+                failover.note_response(WATCH_ENDPOINT, clock() - began, had_early_attempt=False)
                 await _race(
                     self._receive(response, chunk),
                     self._detect_silence(address),
