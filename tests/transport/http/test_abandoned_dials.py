@@ -1,0 +1,222 @@
+"""One TLS handshake outlives its caller, and the next caller takes it over."""
+
+import asyncio
+import gc
+import socket
+from contextlib import aclosing, asynccontextmanager, suppress
+
+import pytest
+
+from clusterconsensus.client import http
+from clusterconsensus.client.connector import ConnectError
+from clusterconsensus.client.http import HttpConnector
+from tests.support.patience import PATIENCE, until
+from tests.transport.certificates import names_of, write
+from tests.transport.helpers import run
+from tests.transport.http.helpers import echo, listening
+from tests.transport.http.test_dials import fetch
+
+
+class Gate:
+    """A relay that holds each connection after its hello, like a late member."""
+
+    def __init__(self, target):
+        self.target = target
+        self.passes = []
+        """For each connection, the future that lets it through, or closes it if it is False."""
+        self.ended = 0
+        self.tasks = []
+
+    async def relay(self, reader, writer):
+        self.tasks.append(asyncio.current_task())
+        hello = await reader.read(65536)
+        passes = asyncio.get_running_loop().create_future()
+        self.passes.append(passes)
+        more = asyncio.create_task(reader.read(65536))
+        try:
+            await asyncio.wait([passes, more], return_when=asyncio.FIRST_COMPLETED)
+            if passes.done() and passes.result():
+                host, port = self.target.split(":")
+                far_reader, far_writer = await asyncio.open_connection(host, int(port))
+                far_writer.write(hello)
+                back = asyncio.create_task(copy(far_reader, writer))
+                with suppress(OSError):
+                    far_writer.write(await more)
+                await copy(reader, far_writer)
+                await back
+        finally:
+            more.cancel()
+            await asyncio.gather(more, return_exceptions=True)
+            writer.transport.abort()
+            self.ended += 1
+
+    async def abandon(self, connector, count=1):
+        """Cancel some calls once each has sent its hello."""
+        expected = len(self.passes) + count
+        calls = [asyncio.create_task(fetch(connector, self.address)) for _ in range(count)]
+        await until(lambda: len(self.passes) == expected)
+        for call in calls:
+            call.cancel()
+        await asyncio.wait(calls)
+
+
+async def copy(reader, writer):
+    with suppress(OSError):
+        while data := await reader.read(65536):
+            writer.write(data)
+    writer.transport.abort()
+
+
+@pytest.fixture
+def late_member(tmp_path, monkeypatch):
+    @asynccontextmanager
+    async def start():
+        reports = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, report: reports.append(report))
+        async with listening(echo, tls=tls, lifespan=False) as held:
+            gate = Gate(held.address)
+            async with await asyncio.start_server(gate.relay, "127.0.0.1", 0) as server:
+                gate.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+                async with aclosing(HttpConnector([gate.address], "shop", tls)) as connector:
+                    yield gate, connector
+                await asyncio.gather(*gate.tasks)
+        gc.collect(1)
+        assert not reports
+
+    tls = write(tmp_path, names_of("a"))
+    monkeypatch.setattr(http, "INHERITED_SECONDS", PATIENCE)
+    return start
+
+
+@pytest.mark.essential
+def test_calls_that_give_up_share_one_handshake(late_member):
+    async def main():
+        async with late_member() as (gate, connector):
+            await gate.abandon(connector)
+            for _ in range(3):
+                with pytest.raises(TimeoutError):
+                    await asyncio.wait_for(fetch(connector, gate.address), 0.01)
+            call = asyncio.create_task(fetch(connector, gate.address))
+            gate.passes[0].set_result(True)
+            assert (await call).status == 200
+            assert len(gate.passes) == 1
+
+    run(main())
+
+
+def test_handshake_that_ends_without_a_caller_serves_the_next_call(late_member):
+    async def main():
+        async with late_member() as (gate, connector):
+            await gate.abandon(connector)
+            gate.passes[0].set_result(True)
+            await until(lambda: connector._pools[gate.address].idle)
+            await fetch(connector, gate.address)
+            assert len(gate.passes) == 1
+
+    run(main())
+
+
+def test_only_one_handshake_outlives_its_caller(late_member):
+    async def main():
+        async with late_member() as (gate, connector):
+            await gate.abandon(connector, 5)
+            await until(lambda: gate.ended == 4)
+            assert len(connector._pools[gate.address].dials) == 1
+
+    run(main())
+
+
+@pytest.mark.parametrize("fate", ["lost", "reset", "moved", "moved-earlier"])
+def test_caller_replaces_a_handshake_that_is_of_no_use(late_member, monkeypatch, fate):
+    async def main():
+        async with late_member() as (gate, connector):
+            first = asyncio.create_task(fetch(connector, gate.address))
+            await until(lambda: gate.passes)
+            if fate == "moved-earlier":
+                connector.retire(gate.address)
+            first.cancel()
+            await asyncio.wait([first])
+            if fate == "lost":
+                monkeypatch.setattr(http, "INHERITED_SECONDS", 0.05)
+            call = asyncio.create_task(fetch(connector, gate.address))
+            if fate == "reset":
+                gate.passes[0].set_result(False)
+            elif fate == "moved":
+                connector.retire(gate.address)
+            await until(lambda: len(gate.passes) == 2 and gate.ended == 1)
+            gate.passes[1].set_result(True)
+            assert (await call).status == 200
+
+    run(main())
+
+
+def test_failure_of_an_abandoned_handshake_is_not_logged(late_member):
+    async def main():
+        async with late_member() as (gate, connector):
+            await gate.abandon(connector)
+            gate.passes[0].set_result(False)
+            await until(lambda: not connector._pools[gate.address].dials)
+            assert connector._pools[gate.address].abandoned is None
+
+    run(main())
+
+
+@pytest.mark.parametrize("is_inherited", [False, True])
+def test_close_ends_an_abandoned_handshake_and_begins_no_other(late_member, is_inherited):
+    async def main():
+        async with late_member() as (gate, connector):
+            await gate.abandon(connector)
+            if is_inherited:
+                call = asyncio.create_task(fetch(connector, gate.address))
+                await asyncio.sleep(0)
+            await connector.aclose()
+            assert not connector._pools[gate.address].dials
+            if is_inherited:
+                with pytest.raises(ConnectError):
+                    await call
+            await until(lambda: gate.ended == 1)
+            assert len(gate.passes) == 1
+
+    run(main())
+
+
+def test_call_cancelled_at_any_step_leaves_no_connection_outside_the_pool(tmp_path):
+    async def cancel_after(address, iterations):
+        async with aclosing(HttpConnector([address], "shop", tls, context)) as connector:
+            call = asyncio.create_task(connector.get(address, "/hello"))
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            if not call.cancel():
+                return True
+            await asyncio.wait([call])
+            pool = connector._pools[address]
+            await until(lambda: not pool.dials and pool.connections == set(pool.idle))
+            return False
+
+    async def main():
+        async with listening(echo, tls=tls, lifespan=False) as held:
+            iterations = 1
+            while not await cancel_after(held.address, iterations):
+                iterations += 1
+
+    tls = write(tmp_path, names_of("a"))
+    context = tls.client_context()
+    run(main())
+
+
+def test_dial_that_has_not_reached_the_member_ends_with_its_caller(tmp_path, monkeypatch):
+    async def unreachable(*_):
+        await asyncio.Future()
+
+    async def main():
+        with socket.create_server(("127.0.0.1", 0)) as unused:
+            address = f"127.0.0.1:{unused.getsockname()[1]}"
+            async with aclosing(HttpConnector([address], "shop", tls)) as connector:
+                with pytest.raises(TimeoutError):
+                    await asyncio.wait_for(fetch(connector, address), 0.01)
+                assert connector._pools[address].abandoned is None
+                await until(lambda: not connector._pools[address].dials)
+
+    tls = write(tmp_path, names_of("a"))
+    monkeypatch.setattr(http, "connect", unreachable)
+    run(main())
