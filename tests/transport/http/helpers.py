@@ -9,7 +9,7 @@ import ssl
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -160,3 +160,11 @@ def running(directory: Path, port: int, *arguments: str) -> Iterator[None]:
             assert time.monotonic() < deadline, said
             time.sleep(0.02)
         yield
+
+
+async def fetch(connector, address):
+    """Read a whole response through a client's connector, and return its connection."""
+    with closing(await connector.get(address, "/hello")) as response:
+        while await response.read():
+            pass
+    return response

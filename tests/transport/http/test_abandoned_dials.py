@@ -13,8 +13,7 @@ from clusterconsensus.client.http import HttpConnector
 from tests.support.patience import PATIENCE, until
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import run
-from tests.transport.http.helpers import echo, listening
-from tests.transport.http.test_dials import fetch
+from tests.transport.http.helpers import echo, fetch, listening
 
 
 class Gate:

@@ -3,7 +3,7 @@
 import asyncio
 import random
 import socket
-from contextlib import aclosing, closing
+from contextlib import aclosing
 
 import pytest
 
@@ -14,14 +14,7 @@ from clusterconsensus.client.upgrade import NoUpgradeError
 from tests.support.patience import PATIENCE
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import run
-from tests.transport.http.helpers import echo, listening
-
-
-async def fetch(connector, address):
-    with closing(await connector.get(address, "/hello")) as response:
-        while await response.read():
-            pass
-    return response
+from tests.transport.http.helpers import echo, fetch, listening
 
 
 @pytest.mark.parametrize("has_responded_since", [True, False])
