@@ -245,29 +245,49 @@ def slow_handler(monkeypatch):
 
 
 @at_levels(9)
-@pytest.mark.parametrize("kind", ["queue", "schedule"])
-async def test_slow_log_handler_delays_only_the_loop_that_failed(
-    cluster, process, slow_handler, kind
+async def test_slow_log_handler_delays_only_the_schedule_that_failed(
+    cluster, process, slow_handler
 ):
-    async def fail(value=None):
+    async def fail():
         failures.append(now())
         raise ConnectionError
 
-    async def succeed(value=None):
+    async def succeed():
         successes.append(now())
 
     failures, successes = [], []
     jobs = jobs_of(cluster, process)
-    process.runs_schedules = kind == "schedule"
-    if kind == "schedule":
-        jobs.schedule("failing", every=1)(fail)
-        jobs.schedule("healthy", every=1)(succeed)
-    else:
-        jobs.queue("healthy")(succeed)
-        for delay in range(10):
-            await jobs.store.queue("healthy").put("1", delay=delay)
-        jobs.queue("failing")(fail)
-        await jobs.store.queue("failing").put_many(["1", "2"])
+    process.runs_schedules = True
+    jobs.schedule("failing", every=1)(fail)
+    jobs.schedule("healthy", every=1)(succeed)
     async with jobs:
         await asyncio.sleep(10.5)
     assert (len(failures), len(successes)) == (1, 10)
+
+
+@pytest.mark.essential
+@at_levels(9)
+async def test_time_limit_of_a_job_excludes_the_error_mail_of_another_queue(
+    cluster, process, monkeypatch
+):
+    async def send_mail():
+        async with handler_lock:
+            await asyncio.sleep(2)
+
+    async def fail(value: int):
+        raise ConnectionError
+
+    async def export(value: int):
+        began = now()
+        await send_mail()
+        durations.append(round(now() - began))
+
+    handler_lock, durations = asyncio.Lock(), []
+    monkeypatch.setattr(loops, "until_logged", send_mail)
+    jobs = jobs_of(cluster, process)
+    await jobs.queue("rates", max_tries=1)(fail).put_many(range(6))
+    exports = jobs.queue("exports", time_limit=3.5, stop_at_limit=True, max_tries=1)(export)
+    await exports.put_many(range(3))
+    async with jobs:
+        await asyncio.sleep(30)
+    assert durations == [2, 2, 2]

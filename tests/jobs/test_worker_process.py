@@ -302,35 +302,44 @@ async def test_child_without_any_loop_retires(cluster, worker):
     assert worker.reports()[-2] == {"run": None, "is_retiring": True}
 
 
-async def start_with_slow_handler(cluster, worker, monkeypatch, max_jobs):
-    """Start a child whose first job fails, and is logged 20 s later. Its second job takes 1 s."""
+async def start_with_slow_handler(cluster, worker, monkeypatch, role, max_jobs):
+    """Start a child whose first job fails at 1 s, and is logged 20 s later."""
 
-    async def fail(value: int):
+    async def fail(value: int = 0):
         raise ConnectionError
 
+    async def succeed():
+        pass
+
     monkeypatch.setattr(loops, "until_logged", lambda: asyncio.sleep(20))
-    jobs = worker.connect(cluster, "queues")
-    await jobs.queue("failing", max_tries=1)(fail).put(0)
-    await jobs.queue("healthy")(sleep).put(1, delay=1)
+    jobs = worker.connect(cluster, role)
+    if role == "queues":
+        await jobs.queue("failing", max_tries=1)(fail).put(0, delay=1)
+    else:
+        jobs.schedule("failing", every=1)(fail)
+        jobs.schedule("healthy", every=3)(succeed)
     worker.parent.job.jobs_left = max_jobs
     return await worker.start()
 
 
 @at_levels(9)
-@pytest.mark.parametrize("max_jobs", [1, 2, 3], ids=["last job", "earlier job", "not needed"])
-async def test_child_retires_only_after_a_failure_is_logged(cluster, worker, monkeypatch, max_jobs):
-    serving = await start_with_slow_handler(cluster, worker, monkeypatch, max_jobs)
+@pytest.mark.parametrize("role", ["queues", "schedules"])
+@pytest.mark.parametrize("max_jobs", [1, 2, 9])
+async def test_child_retires_only_after_a_failure_is_logged(
+    cluster, worker, monkeypatch, role, max_jobs
+):
+    serving = await start_with_slow_handler(cluster, worker, monkeypatch, role, max_jobs)
     await asyncio.sleep(5)
-    if max_jobs == 3:
+    if worker.parent.job.jobs_left:
         worker.hear(line_of("retire"))
-    assert (await serving, now()) == (0, about(20))
+    assert (await serving, now()) == (0, about(21))
     assert worker.reports()[-2] == {"run": None, "is_retiring": True}
-    assert await cluster.process().queue("healthy").size() == (max_jobs == 1)
 
 
 @at_levels(9)
-async def test_stop_ends_a_retiring_childs_wait_for_the_log(cluster, worker, monkeypatch):
-    serving = await start_with_slow_handler(cluster, worker, monkeypatch, max_jobs=1)
+@pytest.mark.parametrize("role", ["queues", "schedules"])
+async def test_stop_ends_a_retiring_childs_wait_for_the_log(cluster, worker, monkeypatch, role):
+    serving = await start_with_slow_handler(cluster, worker, monkeypatch, role, max_jobs=1)
     await asyncio.sleep(5)
     worker.hear(line_of(None))
     assert (await serving, now()) == (0, about(5))

@@ -136,12 +136,13 @@ async def test_ticks_and_entries_wait_for_each_other(cluster, permit):
 
 
 @at_levels(9)
-async def test_loop_keeps_the_permit_while_the_thread_of_its_failed_job_runs(
+async def test_schedule_keeps_the_permit_while_the_thread_of_its_failed_job_runs(
     cluster, permit, monkeypatch
 ):
     class Lingering(Executor):
-        async def call(self, entry):
+        async def call(self, tick):
             self.ends_at = store.now() + 5
+            has_begun.set()
             raise TimeoutError
 
         async def until_ready(self):
@@ -152,31 +153,17 @@ async def test_loop_keeps_the_permit_while_the_thread_of_its_failed_job_runs(
 
     monkeypatch.setattr(loops, "until_logged", lambda: asyncio.sleep(30))
     store, starts = cluster.process(), []
-    failing, healthy = store.queue("a"), store.queue("b")
-    failing.internals.use_permit(permit, None)
-    await failing.put("1")
+    failing, healthy = loops_of(store.schedule("a", every=1)), store.queue("b")
+    failing.use_permit(permit, None)
+    has_begun = asyncio.Event()
+    running = await started(failing.run(loops.JobLoop(0), Lingering(job, None)))
+    await has_begun.wait()
     began = store.now()
-    running = await started(failing.internals.run(loops.JobLoop(0), Lingering(job, None)))
     async with consuming(healthy, permit, job):
         await healthy.put("1")
         await asyncio.sleep(10)
     await stop(running)
     assert starts == [5]
-
-
-@at_levels(9)
-async def test_entry_that_was_claimed_ahead_of_a_failure_waits_for_the_permit(cluster, permit):
-    async def job(entry):
-        has_permit.append(permit.is_held_by(b"q"))
-        end_with_finish(entry)
-        await queue.finish(entry, str(entry.token), "", revision=0)
-        raise ConnectionError
-
-    queue, has_permit = cluster.process().queue("q"), []
-    await queue.put_many(["a", "b"])
-    async with consuming(queue, permit, job):
-        await asyncio.sleep(1)
-    assert has_permit == [True, True]
 
 
 @at_levels(9)
