@@ -12,6 +12,7 @@ from clusterconsensus.runtime.versions.repair import digester
 from clusterconsensus.runtime.versions.repair.summary import Summary, WholeDigests
 from clusterconsensus.runtime.versions.repair.vote import takes_part
 from clusterconsensus.simulation.world.network import kind_of
+from clusterconsensus.verification.deploys import process
 from clusterconsensus.verification.deploys.deployment import Deployment
 from clusterconsensus.verification.deploys.scenarios import traffic
 from clusterconsensus.verification.deploys.versions import (
@@ -19,12 +20,21 @@ from clusterconsensus.verification.deploys.versions import (
     FIRST,
     HIDDEN_CHANGES,
     REWRITING,
+    Ledger,
+    deployed,
 )
 from tests.machine.declared import DECLARED, corrupt, state_of, treat_as_large, wait_for
 
 pytestmark = pytest.mark.usefixtures("ranks")
 
 HIDDEN = HIDDEN_CHANGES[1]
+UPGRADED = deployed(Ledger)
+"""The first version, which the fixture ``upgraded_packages`` gives other packages."""
+
+
+@pytest.fixture
+def upgraded_packages(monkeypatch):
+    monkeypatch.setattr(process, "HIDDEN_CHANGES", (UPGRADED,))
 
 
 @pytest.fixture(params=["small", "large"])
@@ -38,6 +48,16 @@ async def settle(cluster, master="a"):
     for _ in range(3):
         await cluster.book(master)
     await asyncio.sleep(6)
+
+
+async def upgrade_packages(cluster, names):
+    """Restart members with the same code and other packages. The first becomes the master."""
+    await cluster.deploy(names[0], UPGRADED)
+    await cluster.lead(names[0])
+    for name in names[1:]:
+        await cluster.deploy(name, UPGRADED)
+        await cluster.book(name)
+    await asyncio.sleep(3)
 
 
 async def turnovers(cluster):
@@ -202,6 +222,51 @@ def test_followers_whose_packages_were_rolled_back_do_not_outvote_the_master(mon
         await cluster.deploy("bc", FIRST)
         await asyncio.sleep(30)
         assert await turnovers(cluster) == {4}
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("names", "order"), [("abc", "bca"), ("abc", "bac"), ("abcde", "bacde"), ("abcde", "bacd")]
+)
+def test_corrupt_master_loses_after_an_upgrade_of_packages(
+    monkeypatch, upgraded_packages, names, order
+):
+    treat_as_large(monkeypatch, 12)
+
+    async def scenario(cluster):
+        await settle(cluster)
+        await upgrade_packages(cluster, order)
+        corrupt(cluster, order[0])
+        await asyncio.sleep(30)
+        assert await notes(cluster) == {""}
+        assert [name for name in order if cluster.status(name).divergences] == [order[0]]
+
+    Deployment(1, names).run(scenario)
+
+
+@pytest.mark.essential
+def test_upgrade_of_packages_restores_the_votes_with_one_whole_round(
+    monkeypatch, upgraded_packages, digests
+):
+    treat_as_large(monkeypatch, 12)
+
+    async def scenario(cluster):
+        await settle(cluster)
+        await upgrade_packages(cluster, "a")
+        digests.clear()
+        await cluster.deploy("b", UPGRADED)
+        await asyncio.sleep(3)
+        assert not digests
+        await cluster.deploy("c", UPGRADED)
+        await asyncio.sleep(3)
+        assert len(digests) == 3
+        await asyncio.sleep(15)
+        assert len(digests) == 3
+        corrupt(cluster, "a")
+        await asyncio.sleep(30)
+        assert await notes(cluster) == {""}
 
     Deployment(1).run(scenario)
 

@@ -34,6 +34,21 @@ def takes_part(local: ReplicaState, own: Summary, progress: Progress, report: Su
     )
 
 
+def needs_whole_match(local: ReplicaState, followers: Mapping[Incarnation, Progress]) -> bool:
+    """Return whether a majority could outvote the master, but some had other packages until now.
+
+    Those followers vote only after a whole match. The majority is required so that a rolling
+    upgrade does not digest the whole state after every restart.
+    """
+    alike = {
+        name: progress
+        for name, progress in followers.items()
+        if (progress.program, progress.build.packages) == (local.program, local.build.packages)
+    }
+    is_any_excluded = any(progress.had_other_packages for progress in alike.values())
+    return is_any_excluded and is_majority(local.log.voters, list(alike))
+
+
 def outvoters(local: ReplicaState, copies: Copies, loser: Incarnation) -> list[Incarnation]:
     """Return a majority of voters whose copies of the state agree, but differ from ``loser``'s.
 
