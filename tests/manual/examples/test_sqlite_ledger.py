@@ -189,6 +189,32 @@ def test_changes_during_a_snapshot_are_kept_and_grow_the_log_by_their_pages(open
     assert len(entries(ledger)) == 301
 
 
+@pytest.mark.essential
+@pytest.mark.parametrize("method", ["snapshot", "state_digest"])
+def test_commits_for_reads_do_not_grow_the_log_during_a_dump(opened, method):
+    ledger = opened()
+    with contextlib.closing(getattr(ledger, method)()) as chunks:
+        next(chunks)
+        whole(ledger.state_digest())  # the end of another dump does not end this one
+        for number in range(1, 101):
+            ledger.apply(TEA, at())
+            ledger.commit()
+            assert ledger.query(["balance", "ada"]) == 5 * number
+        assert Path(f"{ledger.path}-wal").stat().st_size < 30 * 4096
+    ledger.commit()
+    with contextlib.closing(ledger.connect()) as other:
+        assert example.balance(other, "ada") == 500
+
+
+def test_close_during_a_dump_keeps_the_changes(opened):
+    ledger = opened()
+    with dumping(ledger):
+        ledger.apply(TEA, at())
+        ledger.close()
+    ledger.open(ledger.path.parent)
+    assert len(entries(ledger)) == 1
+
+
 def test_rollback_of_earlier_changes_stops_the_member(opened, monkeypatch):
     ledger = opened()
     statement = "INSERT OR ROLLBACK INTO accounts VALUES ('ada', 0)"
