@@ -1,5 +1,6 @@
 """The shipped units under systemd: an application's member, and ``serve`` of a store or a class."""
 
+import re
 from pathlib import Path
 
 from tests.support.documents import example, read
@@ -20,6 +21,13 @@ for _ in 1 2 3 4 5 6; do
 done
 """
 """More starts than the default limit of five in ten seconds allows."""
+SLOW_START = {
+    "/etc/systemd/system.conf.d/limit.conf": "[Manager]\nDefaultTimeoutStartSec=2s\n",
+    "/etc/systemd/system/clusterconsensus.service.d/slow.conf": (
+        "[Service]\nEnvironment=TILL_START_SECONDS=5\n"
+    ),
+}
+"""The files that make the class's start outlast systemd's default limit."""
 
 
 class Systemd(ThreeHosts):
@@ -105,6 +113,26 @@ class ServeClass(Serve):
 
     def install(self, host):
         self.enable(host, *self.units, "shop-web")
+
+    def further_steps(self, life):
+        return [self.slow_start]
+
+    def slow_start(self):
+        """systemd ends this start unless the unit lifts the limit."""
+        host = self.hosts["c"]
+
+        def starts_under(unit):
+            host.write("/etc/systemd/system/clusterconsensus.service", unit)
+            host.shell("systemctl stop clusterconsensus; systemctl daemon-reload")
+            return host.shell("systemctl start clusterconsensus && echo yes || true") == "yes\n"
+
+        for path, text in SLOW_START.items():
+            host.write(path, text)
+        unit = shipped.file("clusterconsensus.service")
+        assert not starts_under(re.sub(r"(?m)^TimeoutStartSec=.*\n", "", unit)), "no limit applies"
+        wait(lambda: "start operation timed out" in host.journal(), "systemd logs the timeout")
+        assert starts_under(unit), "systemd has ended the start"
+        host.shell(f"rm {' '.join(SLOW_START)}; systemctl daemon-reload")
 
     def make_mistake(self):
         post(self.servers["a"], "/mistake")

@@ -1,6 +1,11 @@
 """The tutorial's class, with what the steps of ``life`` need."""
 
+import os
+import time
+
 from clusterconsensus import Machine, query
+
+time.sleep(int(os.environ.get("TILL_START_SECONDS", "0")))  # stands for loading a large state
 
 
 class Till(Machine):
