@@ -2,6 +2,7 @@
 
 import logging
 import sys
+from types import ModuleType
 from unittest.mock import Mock
 
 import pytest
@@ -92,6 +93,15 @@ def test_directory_of_the_other_kind_is_refused_before_writing(owner, other, kin
         ([f"--state={TILL}", "--etcd=127.0.0.1:1"], "--etcd applies only to a store"),
         (["--state="], "write package.module:Factory"),
         (["--state=till"], "write package.module:Factory"),
+        (["--state=till.Till"], "write package.module:Factory"),
+        (["--state=till.py:Till"], "names a file: write package.module:Factory, without .py"),
+        (["--state=absent.py:Till"], "names a file"),
+        (["--state=./till.py:Till"], "write package.module:Factory"),
+        (["--state=/srv/shop/till.py:Till"], "write package.module:Factory"),
+        (["--state=shop\\till:Till"], "write package.module:Factory"),
+        (["--state=till:Till()"], "write package.module:Factory"),
+        (["--state=till::Till"], "write package.module:Factory"),
+        (["--state=till: Till"], "write package.module:Factory"),
         (["--state=.till:Till"], "importing '.till' raised TypeError"),
         (["--state=absent_module:Till"], "module 'absent_module' for"),
         (["--state=json:Till"], "has no attribute 'Till'"),
@@ -107,6 +117,7 @@ def test_wrong_option_gets_one_line_and_creates_nothing(
     (tmp_path / "raising_module.py").write_text("raise ValueError('first\\nsecond')")
     (tmp_path / "unparsable_module.py").write_text("class")
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(sys.modules, "till", ModuleType("till"))
     monkeypatch.setattr(sys, "path", [each for each in sys.path if each])
     monkeypatch.setattr(logging, "basicConfig", Mock())
     with variables(name="a", members="a=127.0.0.1:1", directory=tmp_path / "a", cluster="shop"):
