@@ -25,6 +25,30 @@ def test_manifest_pulls_the_tag_that_the_containerfile_builds():
     assert re.findall(r"image: (\S+)", shipped.file("kubernetes.yaml")) == [tag]
 
 
+def test_image_of_a_class_builds_on_that_tag():
+    (tag,) = re.findall(r"docker build .*-t (\S+)", shipped.file("Containerfile"))
+    assert example("deployment/class-image").startswith(f"FROM {tag}\n")
+
+
+def test_image_of_a_class_has_the_variables_that_are_tested_under_systemd():
+    (variables,) = re.findall(r"ENV (.*)", example("deployment/class-image"))
+    assert sorted(variables.split()) == sorted(example("deployment/class-variables").split())
+
+
+def test_no_unit_limits_the_start_of_a_member():
+    services = [unit(path.stem)["Service"] for path in shipped.DEPLOY.glob("*.service")]
+    awaited = [each for each in services if each.get("Type", "simple") != "simple"]
+    assert [each.get("TimeoutStartSec") for each in awaited] == ["infinity"]
+
+
+def test_probes_that_restart_a_pod_allow_a_slow_start():
+    *_, stateful_set = yaml.safe_load_all(shipped.file("kubernetes.yaml"))
+    (container,) = stateful_set["spec"]["template"]["spec"]["containers"]
+    startup = container["startupProbe"]
+    assert startup["httpGet"]["path"] == container["livenessProbe"]["httpGet"]["path"] == "/livez"
+    assert startup["periodSeconds"] * startup["failureThreshold"] == 600
+
+
 def test_documented_client_address_leads_only_to_ready_pods():
     variable = example("kubernetes/clients")
     name, port = variable.strip().partition("=")[2].split(":")
