@@ -65,9 +65,7 @@ class ClockMonitor:
             return {}
         now = self._clock()
         own_wall_time = self._parts.environment.wall_seconds()
-        # Compute the timestamp that a new entry would get. The voters' clocks set its bounds.
-        earliest, latest = local.clocks.bounds(local.log.voters, now, local.name, own_wall_time)
-        replicated_time = local.time.peek(now, own_wall_time, earliest, latest)
+        replicated_time = local.next_timestamp(now, own_wall_time)
         # The clock of a member that sends no readings is 0, and is left out.
         clocks = {local.name: own_wall_time, **local.clocks.read(now)}
         return {
