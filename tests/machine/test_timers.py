@@ -8,8 +8,10 @@ import msgspec
 import pytest
 
 from clusterconsensus import Machine, Participant, QueryError, Settings, SettingsError, query, timer
+from clusterconsensus.machine.methods.timers import timers_of
 from clusterconsensus.runtime.versions.replay.fingerprint import fingerprint
 from clusterconsensus.simulation import Cluster, OwnWorkload, World, draw, run
+from clusterconsensus.state import Context
 from clusterconsensus.testing import with_context
 from tests.machine.deploys import deploy
 from tests.participant import helpers
@@ -296,7 +298,7 @@ def test_fingerprint_follows_the_body_and_the_condition_but_not_the_calls():
     assert before not in (fingerprint(made(6, 1)()), fingerprint(made(5, 2)()))
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 def test_new_timer_waits_until_its_version_is_in_force(tmp_path):
     class Old(Machine):
         count: int = 1
@@ -360,3 +362,52 @@ def test_simulator_finds_a_nondeterministic_timer():
 
     plan = msgspec.structs.replace(draw(1), seconds=3.0)
     assert run(plan, workload=OwnWorkload(Noisy, any_alarm)).violation is not None
+
+
+@pytest.mark.essential
+def test_edited_condition_gets_the_version_in_force_during_a_deploy(tmp_path, caplog):
+    seen = set()
+
+    class Old(Machine):
+        count: int = 1
+
+        @timer(when=lambda self, now: False)
+        def clear(self) -> None:
+            self.count = 0
+
+    class Edited(Machine, version=2):
+        count: int = 1
+
+        def is_due(self, now):
+            seen.add((self.context.version, self.context.time == now))
+            return self.context.version >= 2 and self.count
+
+        @timer(when=is_due)
+        def clear(self) -> None:
+            self.count = 0
+
+    async def main():
+        async with helpers.cluster(tmp_path) as members:
+            await members.form("a", state=Old())
+            await members.start("b", state=Old())
+            await members["a"].add_participant(members.member("b"))
+            await deploy(members, "a", Edited())
+            await members["a"].transfer_master("a")
+            await until(lambda: seen)
+            assert seen == {(1, True)}
+            with pytest.raises(AttributeError, match="exists only while a call is applied"):
+                await members["a"].read(lambda state: state.context)
+            await deploy(members, "b", Edited())
+            await until(lambda: members["a"].state.count == members["b"].state.count == 0)
+            assert seen == {(1, True), (2, True)}
+
+    helpers.run(main())
+    assert not [each for each in caplog.messages if "timer" in each or ".context" in each]
+
+
+def test_check_of_a_condition_keeps_the_context_of_the_last_call():
+    alarm = Alarm()
+    alarm.apply(["set", [10], {}], Context(7, 0, 100.0, 0))
+    [found] = timers_of(alarm)
+    assert found.is_due(alarm, 110.0, 1)
+    assert (alarm.context.sequence, alarm.context.time) == (7, 100.0)
