@@ -10,10 +10,12 @@ from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.types import Configuration, Member, member_id_of
 from clusterconsensus.consensus.versions import holding_back
 from clusterconsensus.errors import OutOfFilesError
+from clusterconsensus.machine.methods.method import QUERY_MARK
+from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.histograms import Distribution
 from clusterconsensus.runtime.monitors.quorum_monitor import TOLERANT_VOTERS
-from clusterconsensus.runtime.status import Status
+from clusterconsensus.runtime.status import MethodStatistics, Status
 from clusterconsensus.state import hooks_of
 from clusterconsensus.storage.identity import Identity
 from clusterconsensus.util.printable import printable
@@ -113,7 +115,27 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
         if local.leads
         else {},
         expiring_clients=expiring_clients,
+        state_class="" if applier.ownership is None else type(applier.state).__name__,
+        methods=_methods(applier),
     )
+
+
+def _methods(applier: Applier) -> dict[str, MethodStatistics]:
+    """Return the counts of a ``Machine``'s methods.
+
+    A method without calls is listed too, or an alert on an increase would miss its first exception.
+    A query is listed only once it has been called, because its reads are not counted.
+    """
+    kind = type(applier.state)
+    return {
+        name: MethodStatistics(
+            calls=applier.method_calls[name],
+            refusals=applier.method_refusals[name],
+            exceptions=applier.method_exceptions[name],
+        )
+        for name in applier.last_calls
+        if name in applier.method_calls or not hasattr(getattr(kind, name), QUERY_MARK)
+    }
 
 
 def _seconds_since_master_contact(driver: Driver, now: float) -> float | None:

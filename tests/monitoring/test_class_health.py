@@ -1,0 +1,226 @@
+"""A class's calls are counted, and its stuck timers and outboxes have findings and alerts."""
+
+import asyncio
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+from prometheus_client import CollectorRegistry, generate_latest
+
+from clusterconsensus import ApplyError, ConsensusError, Machine, Refusal, Role, query, timer
+from clusterconsensus.admin import Admin
+from clusterconsensus.cli.main import main as command_line
+from clusterconsensus.monitoring.health import findings
+from clusterconsensus.monitoring.prometheus import ParticipantCollector
+from clusterconsensus.runtime.status import MethodStatistics, OutboxStatistics
+from tests.harness.ports import Ports
+from tests.machine.deploys import LOG_ONLY
+from tests.machine.test_timers import Alarm, simulated, statistics, submit
+from tests.monitoring.alerts import Alerts
+from tests.participant import helpers
+from tests.support.patience import until
+
+
+class SoldOut(Refusal):
+    pass
+
+
+class Shop(Machine):
+    prices: dict[str, int] = {"apple": 3, "plum": 0}  # noqa: RUF012
+    closing: list[str] = []  # noqa: RUF012
+
+    def sell(self, item: str) -> int:
+        if not self.prices[item]:
+            raise SoldOut(item)
+        return self.prices[item]
+
+    def close(self, item: str) -> None:
+        self.closing.append(item)
+
+    @query
+    def size(self) -> int:
+        return len(self.prices)
+
+    @timer(when=lambda self, now: self.closing)
+    def sweep(self) -> None:
+        del self.prices[self.closing[0]]
+        del self.closing[0]
+
+
+async def sell(member, *items):
+    for item in items:
+        with contextlib.suppress(ApplyError):
+            await member.call(Shop.sell, item)
+
+
+def scraped(status):
+    registry = CollectorRegistry()
+    registry.register(ParticipantCollector(SimpleNamespace(status=lambda: status)))
+    return generate_latest(registry).decode()
+
+
+def problems(status):
+    """Return the alerts that fire if nothing changes, and the texts of the findings."""
+    alerts = Alerts()
+    for time in (0.0, 60.0):
+        alerts.take(time, [scraped(status)])
+    names = sorted(name for name, _ in alerts.sent if name != "ClusterHasNoMaster")
+    return names, [each.text for each in findings(status)]
+
+
+@pytest.mark.essential
+def test_calls_are_counted_by_method_and_outcome_but_not_in_a_replay(tmp_path):
+    async def main():
+        async with helpers.cluster(tmp_path, "a", state=Shop(), settings=LOG_ONLY) as members:
+            member = members["a"]
+            await sell(member, "apple", "apple", "apple", "plum", "plum", "pear")
+            await member.read(Shop.size)
+            for change in (["unknown", [], {}], ["sell", [], {}], ["_private", [], {}], 7):
+                with pytest.raises(ConsensusError):
+                    await member.submit(change)
+            status = member.status()
+            unused = MethodStatistics(calls=0, refusals=0, exceptions=0)
+            sold = MethodStatistics(calls=6, refusals=2, exceptions=1)
+            assert status.state_class == "Shop"
+            assert status.methods == {"close": unused, "sell": sold, "sweep": unused}
+            assert 'exceptions_total{cluster="shop",member="a",method="sell"} 1.0' in scraped(
+                status
+            )
+
+            await members.stop("a")
+            member = await members.start("a", state=Shop())
+            await sell(member, "apple")
+            await member.call(Shop.size)
+            once = MethodStatistics(calls=1, refusals=0, exceptions=0)
+            assert (member.status().methods["sell"], member.status().methods["size"]) == (
+                once,
+                once,
+            )
+
+    helpers.run(main())
+
+
+@pytest.fixture(scope="module")
+def healthy(tmp_path_factory):
+    async def main():
+        async with helpers.cluster(tmp_path_factory.mktemp("class"), "a") as members:
+            await members["a"].submit(["x", 1])
+            return members["a"].status()
+
+    return helpers.run(main())
+
+
+def test_custom_state_reports_no_class(healthy):
+    assert (healthy.state_class, healthy.methods) == ("", {})
+
+
+def with_outbox(status, **fields):
+    outbox = OutboxStatistics(**{"pending": 100_000, "has_handler": True, **fields})
+    return replace(status, outboxes={"unpaid": outbox})
+
+
+def test_moving_backlog_with_some_failures_is_no_problem(healthy):
+    status = with_outbox(healthy, performed=900, failures=30, oldest_seconds=60.0)
+    assert problems(status) == ([], [])
+
+
+def test_stuck_outbox_is_reported_without_its_key(healthy):
+    problem = "its last attempt raised TimeoutError"
+    status = with_outbox(healthy, oldest_seconds=61.0, oldest="'alice'", problem=problem)
+    alerts, [text] = problems(status)
+    assert alerts == ["OutboxStuck"]
+    assert text.startswith("a: the outbox unpaid has been stuck at one item for")
+    assert problem in text
+    assert "alice" not in text + scraped(status)
+
+
+@pytest.mark.parametrize(
+    ("role", "priority", "is_reported"),
+    [(Role.MASTER, 0, True), (Role.FOLLOWER, 1, True), (Role.FOLLOWER, 0, False)],
+)
+def test_missing_handler_is_reported_if_the_member_may_lead(healthy, role, priority, is_reported):
+    seats = tuple(replace(seat, priority=priority) for seat in healthy.members)
+    status = with_outbox(replace(healthy, role=role, members=seats), has_handler=False, pending=0)
+    alerts, texts = problems(status)
+    assert alerts == ["OutboxHasNoHandler"] * is_reported
+    assert ["the outbox unpaid has no handler" in text for text in texts] == [True] * is_reported
+
+
+@pytest.mark.parametrize(
+    ("fault", "problem"),
+    [
+        pytest.param("body", "its method raised KeyError", marks=pytest.mark.essential),
+        pytest.param("condition", "its condition raised KeyError", marks=pytest.mark.slow),
+        pytest.param("stays", "it is still due after its call", marks=pytest.mark.slow),
+    ],
+)
+def test_timer_is_reported_only_while_it_keeps_failing(fault, problem):
+    async def scenario(cluster):
+        master = cluster.machines["a"]
+        await submit(master, "set", 0, fault)
+        assert await cluster.until(lambda: statistics(master).failures == 5, 10)
+        assert problems(master.participant.status()) == ([], [])
+        assert await cluster.until(lambda: statistics(master).failures == 6, 10)
+        alerts, [text] = problems(master.participant.status())
+        assert alerts == ["TimerKeepsFailing"]
+        assert text.startswith(f"a: the timer ring keeps failing: {problem}")
+        assert "in the body" not in text
+        assert "in the condition" not in text
+        await submit(master, "set", 3600)
+        await asyncio.sleep(0.3)
+        assert problems(master.participant.status()) == ([], [])
+
+    simulated(scenario, names="a")
+
+
+def test_periodic_timer_that_raises_in_every_call_is_reported_until_one_succeeds():
+    class Periodic(Alarm):
+        @timer(when=Alarm.is_due)
+        def ring(self) -> None:
+            self.due_at = self.context.time + 0.35
+            if self.fault:
+                raise KeyError("after the condition was cleared")
+
+    async def scenario(cluster):
+        master = cluster.machines["a"]
+        await submit(master, "set", 0, "body")
+        await asyncio.sleep(3)
+        assert problems(master.participant.status())[0] == ["TimerKeepsFailing"]
+        await submit(master, "set", 0)
+        await asyncio.sleep(0.5)
+        assert problems(master.participant.status()) == ([], [])
+
+    simulated(scenario, Periodic, "a")
+
+
+@contextlib.asynccontextmanager
+async def shops(directory):
+    """Yield three members of ``Shop``, of which a is master, and their admin addresses."""
+    async with helpers.cluster(directory) as members, contextlib.AsyncExitStack() as stack:
+        await members.form("a", state=Shop())
+        for name in "bc":
+            await members.start(name, state=Shop())
+            await members["a"].add_participant(members.member(name))
+        ports = Ports()
+        stack.callback(ports.close)
+        addresses = {name: ports.take() for name in "abc"}
+        for name, address in addresses.items():
+            await stack.enter_async_context(Admin(members[name], address=address, others=addresses))
+        yield members, addresses
+
+
+@pytest.mark.slow
+def test_status_of_a_follower_names_the_failing_timer_of_the_master(tmp_path, capsys):
+    async def main():
+        async with shops(tmp_path) as (members, addresses):
+            await members["b"].call(Shop.close, "secret")
+            await until(lambda: findings(members["a"].status()))
+            await asyncio.to_thread(command_line, ["status", "--address", addresses["c"]])
+            await members["a"].transfer_master("b")
+            await until(lambda: not members["a"].status().timers["sweep"].consecutive_failures)
+
+    helpers.run(main())
+    printed = capsys.readouterr().out
+    assert "a: the timer sweep keeps failing: its method raised KeyError" in printed
+    assert "secret" not in printed
