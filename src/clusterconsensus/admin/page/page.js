@@ -2,6 +2,7 @@
 // All received data is inserted as text, never as markup.
 
 import { Charts, Times, changesPerSecond, duration, number } from "./charts.js";
+import { drawClass } from "./class.js";
 import { byId, make, setText } from "./dom.js";
 import { SILENT_SECONDS, drawLinks } from "./links.js";
 import { drawStore } from "./store.js";
@@ -281,6 +282,7 @@ function draw() {
   byId("members").replaceChildren(...all.map((one) => drawMember(one, master)));
   charts.draw(moments, all);
   if (localId) drawStore(members.get(localId)?.status);
+  drawClass(all, master, localId);
   drawNotices(all);
   drawConnection();
 }
