@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import shutil
 from types import SimpleNamespace
 
 import pytest
@@ -97,6 +98,24 @@ def test_calls_are_counted_by_method_and_outcome_but_not_in_a_replay(tmp_path):
                 once,
                 once,
             )
+
+    helpers.run(main())
+
+
+@pytest.mark.slow
+def test_last_calls_before_a_crash_are_not_counted_again(tmp_path):
+    async def main():
+        async with shops(tmp_path) as (members, _):
+            await sell(members["a"], "pear")
+            await until(lambda: members["b"].status().methods["sell"].exceptions)
+            shutil.copytree(tmp_path / "b", tmp_path / "crashed")
+            await members.stop("b")
+            shutil.rmtree(tmp_path / "b")
+            (tmp_path / "crashed").rename(tmp_path / "b")
+            member = await members.start("b", state=Shop())
+            await sell(member, "apple")
+            await member.read(Shop.size)
+            assert member.status().methods["sell"] == MethodStatistics(1, 0, 0)
 
     helpers.run(main())
 

@@ -24,6 +24,7 @@ def with_method(source, method):
     return source[:start] + method + source[source.index("\n\n", start) :]
 
 
+@pytest.mark.slow
 def test_backlog_example_releases_every_expired_hold(tmp_path):
     holds = defined(example("timers/backlog"), "Holds")
 
