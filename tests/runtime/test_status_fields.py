@@ -47,6 +47,6 @@ def test_every_field_is_filled_and_copies_come_from_their_sources(monkeypatch):
     monkeypatch.setattr(status_report, "Status", dict)
     monkeypatch.setattr(status_report, "hooks_of", MagicMock())
     found = status_report.report(driver, parts.identity, {})
-    filled_elsewhere = {"version", "watches", "timers"}
+    filled_elsewhere = {"version", "watches", "timers", "outboxes"}
     assert {*found, *filled_elsewhere} == {field.name for field in msgspec.structs.fields(Status)}
     assert {name: found[name] for name in SOURCES} == expected
