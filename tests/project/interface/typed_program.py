@@ -207,7 +207,7 @@ class Seats(Machine):
     def hold(self, seat: int, seconds: float) -> None:
         self.held_until[seat] = self.context.time + seconds
 
-    def expired(self, now: float) -> list[int]:  # only reads, so it has no context
+    def expired(self, now: float) -> list[int]:  # only reads
         return [seat for seat, until in self.held_until.items() if until <= now]
 
     @timer(when=expired)
