@@ -51,6 +51,23 @@ def test_unit_test_passes(tmp_path):
     python("-c", example("service/unit-test") + "\n" + call, cwd=tmp_path)
 
 
+@pytest.mark.slow
+def test_repeated_purchase_adds_no_second_ticket(tmp_path):
+    program = """
+        from clusterconsensus.testing import with_context
+        from seat_service import Seats
+
+        seats = Seats()
+        with_context(seats.hold, time=1000)(12, "ada", seconds=60)
+        seats.buy(12, "ada")
+        seats.ticket_sent(12, "ada", None)
+        seats.buy(12, "ada")
+        print(seats.unsent, seats.tickets_sent)
+    """
+    (tmp_path / "seat_service.py").write_text(example("service/program"))
+    assert python("-c", textwrap.dedent(program), cwd=tmp_path) == "{} 1\n"
+
+
 def test_timer_of_the_guide_is_in_the_program_that_mypy_checks():
     checked = (ROOT / "tests/project/interface/typed_program.py").read_text()
     assert example("classes/class-seats").strip() in checked.replace("  # noqa: RUF012", "")
@@ -101,6 +118,9 @@ def test_service_refuses_expires_deploys_and_reports_an_outage(tmp_path):
         assert served("a", "PUT", "/holds/12/ada")[0] == 200
         assert served("c", "PUT", "/holds/12/bob") == (409, {"error": "seat 12 is taken"})
         assert served("c", "PUT", "/tickets/12/ada") == (200, {"customer": "ada", "expires": None})
+        until(
+            lambda: any("ticket for seat 12 to 'ada'" in each.logged() for each in servers.values())
+        )
         assert served("c", "PUT", "/holds/13/bob")[0] == 200
         until(lambda: served("c", "GET", "/seats/13") == (200, {"customer": None}))
 

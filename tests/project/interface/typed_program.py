@@ -5,9 +5,11 @@ from typing import Any, assert_type
 from clusterconsensus import (
     EventHandler,
     Machine,
+    OutboxHandler,
     Participant,
     TcpTransport,
     calls,
+    outbox,
     query,
     sync,
     timer,
@@ -243,3 +245,48 @@ async def watches(
 
 async def timers(shop: Participant[Seats]) -> None:
     assert_type(await shop.call(Seats.sweep), None)
+
+
+class Billing(Machine):
+    unpaid: dict[str, int] = {}  # noqa: RUF012
+
+    @outbox("unpaid")
+    def charged(self, key: str, cents: int, paid: bool) -> None: ...
+
+    @outbox("unpaid")  # type: ignore[type-var]
+    def without_result(self, key: str, cents: int) -> None: ...
+
+
+async def outboxes(shop: Participant[Billing]) -> None:
+    async def charge(key: str, cents: int) -> bool:
+        return True
+
+    def blocking_charge(key: str, cents: int) -> bool:
+        return True
+
+    async def other_result(key: str, cents: int) -> str:
+        return ""
+
+    def other_blocking_result(key: str, cents: int) -> None: ...
+
+    async def other_item(key: str, cents: bytes) -> bool:
+        return True
+
+    handlers = [
+        OutboxHandler(Billing.charged, charge, concurrency=4),
+        OutboxHandler(Billing.charged, blocking_charge),
+        OutboxHandler(Billing.charged, lambda key, cents: charge(key, cents)),
+    ]
+    assert_type(Participant.from_env(Billing(), outbox_handlers=handlers), Participant[Billing])
+    blocking = sync.Participant.from_env(Billing(), outbox_handlers=handlers)
+    assert_type(blocking, sync.Participant[Billing])
+    Participant(cluster="c", member="a", state=Billing(), directory="d", outbox_handlers=handlers)
+    sync.Participant(
+        cluster="c", member="a", state=Billing(), directory="d", outbox_handlers=handlers
+    )
+    assert_type(await shop.call(Billing.charged, "x", 1, True), None)
+    Billing().charged("x", "1", True)  # type: ignore[arg-type]
+    OutboxHandler(Billing.charged, other_result)  # type: ignore[arg-type]
+    OutboxHandler(Billing.charged, other_blocking_result)  # type: ignore[arg-type]
+    OutboxHandler(Billing.charged, other_item)  # type: ignore[arg-type]
+    Participant.from_env(Billing(), outbox_handlers=[charge])  # type: ignore[list-item]
