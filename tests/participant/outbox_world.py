@@ -34,6 +34,9 @@ class Shop(Machine):
     def order_many(self, count: int) -> None:
         self.unpaid.update((str(number), Charge(1)) for number in range(count))
 
+    def add_fee(self, key: str) -> None:
+        self.unpaid[key].cents += 1
+
     def cancel(self, key: str) -> None:
         del self.unpaid[key]
 
