@@ -154,9 +154,8 @@ def test_invalid_declaration_is_refused(declare, text):
 
 
 def with_method(decorate, key=str, item=str, returned=None, base=Machine):
-    def done(self, key, item, result): ...
+    def done(self, key: key, item: item, result) -> returned: ...
 
-    done.__annotations__ = {"key": key, "item": item, "return": returned}
     annotations = {"items": dict[str, str], "names": list[str]}
     members = {"__annotations__": annotations, "items": {}, "names": [], "done": decorate(done)}
     return type("Wrong", (base,), members)
