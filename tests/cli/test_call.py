@@ -55,6 +55,10 @@ class Shop(Machine):
         return self.orders
 
     @query
+    def order(self, number: int) -> Order:
+        return self.orders[number]
+
+    @query
     def total(self, counts: dict[int, int]) -> int:
         return sum(key * count for key, count in counts.items())
 
@@ -173,9 +177,12 @@ def test_failures_name_their_cause(served):
                 (["call", "_private"], "no method"),
                 (["read", "count"], "is not a query"),
                 (["read", "total", "many"], "quote JSON for the shell"),
+                (["read", "order", "9"], "query raised KeyError: 9"),
             ):
                 status, output, error = await command(*line)
                 assert (status, output, expected in error) == (4, "", True), error
+                assert "unreachable" not in error
+            assert "quote" not in (await command("call", "sell", "1"))[2]
 
     run(scenario())
 
