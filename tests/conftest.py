@@ -19,6 +19,7 @@ import pytest
 from clusterconsensus.testing import harness
 from tests.harness.ports import free_ports, port_scope
 from tests.support.costs import QUICK_SECONDS, cpu_seconds, must_be_quick
+from tests.support.guarantees import named_tests
 from tests.support.patience import BUSY, PATIENCE
 from tests.support.programs import require
 from tests.support.released_ports import BindWatch
@@ -169,6 +170,19 @@ def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
         _costly_tests.append(item.nodeid)
     if not (item.get_closest_marker("search") or item.get_closest_marker("slow")):
         assert spent < MOST_WORK_SECONDS, f"it took {spent:.0f} s of the processor"
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(
+    item: pytest.Item,
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Fail a quick test of a guarantee if it is skipped, or is expected to fail."""
+    report = yield
+    if report.skipped and not _is_slow(item) and item.nodeid.partition("[")[0] in named_tests():
+        report.outcome = "failed"
+        report.longrepr = f"the test of a guarantee must not be skipped: {report.longrepr}"
+        vars(report).pop("wasxfail", None)
+    return report
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

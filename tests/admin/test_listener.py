@@ -241,6 +241,7 @@ def test_close_does_not_wait_for_open_event_streams(tmp_path: Path) -> None:
 # -- who may
 
 
+@pytest.mark.essential
 def test_plain_text_listener_is_limited_to_loopback_by_default(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a") as held:

@@ -43,7 +43,7 @@ async def write(held: Cluster, by: str, count: int, size: int = 2_000) -> None:
         await held[by].submit("y" * size)
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 def test_corrupt_journal_is_repaired_from_other_members(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "abc", settings=STEADY) as held:

@@ -230,7 +230,8 @@ def test_closing_master_repairs_its_successor(tmp_path):
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.essential
+@pytest.mark.slow_with(kind=[Digested])
 @pytest.mark.parametrize("kind", [Digested, Till])
 @pytest.mark.parametrize("changed", "ac")
 def test_copy_that_was_changed_behind_the_log_is_repaired(tmp_path, kind, changed):

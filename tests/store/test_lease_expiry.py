@@ -28,6 +28,7 @@ from tests.support.levels import and_later
 from tests.support.searches import how_many
 
 
+@pytest.mark.essential
 @pytest.mark.sample(2, "seed", "level")
 @pytest.mark.parametrize("level", and_later(4))
 @pytest.mark.parametrize("seed", range(4))
@@ -204,6 +205,7 @@ def test_leases_that_are_due_end_in_order_of_urgency(monkeypatch):
     assert order == [0xAB, 2, 1, short_key, long_key]
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("as_etcd", [False, True])
 def test_dead_lock_is_released_on_time_during_mass_expiry(small_slices, as_etcd):
     cluster = Cluster(1)

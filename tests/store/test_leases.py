@@ -12,7 +12,7 @@ from clusterconsensus.store.model.operations import RevokeLease
 from tests.store.virtual import at_levels, hold, only_at_levels, started
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.parametrize("ttl", [1, 10])
 @at_levels(3, 4)
 async def test_lock_survives_an_outage_of_two_thirds_of_its_ttl(cluster, ttl):
@@ -118,6 +118,7 @@ async def test_misused_lease_is_rejected(cluster):
     assert await store.get("x") is None
 
 
+@pytest.mark.essential
 @at_levels(3, 4)
 async def test_key_expires_after_its_latest_put_even_if_the_writer_has_closed(cluster):
     store, reader = cluster.process(), cluster.process()
@@ -133,6 +134,7 @@ async def test_key_expires_after_its_latest_put_even_if_the_writer_has_closed(cl
     assert (await reader.get("x"), await reader.get("y")) == (None, b"permanent")
 
 
+@pytest.mark.essential
 @at_levels(3, 4)
 async def test_counter_expires_after_its_first_addition(cluster):
     counter, sums = cluster.process().counter("x", ttl=5), []

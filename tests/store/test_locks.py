@@ -14,7 +14,7 @@ from tests.store.memory import MemoryStore
 from tests.store.virtual import EPOCH, at_levels, hold, only_at_levels, started, stop
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.parametrize("limit", [1, 3, 18, "readers"])
 @at_levels(3, 4)
 async def test_exactly_the_front_of_the_queue_holds_as_others_come_and_go(cluster, limit):

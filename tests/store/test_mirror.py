@@ -37,6 +37,7 @@ async def test_mirror_reports_an_outage_and_recovers_from_compaction(cluster):
     assert lenient.staleness_seconds < 1
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("lag", [0, 0.002, 0.3, 1000])
 @at_levels(4)
 async def test_mirror_shows_a_real_revision_and_never_understates_staleness(cluster, lag):

@@ -10,6 +10,7 @@ from clusterconsensus.store.model.operations import SetQuota
 from tests.store.virtual import at_levels, hold, started, stop
 
 
+@pytest.mark.essential
 @at_levels(3, 4)
 async def test_delayed_entries_are_delivered_when_they_are_due(cluster):
     times, queue = {}, cluster.process().queue("x")

@@ -78,7 +78,7 @@ async def test_most_of_a_thousand_runners_write_nothing_for_a_tick(cluster):
     assert len(cluster.changes) < 100
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 @at_levels(3, 4)
 async def test_a_long_job_delays_the_next_and_ticks_coalesce(cluster):
     runners = Runners(cluster, seconds=130)
@@ -293,6 +293,7 @@ async def test_closing_does_not_release_a_running_job(cluster):
     await runners.tasks[0]
 
 
+@pytest.mark.essential
 @at_levels(3, 4)
 async def test_callers_with_skewed_clocks_share_a_period(cluster):
     async def call(time, seconds=0, wait=0):

@@ -102,8 +102,9 @@ def test_ended_single_key_watches_leave_no_index_entries():
     asyncio.run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.search
+@pytest.mark.sample(3, "seed")
 @pytest.mark.parametrize("seed", range(how_many(10, 300)))
 def test_watches_report_exactly_their_revisions_across_installs_and_compactions(seed, monkeypatch):
     monkeypatch.setattr("clusterconsensus.store.replicated.history.SEGMENT_EVENTS", 8)
