@@ -7,7 +7,7 @@ import pytest
 from clusterconsensus.store import LeaseLostError
 from clusterconsensus.store.recipes.breaking import break_lock
 from tests.store.client.rig import simulate
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import at_levels, hold, lagging, started, stop
 
 TTL = 10
 
@@ -34,7 +34,7 @@ class Holder:
 @pytest.mark.parametrize("fault", ["partition", "slow responses", "close"])
 @at_levels(4)
 async def test_holder_is_cancelled_before_the_next_holder_starts(cluster, fault):
-    store = cluster.process()
+    store = lagging(cluster, 1000)  # no watch tells it of the loss
     holder = await Holder().enter(store.lock("x", ttl=TTL))
 
     async def succeed():
@@ -93,7 +93,7 @@ async def test_abandoned_wait_leaves_no_key_claim_or_watch(cluster, wait, is_par
     assert remains() != before
     store.is_partitioned = is_partitioned
     waiter.cancel()
-    await asyncio.sleep(TTL + 1)
+    await asyncio.sleep(TTL + 1 if is_partitioned else 1)
     assert remains() == before
     await stop(holder, waiter)
 
@@ -102,7 +102,7 @@ async def test_abandoned_wait_leaves_no_key_claim_or_watch(cluster, wait, is_par
 @at_levels(4)
 async def test_entry_has_one_consumer_at_a_time_and_stays_until_one_finishes_it(cluster):
     queue = cluster.process().queue("x")
-    first = cluster.process()
+    first = lagging(cluster, 1000)
     await queue.put("entry")
     consumer = await Holder().enter(first.queue("x", ttl=TTL).take())
 

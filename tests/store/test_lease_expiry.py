@@ -400,8 +400,9 @@ class UnreliableCluster(Cluster):
                 self.in_flight.remove(change)
 
 
-@pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.search
+@pytest.mark.sample(1, "seed")
 @pytest.mark.parametrize("seed", range(how_many(2, 30)))
 def test_nothing_ends_early_and_everything_ends_whatever_the_members_do(small_slices, seed):
     cluster, master = UnreliableCluster(seed), 0
