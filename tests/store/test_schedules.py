@@ -43,6 +43,7 @@ class Runners:
             await asyncio.sleep(seconds)
 
 
+@pytest.mark.essential
 @at_levels(3, 4)
 async def test_each_tick_runs_once_and_on_time(cluster):
     runners = Runners(cluster, every=None, cron="*/2 * * * *", timezone="Asia/Tokyo")
