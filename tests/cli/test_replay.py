@@ -15,7 +15,7 @@ import pytest
 from clusterconsensus import Settings
 from clusterconsensus.cli import progress
 from clusterconsensus.cli.main import main
-from clusterconsensus.cli.replay import comparison, messages, process, states
+from clusterconsensus.cli.replay import messages, process, scanner, states
 from clusterconsensus.cli.replay.values import describe, first_difference
 from clusterconsensus.sync import Participant
 from tests.support.documents import example
@@ -440,7 +440,7 @@ def test_value_that_a_later_call_deletes_is_found_and_no_file_changes(project, m
 @pytest.mark.slow
 def test_first_call_is_found_if_states_are_too_slow_to_compare_after_each(project, monkeypatch):
     monkeypatch.setattr(states, "CHECK_SECONDS", 1e-9)
-    monkeypatch.setattr(comparison, "MAX_CALLS", 7)
+    monkeypatch.setattr(scanner, "MAX_CALLS", 7)
     project.edit(FEE | {"shipped": "«None|1 / 0»"})
     project.log([CALLS[0]] * 103 + CALLS + [CALLS[0]] * 211)
     report = project.report(1)

@@ -9,6 +9,8 @@ callers will make during the deploy. A sample that differs is skipped in these c
 * The current code refuses it, and calls that it accepts follow the newest snapshot.
 * It is *outdated*, and a later call of its method shows that callers have moved on. An outdated
   call uses a removed parameter or field, or is older than the version in force.
+
+These rules are frozen: see "Decisions" in CONTRIBUTING.md.
 """
 
 from __future__ import annotations
@@ -17,13 +19,14 @@ from collections.abc import Collection
 
 from clusterconsensus.cli.replay.messages import Call
 from clusterconsensus.cli.replay.report import Difference
+from clusterconsensus.cli.replay.states import States
 
 
 class Skips:
     """The skipped samples of one comparison."""
 
     def __init__(self) -> None:
-        self.may_differ = False
+        self._may_differ = False
         """Whether a skippable call has been applied since the states were last equal."""
         self.refused: set[int] = set()
         """The positions of the calls that one of the versions has refused."""
@@ -53,7 +56,7 @@ class Skips:
         is_foreign = before.is_refused or (before.has_other_signature and not is_completed_alike)
         is_outdated = after.is_refused or after.lacks_result_fields or after.has_older_version
         self._is_outdated = is_outdated and not is_foreign
-        self.may_differ |= is_refused or is_foreign or after.has_older_version
+        self._may_differ |= is_refused or is_foreign or after.has_older_version
         if is_refused:
             self.refused.add(position)
         self.last_refused.discard(after.method)
@@ -64,12 +67,28 @@ class Skips:
             return is_refused
         if after.lacks_result_fields and not (is_refused or is_foreign):
             self.dropped_field = found
-        elif not self.may_differ:
+        elif not self._may_differ:
             return False
-        self.add(after.method, found)
+        self._add(after.method, found)
         return True
 
-    def add(self, method: str, found: Difference) -> None:
+    def excuses(self, call: Call, found: Difference) -> bool:
+        """Return whether a skipped call may have made the states differ after ``call``."""
+        if self._may_differ:
+            self._add(call.method, found)
+        return self._may_differ
+
+    def after_comparison(self, states: States, *, has_skipped: bool) -> None:
+        """Give the current code the effect of skipped calls, like a member updated later."""
+        self._may_differ = self._may_differ and has_skipped and states.hand_over().has_failed
+
+    def resume(self, states: States) -> None:
+        """Make the states equal after a further pass has applied calls without comparing them."""
+        if self._causes:
+            states.hand_over()
+        self._may_differ = False
+
+    def _add(self, method: str, found: Difference) -> None:
         """Note a difference that has followed the last call, which is skipped."""
         self._causes.setdefault(method, found.summary)
         if self._is_outdated:
@@ -79,3 +98,21 @@ class Skips:
         """Return the last call of any other method, if even that one is outdated and differs."""
         uses = self._outdated.items()
         return next((found for method, found in uses if method not in excused_methods), None)
+
+
+class NoSkips:
+    """The rules for calls that a member replays: every difference counts."""
+
+    def skips(self, position: int, before: Call, after: Call, found: Difference | None) -> bool:
+        """Skip no call."""
+        return False
+
+    def excuses(self, call: Call, found: Difference) -> bool:
+        """Excuse no difference."""
+        return False
+
+    def after_comparison(self, states: States, *, has_skipped: bool) -> None:
+        """Leave the states as they are."""
+
+    def resume(self, states: States) -> None:
+        """Leave the states as they are."""

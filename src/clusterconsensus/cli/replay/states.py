@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 from clusterconsensus.cli.replay import messages
 from clusterconsensus.cli.replay.process import Process, ask_all
@@ -21,6 +22,18 @@ MIN_CHECKS = 16
 
 Finding = tuple[str, str, str]
 """A path, and its text on each side. The texts are empty if the value is unknown."""
+
+
+@dataclass(frozen=True)
+class HandOver:
+    """The result of passing a state from one process to the other."""
+
+    error: str
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the state could not be saved or installed."""
+        return bool(self.error)
 
 
 class Pace:
@@ -55,10 +68,10 @@ class States:
         self.unfilled: set[int] = set()
         """The hashes of the digests with which no call had filled an addition, in any pass."""
 
-    def hand_over(self) -> str:
-        """Let the current code install the previous code's state. Return an error's text, or ""."""
+    def hand_over(self) -> HandOver:
+        """Let the current code install the previous code's state."""
         error = self._previous.ask(messages.Save(self._path), str)
-        return error or self._current.ask(messages.Install(self._path), str)
+        return HandOver(error or self._current.ask(messages.Install(self._path), str))
 
     def unsavable(self) -> Finding | None:
         """Return why only the current code cannot take a snapshot, if that is so."""

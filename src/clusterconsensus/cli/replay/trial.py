@@ -3,13 +3,54 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from clusterconsensus.cli.replay import messages
-from clusterconsensus.cli.replay.messages import Applied, Call
-from clusterconsensus.cli.replay.process import MAX_CALLS, Process, ask_all
+from clusterconsensus.cli.replay.messages import Applied, Call, Mode
+from clusterconsensus.cli.replay.pair import Edit, Pair, Position, new_pass
+from clusterconsensus.cli.replay.process import MAX_CALLS, Process, ask_all, started
 from clusterconsensus.cli.replay.report import RESULT, Difference, Report
 from clusterconsensus.cli.replay.source import Source
 from clusterconsensus.cli.replay.states import Pace, States
+
+
+@dataclass(frozen=True)
+class Repetition:
+    """Each version's last calls, repeated on the latest state with its newest version in force."""
+
+    version: int
+    """The newest version of the current code."""
+    previous: Applied
+    current: Applied
+    fault: Difference | None
+    """Why the current code could not take a snapshot afterwards."""
+
+
+def repeat_last_calls(pair: Pair, source: Source) -> Repetition:
+    """Repeat the last call of each method. Both versions must have the latest state."""
+    previous, current = ask_all(pair.processes, messages.Repeat(), Applied)
+    found = None if current.fatal else pair.states.unsavable()
+    fault = Difference(source.last_seq, "", *found) if found else None
+    return Repetition(pair.loaded[1].version, previous, current, fault)
+
+
+def run_trial(
+    edit: Edit, source: Source, mode: Mode, repetition: Repetition, report: Report
+) -> None:
+    """Add the findings with the new version in force to a report."""
+    report.new_version = repetition.version
+    position = Position(edit.display, f"trying version {repetition.version}", source.calls)
+    with (
+        started(edit.current, source.path, mode, position.show, hash_seed=1) as peer,
+        new_pass(edit, source, mode, position) as pair,
+    ):
+        peer.loaded()
+        peer.receive(Applied)
+        trial = Trial(source, [*pair.processes, peer], report, position.move)
+        if mode.sample_version:
+            trial.join()
+        trial.run(repetition.previous, repetition.current)
+    report.difference = report.difference or repetition.fault
 
 
 class Trial:

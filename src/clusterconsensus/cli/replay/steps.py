@@ -1,0 +1,65 @@
+"""The steps of a replay, in their order."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+
+from clusterconsensus.cli.backup_files import ReportingFiles
+from clusterconsensus.cli.replay.comparison import Comparison, ExactComparison, SampleComparison
+from clusterconsensus.cli.replay.pair import Edit
+from clusterconsensus.cli.replay.report import Report
+from clusterconsensus.cli.replay.source import Source, copy_source
+from clusterconsensus.errors import SettingsError
+
+
+def replay(origin: str, edit: Edit) -> Report:
+    """Compare the calls that a starting member replays, then all calls, and try the new version.
+
+    Raises:
+        SettingsError: the code cannot be used.
+        SnapshotError, StorageError: the input cannot be used.
+    """
+    files = ReportingFiles(edit.display)
+    with tempfile.TemporaryDirectory(prefix="clusterconsensus-") as scratch:
+        oldest = copy_source(files, origin, os.path.join(scratch, "oldest"))
+        newest = oldest
+        if oldest.snapshot_seq < oldest.newest_snapshot_seq:
+            path = os.path.join(scratch, "newest")
+            newest = copy_source(files, origin, path, oldest.newest_snapshot_seq)
+        comparison = _compare_exactly(edit, newest)
+        if not comparison.report.difference:
+            comparison = _compare_samples(edit, origin, oldest, comparison)
+        comparison.try_new_version()
+    return comparison.report
+
+
+def _compare_exactly(edit: Edit, newest: Source) -> Comparison:
+    exact = ExactComparison(edit, newest)
+    exact.run()
+    if fatal := exact.scanner.previous_fatal:
+        raise SettingsError(
+            "--previous must be the code that the member runs, but it failed to replay the "
+            f"data: it {fatal.outcome}"
+        )
+    return exact
+
+
+def _compare_samples(edit: Edit, origin: str, oldest: Source, exact: Comparison) -> Comparison:
+    """Return the comparison from the oldest snapshot that both versions can use."""
+    newest = exact.source
+    while oldest.snapshot_seq < newest.snapshot_seq:
+        samples = SampleComparison(edit, oldest, newest)
+        samples.run()
+        obstacle = samples.scanner.obstacle
+        # A call that stops only the current code may recur, unless newer calls follow.
+        if obstacle is None or (
+            obstacle.call and not (samples.scanner.previous_fatal or newest.calls)
+        ):
+            samples.report.skipped = samples.report.skipped or exact.report.skipped
+            return samples
+        # The next pass begins at a later snapshot, so this loop ends.
+        exact.report.skipped = obstacle.summary
+        seq = max(obstacle.seq, oldest.snapshot_seq + 1)
+        oldest = copy_source(ReportingFiles(edit.display), origin, oldest.path, seq)
+    return exact
