@@ -62,6 +62,12 @@ class Report(msgspec.Struct):
     newly_raising_count: int = 0
     skipped: str = ""
     """Why some of the calls that a snapshot covers were not compared."""
+    remedy: str = ""
+    """How to correct a ``difference`` that concerns a timer or an outbox."""
+    conditions: list[str] = []
+    """The timers whose conditions were checked, but only on the states of this replay."""
+    removed: list[str] = []
+    """The removed timers and outboxes, to which a call that was not logged may still give work."""
 
     def add_raising(self, call: Call, *, is_repeated: bool) -> None:
         """Count a call that newly raises, and list it if it is repeated or among the first."""

@@ -37,14 +37,15 @@ class HandOver:
 
 
 class Pace:
-    """Spaces the checks of the states, so that they keep to their time budget."""
+    """Spaces the checks of the states, so that they keep to a ``share`` of their time budget."""
 
-    def __init__(self) -> None:
+    def __init__(self, share: float = 1.0) -> None:
+        self._share = share
         self._seconds = 0.0
 
     def count(self, span: int) -> int:
         """Return the number of calls until the next check, in a pass over ``span`` calls."""
-        affordable = math.ceil(span * self._seconds / CHECK_SECONDS)
+        affordable = math.ceil(span * self._seconds / (self._share * CHECK_SECONDS))
         return max(1, min(affordable, span // MIN_CHECKS))
 
     @contextmanager

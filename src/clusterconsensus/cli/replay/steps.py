@@ -7,6 +7,7 @@ import tempfile
 
 from clusterconsensus.cli.backup_files import ReportingFiles
 from clusterconsensus.cli.replay.comparison import Comparison, ExactComparison, SampleComparison
+from clusterconsensus.cli.replay.duties import DutyCheck
 from clusterconsensus.cli.replay.pair import Edit
 from clusterconsensus.cli.replay.report import Report
 from clusterconsensus.cli.replay.source import Source, copy_source
@@ -30,7 +31,10 @@ def replay(origin: str, edit: Edit) -> Report:
         comparison = _compare_exactly(edit, newest)
         if not comparison.report.difference:
             comparison = _compare_samples(edit, origin, oldest, comparison)
+        duties = DutyCheck(edit, comparison, newest)
+        duties.check_deploy()
         comparison.try_new_version()
+        duties.check_new_version()
     return comparison.report
 
 
