@@ -347,3 +347,20 @@ def test_removed_outbox_is_found_although_it_is_empty_at_each_sparse_check(tmp_p
     status, output, _ = verdict(tmp_path, monkeypatch, edit)
     assert status == 1
     assert "has work for it" in output
+
+
+@pytest.mark.slow
+def test_removed_timer_passes_sparse_checks_although_it_ran_after_its_work_had_ended(
+    tmp_path, monkeypatch
+):
+    def traffic(label):
+        if label != "1":
+            return usual_calls(label)
+        # The new version is in force. The last old holds expire between calls that never recur.
+        return [["release", "x"]] * 60 + [["switch_off"], 100, ["switch_off"], 100]
+
+    monkeypatch.setattr(states, "CHECK_SECONDS", 1e-9)
+    edit = EDITS["timer-removed-after-its-work-has-ended"]
+    edit = edit._replace(parts=edit.parts | due("older(100, now)"), traffic=traffic)
+    status, output, harm = verdict(tmp_path, monkeypatch, edit)
+    assert (status, harm) == (0, []), output

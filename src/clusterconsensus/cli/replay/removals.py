@@ -48,7 +48,7 @@ class Removal:
             name: call for name, call in stop.calls.items() if name not in self._removed_methods
         }
         own_call = stop.calls.get(self.duty.method)
-        has_worked = own_call is not None and not own_call.has_older_version
+        has_worked = own_call is not None and own_call.has_found_work  # perhaps between two stops
         if items > self._items or (has_worked and not self._items):
             self._causes |= calls
             self._quiet_methods.difference_update(calls)

@@ -53,7 +53,7 @@ def stops(pair: Pair, source: Source, latest_path: str = "") -> Iterator[Stop]:
 def _advance(pair: Pair, count: int) -> tuple[Call | None, dict[str, Call], bool]:
     """Return the last call, that of each method, and whether the current code has refused any."""
     last = None
-    calls = {}
+    calls: dict[str, Call] = {}
     has_refused = False
     while count:
         previous, current = pair.advance(min(count, MAX_CALLS))
