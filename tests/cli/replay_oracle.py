@@ -14,24 +14,28 @@ MODULE = "released_shop"
 
 
 class Rollout(Deployment):
-    """Three members. Each source must define the class ``Shop``."""
+    """Three members. Each source must define the class ``Shop``.
 
-    def __init__(self, path, monkeypatch, sources):
+    ``modules`` names the module of each release that has left ``shop``.
+    """
+
+    def __init__(self, path, monkeypatch, sources, modules=None):
         super().__init__(seed=1)
         self.path = path
         self.monkeypatch = monkeypatch
         self.sources = list(sources)
+        self.modules = modules or {}
         self.harm = []
         for number, source in enumerate(self.sources):
             (path / str(number)).mkdir()
-            (path / str(number) / "shop.py").write_text(source)
+            (path / str(number) / f"{self.modules.get(number, 'shop')}.py").write_text(source)
         for name, unstarted in self.processes.items():
             self.processes[name] = unstarted.successor(self.imported(0))
 
     def imported(self, release):
         """Return a release's class, which like that of a new process shares nothing."""
-        module = ModuleType(MODULE)
-        self.monkeypatch.setitem(sys.modules, MODULE, module)
+        module = ModuleType(self.modules.get(release, MODULE))
+        self.monkeypatch.setitem(sys.modules, module.__name__, module)
         exec(self.sources[release], vars(module))
         return module.Shop
 
@@ -83,7 +87,7 @@ class Rollout(Deployment):
             await self.start("a", self.imported(release - 1))
             await asyncio.sleep(3)
 
-    def replay(self, release, origin):
+    def replay(self, release, origin, *options):
         """Try a release on the kept data, and return the exit status and the output.
 
         ``origin`` is "running" or "stopped" for the member's directory, or "backup".
@@ -95,5 +99,5 @@ class Rollout(Deployment):
                 assert main(["snapshot", "save", str(source), f"{source}.backup"]) == 0
                 source = f"{source}.backup"
             code = [f"--previous={self.path}/{release - 1}", f"--current={self.path}/{release}"]
-            status = main(["replay", str(source), "--state", "shop:Shop", *code])
+            status = main(["replay", str(source), "--state", "shop:Shop", *code, *options])
         return status, output.getvalue()

@@ -8,8 +8,6 @@ import pytest
 from tests.cli.replay_oracle import Rollout
 from tests.support.documents import examples
 
-pytestmark = pytest.mark.slow
-
 RECORDS = {
     "dataclass": ("from dataclasses import dataclass", r"@dataclass\nclass \1:"),
     "struct": ("from msgspec import Struct", r"class \1(Struct\2):"),
@@ -154,6 +152,7 @@ STRUCTS = {
 CASES = [(name, kind) for name in EVERY_KIND for kind in RECORDS]
 CASES += [(name, list(RECORDS)[index % 3]) for index, name in enumerate(ONE_KIND)]
 CASES += [(name, "struct") for name in STRUCTS]
+QUICK = ["renamed-method"]
 FIELD = {
     "dataclass": "from dataclasses import field",
     "struct": "from msgspec import field",
@@ -169,7 +168,13 @@ def sources(edit, kind):
         yield f"{imports}\n{FIELD[kind]}\n{chosen}"
 
 
-@pytest.mark.parametrize(("name", "kind"), CASES)
+@pytest.mark.parametrize(
+    ("name", "kind"),
+    [
+        pytest.param(*case, marks=pytest.mark.essential if case[0] in QUICK else pytest.mark.slow)
+        for case in CASES
+    ],
+)
 def test_edit_passes_only_if_its_deploy_is_harmless(tmp_path, monkeypatch, name, kind):
     edit = (EVERY_KIND | ONE_KIND | STRUCTS)[name]
     last = edit.releases - 1
@@ -208,6 +213,7 @@ EARLIER_EDITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EARLIER_EDITS)
 def test_careless_edit_of_a_method_that_the_last_release_has_extended(tmp_path, monkeypatch, name):
     parts, call = EARLIER_EDITS[name]
@@ -225,6 +231,7 @@ def test_careless_edit_of_a_method_that_the_last_release_has_extended(tmp_path, 
     assert f"after {call[0]}(" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("origin", ["stopped", "backup"])
 def test_each_version_of_the_manual_passes_and_deploys(tmp_path, monkeypatch, origin):
     blocks = list(examples("changing", "python").values())
@@ -254,3 +261,41 @@ def test_each_version_of_the_manual_passes_and_deploys(tmp_path, monkeypatch, or
         status, output = cluster.replay(release, origin)
         assert status == 0, output
         assert f"with version {release + 1} in force" in output
+
+
+MOVED = """
+from dataclasses import dataclass
+from clusterconsensus import Machine
+
+@dataclass
+class Order:
+    item: str
+
+class %(name)s(Machine, version=%(version)s):
+    orders: list[Order] = []
+
+    def place(self, item: str) -> Order:
+        self.orders.append(Order(item))
+        return self.orders[-1]
+
+Shop = %(name)s
+"""
+
+
+@pytest.mark.slow
+def test_machine_can_be_renamed_and_moved_in_one_deploy(tmp_path, monkeypatch):
+    async def scenario(cluster):
+        await cluster.call([["place", "tea"]])
+        await cluster.keep_data(1, "running")
+        assert not await cluster.roll_out(1, lambda label: [["place", label]])
+        shop = await cluster.processes["a"].run(lambda member: member.read(lambda state: state))
+        assert (type(shop).__module__, type(shop).__name__) == ("store", "Store")
+        assert len(shop.orders) == 5
+
+    releases = [MOVED % {"name": "Shop", "version": 1}, MOVED % {"name": "Store", "version": 2}]
+    cluster = Rollout(tmp_path, monkeypatch, releases, modules={1: "store"})
+    cluster.run(scenario)
+    status, output = cluster.replay(
+        1, "running", "--state=store:Store", "--previous-state=shop:Shop"
+    )
+    assert status == 0, output
