@@ -18,6 +18,7 @@ from clusterconsensus.cli.main import main
 from clusterconsensus.cli.replay import messages, process, scanner, states
 from clusterconsensus.cli.replay.values import describe, first_difference
 from clusterconsensus.sync import Participant
+from tests.harness.commands import process_output
 from tests.support.documents import example
 from tests.sync.helpers import until
 
@@ -281,6 +282,16 @@ def test_edit_that_removes_the_digest_is_unchecked(project):
     assert project.report(3)["verdict"] == "unchecked"
 
 
+@pytest.mark.essential
+def test_new_branch_that_depends_on_the_order_of_a_set_is_a_difference(project):
+    key = f"«key|''.join(set('abcdefghijkl')) if {NEW} else key»"
+    project.edit({"place": f"self.orders[{key}] = {EURO}"})
+    project.log([CALLS[1]], snapshot_on_close=False)
+    status, output, _ = project.run()
+    assert status == 1
+    assert "not deterministic" in output
+
+
 @pytest.mark.slow
 def test_call_of_a_timer_is_replayed(project):
     project.write(TIMED)
@@ -326,15 +337,32 @@ def test_class_that_needs_django_gets_a_remedy_that_works(project, monkeypatch, 
 
 
 @pytest.mark.slow
-def test_fixture_of_the_manual_is_small_and_finds_a_careless_edit(project, monkeypatch):
+@pytest.mark.needs("git")
+def test_fixture_of_the_manual_is_small_survives_git_and_finds_a_careless_edit(project):
     first = example("changing/version-1")
     (project.path / "deployed").mkdir()
     (project.path / "deployed/shop.py").write_text(first)
     Path("shop.py").write_text(first.replace("Order(item)", "Order(item.title())"))
     exec(example("replay-fixture/record"), runpy.run_path("../deployed/shop.py"))
     assert sum(each.stat().st_size for each in Path("tests").rglob("*")) < 300_000
+    Path(".gitignore").write_text("*.log\n")
+    for command in ("init -q", "add .", "checkout-index --all --prefix=../checkout/"):
+        process_output(["git", *command.split()])
+    project.monkeypatch.chdir("../checkout")
     assert main(shlex.split(example("replay-fixture/command"))[1:]) == 1
     assert "orders[0].item, after place('tea')" in project.capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_directory_without_its_journal_is_unchecked_and_gets_the_remedy(project):
+    project.edit(FEE)
+    project.log()
+    for journal in project.data.glob("*.log"):
+        journal.unlink()
+    status, output, _ = project.run()
+    assert status == 3
+    assert "has no file journal-*.log" in output
+    assert ".gitignore" in output
 
 
 @pytest.mark.slow

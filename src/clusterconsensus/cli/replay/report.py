@@ -62,6 +62,8 @@ class Report(msgspec.Struct):
     newly_raising_count: int = 0
     skipped: str = ""
     """Why some of the calls that a snapshot covers were not compared."""
+    lacks_journal: bool = False
+    """Whether the input is a directory without any file of the journal."""
     remedy: str = ""
     """How to correct a ``difference`` that concerns a timer or an outbox."""
     conditions: list[str] = []

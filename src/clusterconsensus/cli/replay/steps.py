@@ -12,6 +12,7 @@ from clusterconsensus.cli.replay.pair import Edit
 from clusterconsensus.cli.replay.report import Report
 from clusterconsensus.cli.replay.source import Source, copy_source
 from clusterconsensus.errors import SettingsError
+from clusterconsensus.storage.offline import MemberDirectory
 
 
 def replay(origin: str, edit: Edit) -> Report:
@@ -35,7 +36,10 @@ def replay(origin: str, edit: Edit) -> Report:
         duties.check_deploy()
         comparison.try_new_version()
         duties.check_new_version()
-    return comparison.report
+    report = comparison.report
+    if not oldest.calls and files.is_directory(origin):
+        report.lacks_journal = not MemberDirectory(files, origin).has_journal
+    return report
 
 
 def _compare_exactly(edit: Edit, newest: Source) -> Comparison:
