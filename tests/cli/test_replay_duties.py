@@ -336,7 +336,7 @@ def test_edit_passes_only_if_its_deploy_is_harmless(tmp_path, monkeypatch, name)
 def test_output_of_a_passed_edit_names_what_remains_unchecked(tmp_path, monkeypatch, name, text):
     status, output, _ = verdict(tmp_path, monkeypatch, EDITS[name])
     assert status == 0
-    assert re.search(f"^unchecked: .*{text}", output, re.MULTILINE), output
+    assert re.search(f"^not checked: .*{text}", output, re.MULTILINE), output
 
 
 @pytest.mark.slow
@@ -356,8 +356,8 @@ def test_removed_timer_passes_sparse_checks_although_it_ran_after_its_work_had_e
     def traffic(label):
         if label != "1":
             return usual_calls(label)
-        # The new version is in force. The last old holds expire between calls that never recur.
-        return [["release", "x"]] * 60 + [["switch_off"], 100, ["switch_off"], 100]
+        # The new version is in force. The last old holds expire after a call that never recurs.
+        return [["release", "x"]] * 60 + [["switch_off"], 100]
 
     monkeypatch.setattr(states, "CHECK_SECONDS", 1e-9)
     edit = EDITS["timer-removed-after-its-work-has-ended"]
