@@ -172,7 +172,7 @@ TIMERS = {
         due(f"older(«2|1 if {NEW} else 2|1», now)") | {"version": "«1|2|3, oldest_version=2»"},
         releases=3,
     ),
-    "earlier-with-the-same-effect": Edit(due("older(«2|1.9», now)") | FIXED_BODY),
+    "earlier-than-its-body": Edit(due("older(«2|1», now)") | FIXED_BODY, "calls it 1.00 s later"),
     "raising": Edit(
         due("«older(2, now)|min(self.held.values()) + 2 <= now»") | FIXED_BODY, "raises ValueError"
     ),
@@ -364,3 +364,11 @@ def test_removed_timer_passes_sparse_checks_although_it_ran_after_its_work_had_e
     edit = edit._replace(parts=edit.parts | due("older(100, now)"), traffic=traffic)
     status, output, harm = verdict(tmp_path, monkeypatch, edit)
     assert (status, harm) == (0, []), output
+
+
+@pytest.mark.slow
+def test_condition_that_is_narrowed_to_what_its_body_does_passes(tmp_path, monkeypatch):
+    edit = Edit(due("older(«1|2», now)") | FIXED_BODY)
+    status, output, harm = verdict(tmp_path, monkeypatch, edit)
+    assert status == 0, output
+    assert all("still due" in text for text in harm)  # the old master's failures, which it repairs
