@@ -8,7 +8,7 @@ import pytest
 from clusterconsensus.consensus.events import Outvoted
 from clusterconsensus.consensus.messages import Build
 from clusterconsensus.consensus.trust import likely
-from clusterconsensus.runtime.versions.repair import digester
+from clusterconsensus.runtime.versions.repair import comparison, digester
 from clusterconsensus.runtime.versions.repair.summary import Summary, WholeDigests
 from clusterconsensus.runtime.versions.repair.vote import takes_part
 from clusterconsensus.simulation.world.network import kind_of
@@ -267,6 +267,36 @@ def test_upgrade_of_packages_restores_the_votes_with_one_whole_round(
         corrupt(cluster, "a")
         await asyncio.sleep(30)
         assert await notes(cluster) == {""}
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost_kind", ["Accept", "CompareState"])
+def test_whole_round_after_an_upgrade_of_packages_waits_for_a_follower_that_is_behind(
+    monkeypatch, upgraded_packages, digests, lost_kind
+):
+    treat_as_large(monkeypatch, 12)
+    monkeypatch.setattr(comparison, "MAX_LAG_ENTRIES", 2)
+
+    def is_lost(source, target, data):
+        is_heartbeat = kind_of(data) == "Accept" and b"book" not in data
+        return target == "c" and kind_of(data) == lost_kind and not is_heartbeat
+
+    async def scenario(cluster):
+        await settle(cluster)
+        await upgrade_packages(cluster, "ab")
+        await cluster.stop("c")
+        for _ in range(5):
+            await cluster.book("a", is_checked=False)
+        digests.clear()
+        cluster.network.filter = is_lost
+        await cluster.start("c", UPGRADED)
+        await asyncio.sleep(15)
+        assert not digests
+        cluster.network.filter = None
+        await asyncio.sleep(15)
+        assert len(digests) == 3
 
     Deployment(1).run(scenario)
 
