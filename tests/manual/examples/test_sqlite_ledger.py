@@ -225,6 +225,25 @@ def test_rollback_of_earlier_changes_stops_the_member(opened, monkeypatch):
             ledger.apply(["open"], at())
 
 
+@pytest.mark.essential
+def test_rollback_of_a_postponed_commit_fails_every_later_use(tmp_path):
+    ledger = example.Ledger()
+    ledger.open(tmp_path)
+    with dumping(ledger):
+        ledger.apply(TEA, at())
+        ledger.commit()
+        ledger.db.rollback()  # as SQLite does if a read cannot write its cache to a full disk
+    for use in (
+        lambda: ledger.query(["balance", "ada"]),
+        lambda: ledger.apply(TEA, at()),
+        lambda: ledger.write_bookmark(b"1"),
+        ledger.snapshot,
+        ledger.close,
+    ):
+        with pytest.raises(StateFailedError, match="undone earlier changes"):
+            use()
+
+
 def test_commit_that_fails_in_a_query_stops_the_member_at_the_next_change(tmp_path):
     ledger = example.Ledger()
     ledger.open(tmp_path)
