@@ -10,7 +10,7 @@ import pytest
 
 from clusterconsensus.client import http
 from clusterconsensus.client.connector import ConnectError
-from clusterconsensus.client.http import HttpConnector
+from clusterconsensus.client.http import INHERITED_SECONDS, HttpConnector
 from tests.support.patience import PATIENCE, until
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import run
@@ -146,6 +146,64 @@ def test_caller_replaces_a_handshake_that_is_of_no_use(late_member, monkeypatch,
             await until(lambda: len(gate.passes) == 2 and gate.ended == 1)
             gate.passes[1].set_result(True)
             assert (await call).status == 200
+
+    run(main())
+
+
+def test_lost_handshake_is_replaced_at_five_seconds_however_brief_its_callers(
+    late_member, monkeypatch
+):
+    async def main():
+        async with late_member() as (gate, connector):
+            await gate.abandon(connector)
+            pool = connector._pools[gate.address]
+            lost = pool.dials[pool.abandoned]
+            pool.abandoned.handshake_began_at -= 5
+            call = asyncio.create_task(fetch(connector, gate.address))
+            for _ in range(20):  # iterations of the loop, in which hardly any time passes
+                await asyncio.sleep(0)
+            assert lost.cancelling()
+            await until(lambda: len(gate.passes) == 2)
+            gate.passes[1].set_result(True)
+            assert (await call).status == 200
+
+    monkeypatch.setattr(http, "INHERITED_SECONDS", INHERITED_SECONDS)
+    run(main())
+
+
+def test_connection_of_an_inherited_handshake_serves_only_its_caller(late_member):
+    async def main():
+        async with late_member() as (gate, connector):
+            await gate.abandon(connector)
+            gate.passes[0].set_result(True)
+            response = await connector.get(gate.address, "/hello")
+            assert not connector._pools[gate.address].idle
+            response.close()
+
+    run(main())
+
+
+@pytest.mark.parametrize("fate", ["moved", "closed"])
+def test_finished_dial_of_a_cancelled_call_is_not_kept_if_it_is_of_no_use(late_member, fate):
+    async def main():
+        async with late_member() as (gate, connector):
+            call = asyncio.create_task(fetch(connector, gate.address))
+            await until(lambda: gate.passes)
+            pool = connector._pools[gate.address]
+            ((connection, dial),) = pool.dials.items()
+
+            def spoil(_):
+                call.cancel()
+                if fate == "moved":
+                    connector.retire(gate.address)
+                else:
+                    connection.abort()
+
+            dial.add_done_callback(spoil)
+            gate.passes[0].set_result(True)
+            await asyncio.wait([call])
+            assert call.cancelled()
+            assert not pool.idle
 
     run(main())
 
