@@ -90,6 +90,16 @@ class FileLock(Protocol):
         """Release the lock. Never raises."""
 
 
+class FileReader(Protocol):
+    """The operations of ``Files`` that reading a file needs."""
+
+    def size(self, path: str) -> int:
+        """Return the size of a file in bytes."""
+
+    def read(self, path: str, offset: int = 0, size: int | None = None) -> bytes:
+        """Read ``size`` bytes (default: all) from ``offset``, or fewer if the file ends first."""
+
+
 class Files(Protocol):
     """The file operations that storage needs.
 

@@ -32,7 +32,7 @@ from clusterconsensus.errors import (
     StoragePoisonedError,
     WrongDirectoryError,
 )
-from clusterconsensus.storage.files import ZEROS, Files, WritableFile, shortage
+from clusterconsensus.storage.files import ZEROS, FileReader, Files, WritableFile, shortage
 from clusterconsensus.storage.records import (
     FORMAT_VERSION,
     HEADER_BYTES,
@@ -181,7 +181,7 @@ class RecordReader:
     __slots__ = ("_ahead_bytes", "_base", "_data", "_end", "_files", "_path", "_seed")
 
     def __init__(
-        self, files: Files, path: str, seed: int, end: int, ahead_bytes: int = AHEAD_BYTES
+        self, files: FileReader, path: str, seed: int, end: int, ahead_bytes: int = AHEAD_BYTES
     ) -> None:
         self._files = files
         self._path = path
@@ -276,7 +276,7 @@ def last_anchor(files: Files, directory: str, numbers: list[int], disk_id: str |
     return 0
 
 
-def read_start(files: Files, path: str, number: int, disk_id: str | None) -> Start | None:
+def read_start(files: FileReader, path: str, number: int, disk_id: str | None) -> Start | None:
     """Return a segment's START record, or None if it is missing or unreadable."""
     try:
         if disk_id is None:

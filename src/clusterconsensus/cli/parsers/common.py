@@ -6,10 +6,13 @@ import argparse
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
-from clusterconsensus.command_line.values import argument
+from clusterconsensus.command_line.values import argument, path
 from clusterconsensus.util import variables
 
 Commands: TypeAlias = "argparse._SubParsersAction[Any]"
+
+_FROM_VARIABLE = "\0"
+"""A default that no command line can contain. argparse converts it only if it is needed."""
 
 
 def add_command(
@@ -71,6 +74,23 @@ def add_with_variable(
         **more,
     )
     action.type = argument(convert)  # not as an argument, which "store_true" would refuse
+
+
+def add_directory(parser: argparse.ArgumentParser, name: str, text: str) -> None:
+    """Add a last positional argument that defaults to ``CLUSTERCONSENSUS_DIRECTORY``."""
+
+    def convert(given: str) -> str:
+        return variables.value_of("directory", path) if given == _FROM_VARIABLE else path(given)
+
+    action = parser.add_argument(
+        name,
+        type=argument(convert),
+        default=_FROM_VARIABLE,
+        metavar=name.upper(),
+        help=f"{text} (default: CLUSTERCONSENSUS_DIRECTORY)",
+    )
+    # With nargs="?", argparse would refuse options between an earlier argument and this one.
+    action.required = not variables.text_of("directory")
 
 
 def flag_of(option: str) -> str:

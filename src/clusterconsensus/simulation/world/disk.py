@@ -203,7 +203,13 @@ class Disk:
 
     def rename(self, source: str, target: str) -> None:
         self.begin("rename", target)
-        self._change(Change(source, target, self.content(source)))
+        content = self.content(source)
+        if parent_of(source) == parent_of(target):
+            self._change(Change(source, target, content))
+        else:  # each directory's sync makes only its own half durable
+            self._directory(parent_of(target))
+            self._change(Change(source, "", content))
+            self._change(Change("", target, content))
 
     def remove(self, path: str) -> None:
         self.begin("remove", path)

@@ -1,0 +1,1 @@
+"""The command ``history``: past calls and past states, computed from a member's files."""
