@@ -293,9 +293,17 @@ class RealFiles:
         return instance
 
     def _locate(self, path: str) -> tuple[str, int | None]:
-        """Return ``(name, dir_fd)`` for a file in a locked directory, else ``(path, None)``."""
-        directory = self._locked_directories.get(parent_of(path))
-        return (path, None) if directory is None else (os.path.basename(path), directory)
+        """Return ``(name, dir_fd)`` for a file in a locked directory, else ``(path, None)``.
+
+        That includes the files of a folder in the directory, such as the archive.
+        """
+        parent = parent_of(path)
+        name = os.path.basename(path.rstrip("/"))
+        if (directory := self._locked_directories.get(parent)) is not None:
+            return name, directory
+        if (directory := self._locked_directories.get(parent_of(parent))) is not None:
+            return f"{os.path.basename(parent)}/{name}", directory
+        return path, None
 
     def _open(self, path: str, flags: int) -> int:
         name, directory = self._locate(path)
@@ -323,8 +331,9 @@ class RealFiles:
                 return descriptor
 
     def make_directory(self, path: str) -> bool:
+        name, directory = self._locate(path)
         try:
-            os.mkdir(path, 0o700)
+            os.mkdir(name, 0o700, dir_fd=directory)
         except FileExistsError:
             return False
         return True
@@ -333,7 +342,7 @@ class RealFiles:
         return os.path.isdir(path)
 
     def list_directory(self, path: str) -> list[str]:
-        if path not in self._locked_directories:
+        if self._locate(f"{path}/.")[1] is None:
             return sorted(os.listdir(path))
         # Reopen the directory: listing moves a position that duplicated descriptors share.
         while True:
@@ -353,7 +362,7 @@ class RealFiles:
             system.sync_names(locked)
             return
         try:
-            descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+            descriptor = self._open(path, os.O_RDONLY | os.O_DIRECTORY)
         except PermissionError:
             # The user may traverse the directory but not read it.
             system.sync_everything()

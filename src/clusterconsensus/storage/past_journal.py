@@ -17,17 +17,19 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from clusterconsensus.consensus.types import ZERO, Entry, EntryKind
+from clusterconsensus.errors import StorageError
 from clusterconsensus.storage.files import FileReader
 from clusterconsensus.storage.records import (
     HEADER_BYTES,
     MAGIC,
+    RECORD_BYTES,
     Record,
     RecordKind,
     Trailer,
     file_seed,
     link,
 )
-from clusterconsensus.storage.segments import RecordReader, read_start, segment_path
+from clusterconsensus.storage.segments import RecordReader, open_segment, read_start, segment_path
 
 SEARCH_BYTES = 1024 * 1024
 
@@ -50,9 +52,10 @@ class CommittedEntries:
 
     Attributes:
         damage: A description of the latest corrupt or missing segment that the pass has met, or "".
+        is_removed: Whether that segment was removed during the pass, as a trim does.
         is_end_corrupt: Whether corruption hides the newest entries. Valid after the pass.
-        has_unproven_calls: Whether the log ends with calls that may or may not be committed. Valid
-            after the pass.
+        has_unproven_calls: Whether the log may end with calls that have no proof, or with an
+            incomplete write. Valid after the pass.
     """
 
     def __init__(
@@ -71,9 +74,11 @@ class CommittedEntries:
         self._waiting: deque[Entry] = deque()
         """The end of the log, for which there is no proof yet."""
         self._ballot = ZERO
+        self._commit = 0
         self._last_write = (0, 0)
         """The number and the chained checksum of the last batch."""
         self.damage = ""
+        self.is_removed = False
         self.is_end_corrupt = False
         self.has_unproven_calls = False
 
@@ -87,9 +92,16 @@ class CommittedEntries:
                         seq = entry.seq
                         yield entry
             elif number > last:
-                with contextlib.suppress(OSError):  # a member removes unused segments
+                try:
                     self._check_end(number, HEADER_BYTES)
-        self.has_unproven_calls = any(each.kind == EntryKind.CHANGES for each in self._waiting)
+                except FileNotFoundError:
+                    pass  # a starting member removes unused segments
+                except OSError as error:
+                    self._note_damage(f"a segment is unreadable: {error}", is_at_end=True)
+        if self._commit > seq:
+            missing = f"the committed entries up to {self._commit} are missing"
+            self._note_damage(self.damage or missing, is_at_end=True)
+        self.has_unproven_calls |= any(each.kind == EntryKind.CHANGES for each in self._waiting)
 
     def _segments_after(self, seq: int) -> tuple[int, int]:
         """Return the first segment that can hold entries after ``seq``, and the last one in use.
@@ -121,11 +133,16 @@ class CommittedEntries:
             if is_last:
                 self._check_end(number, offset)
             elif not self._is_continued(number):
-                self.damage = f"{path} is corrupt at offset {offset}"
+                self._note_damage(f"{path} is corrupt at offset {offset}")
+        except FileNotFoundError:
+            self._note_damage(f"{path} was removed", is_at_end=is_last, is_removed=True)
         except OSError as error:
-            is_removed = isinstance(error, FileNotFoundError)
-            self.damage = f"{path} " + ("was removed" if is_removed else f"is unreadable: {error}")
-            self.is_end_corrupt |= is_last
+            self._note_damage(f"{path} is unreadable: {error}", is_at_end=is_last)
+
+    def _note_damage(self, text: str, *, is_at_end: bool = False, is_removed: bool = False) -> None:
+        self.damage = text
+        self.is_removed = is_removed
+        self.is_end_corrupt |= is_at_end
 
     def _read_batch(self, reader: RecordReader, offset: int) -> _Batch | None:
         """Return the batch at an offset, or None unless it is complete and continues the chain."""
@@ -169,6 +186,7 @@ class CommittedEntries:
                 if start.anchor or (start.number, start.chain) != self._last_write:
                     waiting.clear()  # the lost batches may have replaced them
         self._last_write = (batch.trailer.number, batch.chain)
+        self._commit = max(self._commit, batch.trailer.commit)
         yield from self._release(batch.trailer.commit)
 
     def _release(self, commit: int) -> Iterator[Entry]:
@@ -177,7 +195,7 @@ class CommittedEntries:
             if entry.intact():
                 yield entry
             else:
-                self.damage = f"entry {entry.seq} was corrupt before it was written"
+                self._note_damage(f"entry {entry.seq} was corrupt before it was written", is_at_end=True)
 
     def _is_continued(self, number: int) -> bool:
         """Return False if the next segment shows that a closed one had more batches."""
@@ -187,13 +205,24 @@ class CommittedEntries:
 
     def _check_end(self, number: int, offset: int) -> None:
         """Note corruption, unless a segment's valid batches end at the log's last write (W3)."""
-        if not self._has_later_write(number, offset):
-            return
-        # The batch was durable before that write began. If it is valid now, the member has only
-        # appended it since the first attempt.
-        if self._read_batch(self._reader(number), offset) is None:
-            self.damage = f"{segment_path(self._directory, number)} is corrupt at offset {offset}"
-            self.is_end_corrupt = True
+        path = segment_path(self._directory, number)
+        if not self._has_valid_header(number):
+            self._note_damage(f"{path} is truncated, or its header is corrupt", is_at_end=True)
+        elif not self._has_later_write(number, offset):
+            is_torn = any(self._files.read(path, offset, RECORD_BYTES))
+            self.has_unproven_calls |= is_torn
+        # The batch was durable before that later write began. If it is valid now, the member has
+        # only appended it since the first attempt.
+        elif self._read_batch(self._reader(number), offset) is None:
+            self._note_damage(f"{path} is corrupt at offset {offset}", is_at_end=True)
+
+    def _has_valid_header(self, number: int) -> bool:
+        for _ in range(2):  # a member may replace an unused segment by a larger one
+            with contextlib.suppress(StorageError):
+                path = segment_path(self._directory, number)
+                open_segment(self._files, path, number, self._disk_id)
+                return True
+        return False
 
     def _has_later_write(self, number: int, offset: int) -> bool:
         path = segment_path(self._directory, number)

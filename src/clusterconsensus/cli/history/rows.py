@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import msgspec
 
-from clusterconsensus.cli.history.values import ABSENT, Difference, Plain
+from clusterconsensus.cli.history.values import ABSENT, Difference, Plain, to_json
 from clusterconsensus.cli.replay.values import shown
 from clusterconsensus.util.printable import printable
 
@@ -76,7 +75,7 @@ def call_json(seq: int, time: str, call: Call) -> str:
             }
             for each in call.changes
         ]
-    return json.dumps(row) + "\n"
+    return to_json(row) + "\n"
 
 
 def event_text(seq: int, time: str, event: str) -> str:
@@ -84,4 +83,4 @@ def event_text(seq: int, time: str, event: str) -> str:
 
 
 def event_json(seq: int, time: str, event: str) -> str:
-    return json.dumps({"entry": seq, "time": time, "event": event}) + "\n"
+    return to_json({"entry": seq, "time": time, "event": event}) + "\n"

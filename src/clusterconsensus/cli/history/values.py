@@ -1,12 +1,13 @@
-"""Copies of a state's values in the types of JSON, and the differences between two copies."""
+"""Copies of a state's values that can be compared, shown, and printed as JSON for ``call``."""
 
 from __future__ import annotations
 
+import base64
 import json
 import math
 import re
 from collections import deque
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterable, Iterator, Mapping, Set
 from enum import Enum
 from functools import lru_cache
 from typing import Any, TypeAlias
@@ -16,7 +17,7 @@ import msgspec
 from clusterconsensus.codec.records import field_names, is_model
 from clusterconsensus.machine.base import Machine, attributes_of
 
-Plain: TypeAlias = "bool | int | float | str | list[Plain] | dict[str, Plain] | Absent | None"
+Plain: TypeAlias = "bool | int | float | str | bytes | list[Plain] | dict[str, Plain] | Absent | None"
 
 MAX_INTEGER_BITS = 2_000
 """A larger integer becomes hexadecimal text, because Python may refuse to print it in decimal."""
@@ -32,32 +33,67 @@ class Absent(Enum):
 ABSENT = Absent.ABSENT
 
 
-class _Fields(dict[str, "Plain"]):
-    """The copy of a record, whose steps are written as ``.name``."""
+class _Record(dict[str, "Plain"]):
+    """The copy of a record's fields. Records of two classes differ, whatever their fields are."""
+
+    __slots__ = ("class_name",)
+
+    def __init__(self, class_name: str, fields: dict[str, Plain]) -> None:
+        super().__init__(fields)
+        self.class_name = class_name
+
+    def __eq__(self, other: object) -> bool:
+        return _is_same_kind(self, other) and super().__eq__(other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __repr__(self) -> str:
+        fields = ", ".join(f"{name}={value!r}" for name, value in self.items())
+        return f"{self.class_name}({fields})"
+
+
+def _is_same_kind(one: object, other: object) -> bool:
+    if isinstance(one, _Record) and isinstance(other, _Record):
+        return one.class_name == other.class_name
+    return type(one) is type(other)
 
 
 class _Members(list["Plain"]):
     """The copy of a set, whose indexes mean nothing."""
 
 
-def fields_of(value: object) -> tuple[str, ...] | None:
-    """Return the attributes of a ``Machine`` or the fields of a record; None for other values."""
+def fields_of(value: Any) -> dict[str, object] | None:
+    """Return the attributes of a ``Machine`` or the fields of a record; None for other values.
+
+    A ``Struct`` has its tag and the names of its encoding, because a call needs those.
+    """
     kind: Any = type(value)
-    return _fields_of_type(kind)
+    names = _names_of(kind)
+    if names is None:
+        return None
+    fields = {label: getattr(value, name) for label, name in names}
+    if isinstance(value, msgspec.Struct):
+        config = value.__struct_config__
+        return {config.tag_field: config.tag, **fields} if config.tag_field else fields
+    return fields | (getattr(value, "__pydantic_extra__", None) or {})
 
 
 @lru_cache(maxsize=1024)
-def _fields_of_type(kind: Any) -> tuple[str, ...] | None:
+def _names_of(kind: Any) -> tuple[tuple[str, str], ...] | None:
+    """Return the label and the attribute name of each field of a class, if it has fields."""
+    names: Iterable[str] | None
+    if issubclass(kind, msgspec.Struct):
+        return tuple(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
     if issubclass(kind, Enum):
-        return None
-    if issubclass(kind, Machine):
-        return tuple(attributes_of(kind).annotations)
-    if is_model(kind):
-        extras = ["model_extra"] if kind.model_config.get("extra") == "allow" else []
-        return (*kind.model_fields, *extras)
-    if issubclass(kind, tuple):
-        return getattr(kind, "_fields", None)
-    return field_names(kind)
+        names = None
+    elif issubclass(kind, Machine):
+        names = attributes_of(kind).annotations
+    elif issubclass(kind, tuple):
+        names = None  # even a named tuple is encoded as an array
+    else:
+        names = kind.model_fields if is_model(kind) else field_names(kind)
+    return None if names is None else tuple((name, name) for name in names)
 
 
 def plain(value: object) -> Plain:
@@ -75,8 +111,8 @@ def plain(value: object) -> Plain:
         if len(copy) < len(value):  # such as 1 and "1"
             return {repr(key): plain(item) for key, item in value.items()}
         return copy
-    if (names := fields_of(value)) is not None:
-        return _Fields({name: plain(getattr(value, name)) for name in names})
+    if (fields := fields_of(value)) is not None:
+        return _Record(type(value).__name__, {name: plain(item) for name, item in fields.items()})
     if isinstance(value, list | tuple | deque):
         return [plain(item) for item in value]
     if isinstance(value, Set):
@@ -88,7 +124,7 @@ def _plain_scalar(value: object) -> Plain:
     if isinstance(value, Enum):
         return plain(value.value)
     if isinstance(value, bytes | bytearray | memoryview):
-        return bytes(value).decode(errors="backslashreplace")
+        return bytes(value)
     if reveal := getattr(value, "get_secret_value", None):  # its text would hide every change
         return plain(reveal())
     try:
@@ -100,7 +136,18 @@ def _plain_scalar(value: object) -> Plain:
 
 def _key_text(key: object) -> str:
     copy = plain(key)
-    return copy if isinstance(copy, str) else json.dumps(copy)
+    if isinstance(copy, bytes):
+        return _base64(copy)
+    return copy if isinstance(copy, str) else to_json(copy)
+
+
+def _base64(data: bytes) -> str:
+    return base64.b64encode(data).decode()
+
+
+def to_json(value: object, indent: int | None = None) -> str:
+    """Return copies as JSON that has only printable ASCII characters, with bytes in base64."""
+    return json.dumps(value, indent=indent, default=_base64)
 
 
 class Difference(msgspec.Struct, frozen=True):
@@ -115,9 +162,9 @@ def differences(path: str, old: Plain, new: Plain) -> Iterator[Difference]:
     """Yield the innermost values that differ between two copies of the part at ``path``."""
     if old == new:
         return
-    if isinstance(old, dict) and isinstance(new, dict) and type(old) is type(new):
+    if isinstance(old, dict) and isinstance(new, dict) and _is_same_kind(old, new):
         for key in old | new:
-            step = f".{key}" if type(old) is _Fields else _key_step(key)
+            step = f".{key}" if type(old) is _Record else _key_step(key)
             inner = (path + step).removeprefix(".")
             yield from differences(inner, old.get(key, ABSENT), new.get(key, ABSENT))
     elif type(old) is list and type(new) is list:

@@ -54,7 +54,7 @@ class DurableView:
         """Parse the units on the disk that have not been seen yet. Unsynced units may have survived
         a crash.
         """
-        names = [path.rpartition("/")[2] for path in disk.paths()]
+        names = [path.removeprefix(f"{self._directory}/") for path in disk.paths()]
         numbers = segment_numbers(sorted(names))
         if numbers and numbers[0] <= self._segment:
             self._forget(disk, numbers[0])

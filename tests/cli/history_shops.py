@@ -1,0 +1,108 @@
+"""The states of the tests of ``history``, and code that computes something else."""
+
+import sys
+from dataclasses import dataclass
+
+from clusterconsensus import Machine, Refusal
+
+
+@dataclass
+class Order:
+    customer: str
+    status: str = "open"
+
+
+class Shop(Machine):
+    orders: dict[int, Order] = {}  # noqa: RUF012
+    notes: dict[str, str] = {}  # noqa: RUF012
+    filler: list[int] = []  # noqa: RUF012
+
+    def place(self, number: int, customer: str) -> int:
+        if not customer:
+            raise Refusal("no customer\x1b[2J")
+        self.orders[number] = Order(customer)
+        return self.context.token
+
+    def cancel(self, number: int) -> None:
+        self.orders[number].status = self._cancelled()
+
+    def _cancelled(self):
+        return "cancelled"
+
+    def forget(self, prefix: str) -> None:
+        self.orders = {k: v for k, v in self.orders.items() if not v.customer.startswith(prefix)}
+
+    def note(self, key: str, words: list[str]) -> None:
+        print(key, flush=True)
+        print(key, file=sys.stderr)
+        self.notes[key] = words.pop()
+
+    def fill(self, count: int) -> None:
+        self.filler += range(count)
+
+    def unencodable(self):
+        return object()
+
+
+class SecondShop(Shop, version=2):
+    def _cancelled(self):
+        return "void" if self.context.version >= 2 else "cancelled"
+
+
+class ThirdShop(SecondShop, version=3, oldest_version=2):
+    pass
+
+
+class OtherValues(Shop):
+    def _cancelled(self):
+        return "paid"
+
+
+class OtherResults(Shop):
+    def place(self, number: int, customer: str) -> int:
+        return super().place(number, customer) + 1
+
+
+class OtherFiller(Shop):
+    def fill(self, count: int) -> None:
+        super().fill(count)
+        self.filler[len(self.filler) // 3] = -1
+
+
+class Refactored(Shop):
+    def _cancelled(self):
+        return "CANCELLED".lower()
+
+
+class LargeShop(Shop):
+    def __init__(self):
+        super().__init__()
+        self.filler = list(range(400_000))
+
+
+class TextCodec:
+    def encode_change(self, change):
+        return change.encode()
+
+    def decode_change(self, data):
+        return bytes(data).decode()
+
+    encode_result = encode_change
+    decode_result = decode_change
+
+
+class Words:
+    codec = TextCodec()
+
+    def __init__(self):
+        self.text = ""
+
+    def apply(self, change, context):
+        self.text += change
+        return self.text
+
+    def snapshot(self):
+        return self.text.encode()
+
+    def install(self, snapshot):
+        self.text = snapshot.read().decode()
