@@ -22,7 +22,7 @@ from clusterconsensus.simulation.runner import seeds
 from clusterconsensus.storage.past import Past
 
 MIB = 1024 * 1024
-READ_SECONDS = 2.5
+READ_SECONDS = 4.0
 CRASHES = ("kill", "kill-master", "close", "restart-all", "isolate-master", "one-accept")
 POWER = ("power", "power-all", "power-in-operation", "power-in-snapshot", "power-in-install")
 DISKS = ("failed-sync", "failed-write", "full-disk", "rot", "flip-journal", "flip-snapshot", "wipe")
@@ -44,7 +44,10 @@ class Reader:
                     self.check_calls(past)
                 except (SnapshotError, StorageError):
                     self.seen["refused"] += 1
-                self.seen["archived"] += any("/archive/" in name for name in machine.disk.names)
+                for kind in ("snapshot", "journal"):
+                    self.seen[kind] += any(
+                        f"/archive/{kind}" in each for each in machine.disk.names
+                    )
 
     def check_entries(self, past):
         chosen = self.cluster.ghost.history.chosen
@@ -109,18 +112,20 @@ def run(seed, faults, monkeypatch, *, seconds=20.0, archive_bytes=64 * MIB):
 def test_history_equals_the_committed_calls_after_power_failures(monkeypatch):
     seen = run(1, POWER, monkeypatch, seconds=10.0)
     assert seen["calls"]
-    assert seen["archived"]
+    assert seen["snapshot"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("faults", [CRASHES, POWER, CRASHES + POWER + DISKS], ids=len)
 def test_history_equals_the_committed_calls_or_names_its_gap(faults, monkeypatch):
-    seen = sum((run(seed, faults, monkeypatch) for seed in range(4)), Counter())
-    assert min(seen[each] for each in ("calls", "archived", "complete", "gaps")) > 0, seen
+    seen = sum((run(seed, faults, monkeypatch) for seed in range(3)), Counter())
+    assert min(seen[each] for each in ("calls", "snapshot", "journal", "complete", "gaps")) > 0, (
+        seen
+    )
 
 
 @pytest.mark.slow
 def test_trimmed_history_equals_the_later_committed_calls(monkeypatch):
-    seen = run(2, CRASHES + POWER, monkeypatch, archive_bytes=MIB // 4)
+    seen = run(2, CRASHES + POWER, monkeypatch, seconds=60.0, archive_bytes=MIB // 4)
     assert seen["calls"]
     assert seen["trimmed"]

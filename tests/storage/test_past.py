@@ -181,7 +181,7 @@ def corrupt(files, rng):
     path = rng.choice([each for each in sorted(files.names) if each.endswith((".log", ".snap"))])
     data = files.content(path).cached
     used = len(data.rstrip(b"\0"))
-    offset = rng.randrange(HEADER_BYTES if HEADER_BYTES < used else 0, used)
+    offset = rng.randrange(HEADER_BYTES if used > HEADER_BYTES else 0, used)
     match rng.randrange(5):
         case 0:
             flip(files, path, offset)

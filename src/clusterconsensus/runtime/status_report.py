@@ -83,6 +83,7 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
         holds_lease=driver.leadership.holds_lease(),
         staleness_seconds=staleness if staleness < math.inf else None,
         snapshots=snapshots.statistics(),
+        archive=snapshots.archive_statistics(),
         scrubbing=snapshots.scrubber.statistics(),
         followers={member_id: follower.match for member_id, follower in followers.items()},
         followers_seconds={

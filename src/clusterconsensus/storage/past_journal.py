@@ -195,7 +195,9 @@ class CommittedEntries:
             if entry.intact():
                 yield entry
             else:
-                self._note_damage(f"entry {entry.seq} was corrupt before it was written", is_at_end=True)
+                self._note_damage(
+                    f"entry {entry.seq} was corrupt before it was written", is_at_end=True
+                )
 
     def _is_continued(self, number: int) -> bool:
         """Return False if the next segment shows that a closed one had more batches."""

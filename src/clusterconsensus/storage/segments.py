@@ -230,7 +230,9 @@ class Segment(msgspec.Struct):
     last_seq: int = 0
 
 
-def open_segment(files: FileReader, path: str, number: int, disk_id: str | None) -> tuple[Segment, str]:
+def open_segment(
+    files: FileReader, path: str, number: int, disk_id: str | None
+) -> tuple[Segment, str]:
     """Check a segment's header.
 
     Arguments:

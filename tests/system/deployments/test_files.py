@@ -67,10 +67,10 @@ def test_documented_grace_periods_end_10_seconds_before_the_shipped_stop_timeout
 
 
 def test_every_incident_of_the_runbook_has_a_step():
-    """An incident that needs a class has no commands: see cluster_lifecycle/test_office.py."""
+    """cluster_lifecycle/test_office.py and test_wrong_call.py have those that need a class."""
     steps = [each for each in blocks() if each.path.stem == "runbook" and each.language == "sh"]
     groups = {(each.name or "").partition("/")[0] for each in steps}
-    assert groups == {"prepare", "add-hosts", *shipped.INCIDENTS}
+    assert groups == {"prepare", "add-hosts", "wrong-call", *shipped.INCIDENTS}
     source = inspect.getsource(life)
     assert [each for each in shipped.INCIDENTS if f'"{each}"' not in source] == []
 

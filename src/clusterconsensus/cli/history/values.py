@@ -17,7 +17,9 @@ import msgspec
 from clusterconsensus.codec.records import field_names, is_model
 from clusterconsensus.machine.base import Machine, attributes_of
 
-Plain: TypeAlias = "bool | int | float | str | bytes | list[Plain] | dict[str, Plain] | Absent | None"
+Plain: TypeAlias = (
+    "bool | int | float | str | bytes | list[Plain] | dict[str, Plain] | Absent | None"
+)
 
 MAX_INTEGER_BITS = 2_000
 """A larger integer becomes hexadecimal text, because Python may refuse to print it in decimal."""
