@@ -3,7 +3,7 @@
 import sys
 from dataclasses import dataclass
 
-from clusterconsensus import Machine, Refusal
+from clusterconsensus import DiskState, Machine, Refusal
 
 
 @dataclass
@@ -106,3 +106,32 @@ class Words:
 
     def install(self, snapshot):
         self.text = snapshot.read().decode()
+
+
+FAULTY = set()
+"""The ids of the machines whose host computes a wrong value."""
+
+
+class Fragile(Shop):
+    def _cancelled(self):
+        return "paid" if id(self) in FAULTY else "cancelled"
+
+
+class Tally(DiskState):
+    def open(self, directory):
+        self.path = directory / "total"
+        if not self.path.exists():
+            self.path.write_text("0")
+
+    def apply(self, change, context):
+        total = int(self.path.read_text()) + change
+        self.path.write_text(str(total))
+        return total
+
+    def snapshot(self):
+        return self.path.read_bytes()
+
+    state_digest = snapshot
+
+    def install(self, snapshot):
+        self.path.write_bytes(snapshot.read())

@@ -1,21 +1,25 @@
 """The reader of a member's past yields committed entries only, and names what it lacks."""
 
 import contextlib
+from dataclasses import replace
 from functools import cache
 from random import Random
 
+import msgspec
 import pytest
 
 from clusterconsensus.consensus.effects import Persist
-from clusterconsensus.consensus.types import Position
+from clusterconsensus.consensus.types import EntryKind, Position
 from clusterconsensus.errors import DamagedError, SnapshotError, StorageError
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage import evidence
 from clusterconsensus.storage.archive import Archive
 from clusterconsensus.storage.past import Past
+from clusterconsensus.storage.past_moments import resolve
 from clusterconsensus.storage.records import HEADER_BYTES
 from clusterconsensus.storage.segments import segment_numbers, segment_path
 from clusterconsensus.storage.snapshot_store import SnapshotStore, snapshot_path
+from clusterconsensus.util.moments import AtEntry, AtTime
 from tests.storage import backups
 from tests.storage.model import PATH, ballot, entry, open_journal
 
@@ -294,3 +298,37 @@ def test_each_record_of_a_divergence_makes_earlier_snapshots_suspect(name):
         flip(files, f"{PATH}/{name}", 12)
         past = Past(files, PATH)
         assert all(map(past.is_diverged, past.bases))
+
+
+@pytest.mark.parametrize("later_snapshots", [0, 1, 3])
+def test_time_is_refused_after_a_reset_of_the_clock(later_snapshots):
+    follower = Follower()
+    follower.append(3)
+    moment = AtTime(follower.log[14].time)
+    assert resolve(Past(follower.files, PATH), moment).lowest == 14
+    reset = follower.log[16] = entry(16, 1, b"\x01", EntryKind.CLOCK_RESET)
+    follower.journal.append([Persist(0, ballot(1), None, (reset,), 16)])
+    follower.last = 16
+    for _ in range(later_snapshots):
+        follower.append(1)
+        follower.snapshot()
+    past = Past(follower.files, PATH)
+    with pytest.raises(SnapshotError, match="give the moment as entry:N"):
+        resolve(past, moment)
+    assert resolve(past, AtEntry(14)).lowest == 14
+
+
+@pytest.mark.parametrize(
+    ("writer", "expected"), [("a", [False, True, True]), ("b", [False, False, True])]
+)
+def test_recorded_program_counts_from_its_start_or_its_repair(writer, expected):
+    follower = Follower()
+    for _ in range(2):
+        follower.append(5)
+        follower.snapshot()
+    evidence.write(follower.files, PATH, evidence.PROGRAM, {"since_seq": 17}, sync=True)
+    evidence.write(follower.files, PATH, evidence.CHECKPOINTS, [], sync=True)
+    past = Past(follower.files, PATH)
+    newest = past.bases[-1]
+    past.bases[-1] = replace(newest, head=msgspec.structs.replace(newest.head, member_id=writer))
+    assert [past.is_by_recorded_program(base) for base in past.bases] == expected

@@ -56,7 +56,11 @@ class Hosts:
         assert command("certs", "cluster", str(certs), *hosts).returncode == 0
         assert command("certs", "client", str(certs), "shop", "--submit", "--read").returncode == 0
         authority = certs / "authority.pem"
-        self.tls = Tls(certificate=certs / "client-shop.pem", key=certs / "client-shop.key", authority=authority)
+        self.tls = Tls(
+            certificate=certs / "client-shop.pem",
+            key=certs / "client-shop.key",
+            authority=authority,
+        )
         options = {
             name: {
                 "cluster": "shop",

@@ -1,0 +1,1 @@
+"""The cost of keeping a class's history, and of listing it."""

@@ -1,0 +1,200 @@
+"""The moments, parts and values of ``history``."""
+
+import io
+import json
+import random
+import time
+from collections import defaultdict, deque
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any, NamedTuple
+from uuid import UUID
+
+import msgspec
+import pytest
+
+from clusterconsensus import SettingsError
+from clusterconsensus.cli.history import console
+from clusterconsensus.cli.history.parts import Part
+from clusterconsensus.cli.history.values import ABSENT, differences, plain, to_json
+from clusterconsensus.util.moments import AtEntry, AtTime, parse_moment, time_text
+from tests.machine.helpers import holding
+
+
+class Colour(Enum):
+    RED = "red"
+
+
+class Pair(NamedTuple):
+    left: int
+    right: int
+
+
+@dataclass
+class Paid:
+    at: int
+
+
+@dataclass
+class Sent:
+    at: int
+
+
+class Renamed(msgspec.Struct, tag=True, rename="camel"):
+    unit_price: int = 0
+
+
+@pytest.fixture
+def berlin(monkeypatch):
+    with monkeypatch.context() as patched:
+        patched.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "2027-01-04T10:30:00Z",
+        "2027-01-04 12:30+02:00",
+        "2027-01-04 11:30:00,000",
+        " 2027-01-04T11:30",
+    ],
+)
+def test_time_without_a_zone_is_local(berlin, text):
+    assert parse_moment(text) == AtTime(datetime(2027, 1, 4, 10, 30, tzinfo=UTC).timestamp())
+
+
+@pytest.mark.parametrize("text", ["2027-10-31 02:30", "2027-03-28 02:30"])
+def test_local_time_that_is_not_unique_is_refused(berlin, text):
+    with pytest.raises(ValueError, match="add a zone"):
+        parse_moment(text)
+
+
+@pytest.mark.parametrize(
+    "text", ["30", "20270104", "1799066897", "", "entry:", "-5m", "nan", "10:30"]
+)
+def test_text_that_is_no_moment_is_refused(text):
+    with pytest.raises(ValueError, match="entry:711"):
+        parse_moment(text)
+
+
+def test_entry_and_age_are_moments(monkeypatch):
+    monkeypatch.setattr(time, "time", lambda: 10_000.0)
+    assert parse_moment("entry:711") == AtEntry(711)
+    assert parse_moment("1h30m") == AtTime(4_600.0)
+
+
+def test_printed_time_is_never_after_its_entry():
+    assert parse_moment(time_text(1_800_000_000.9999997)).time == 1_800_000_000.999
+
+
+def test_fuzzed_moments_and_parts_raise_only_their_errors():
+    rng = random.Random(0)
+    machine = holding(Any, {"a": [Paid(1), {2}, Pair(1, 2)], 1: None})
+    words = [
+        "value",
+        "[a]",
+        "[0]",
+        "[1]",
+        ".at",
+        *"[]'\".-\\(){},:\0",
+        "9" * 5_000,
+        "2027-01-04",
+        "h",
+    ]
+    for _ in range(1_000):
+        text = "".join(rng.choices(words, k=rng.randrange(5)))
+        with suppress(SettingsError):
+            Part(machine, f"value{text}").read()
+        with suppress(ValueError):
+            str(parse_moment(text))
+
+
+@pytest.mark.parametrize(
+    ("value", "path", "expected"),
+    [
+        ({UUID(int=1): 7}, f"[{UUID(int=1)}]", 7),
+        ({date(2027, 1, 4): 7}, "[2027-01-04]", 7),
+        ({Colour.RED: 7}, "[red]", 7),
+        ({(1, "a"): 7}, "[1, 'a']", 7),
+        ({"ada@example.org": 7}, "[ada@example.org]", 7),
+        ({"a]b": 7}, "['a]b']", 7),
+        ({"007": 7}, "[007]", 7),
+        ({1: 6, "1": 7}, "['1']", 7),
+        (deque([6, 7]), "[-1]", 7),
+        (Pair(6, 7), ".right", 7),
+        ({7}, "[7]", 7),
+        ([], "[0].at", ABSENT),
+        (None, ".at", ABSENT),
+        (defaultdict(int), "[a]", ABSENT),
+    ],
+)
+def test_part_is_found_without_a_change_of_the_state(value, path, expected):
+    before = repr(value)
+    assert Part(holding(Any, value), f"value{path}").read() == expected
+    assert repr(value) == before
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        b"\xff",
+        {b"\xff": 1},
+        {7: Paid(1)},
+        Renamed(5),
+        Pair(1, 2),
+        Colour.RED,
+        Decimal("1.10"),
+        timedelta(days=1),
+        datetime(2027, 1, 4, tzinfo=UTC),
+        {1},
+    ],
+    ids=repr,
+)
+def test_json_has_the_encoding_that_a_call_accepts(value):
+    assert json.loads(to_json(plain(value))) == json.loads(msgspec.json.encode(value))
+
+
+def test_extreme_values_are_valid_json_and_distinct():
+    copy = plain([float("inf"), 1 << 20_000, {1: "a", "1": "b"}, "\ud800\x7f"])
+    assert json.loads(to_json(copy)) == [
+        "inf",
+        hex(1 << 20_000),
+        {"1": "a", "'1'": "b"},
+        "\ud800\x7f",
+    ]
+    assert to_json(copy).isprintable()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "paths"),
+    [
+        ({"a b": Paid(1), "c": 1}, {"a b": Paid(2), "c": 1}, ["x['a b'].at"]),
+        ([Paid(1)], [Sent(1)], ["x[0]"]),
+        ([1], [1, 2], ["x[1]"]),
+        ({1, 2}, {0, 1, 2}, ["x"]),
+        ({"a": None}, {}, ["x[a]"]),
+        (b"a", "a", ["x"]),
+        (float("nan"), float("nan"), []),
+    ],
+)
+def test_differences_name_the_innermost_paths(old, new, paths):
+    assert [each.path for each in differences("x", plain(old), plain(new))] == paths
+
+
+def test_progress_on_a_terminal_is_erased_before_a_result(monkeypatch):
+    class Terminal(io.StringIO):
+        def isatty(self):
+            return True
+
+    monkeypatch.setattr(console, "TERMINAL_SECONDS", 0)
+    terminal = Terminal()
+    shown = console.Console(terminal, terminal)
+    shown.show_progress(lambda: "half")
+    shown.write("row\n")
+    assert terminal.getvalue() == "half\r    \rrow\n"
