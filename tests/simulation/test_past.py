@@ -22,7 +22,7 @@ from clusterconsensus.simulation.runner import seeds
 from clusterconsensus.storage.past import Past
 
 MIB = 1024 * 1024
-READ_SECONDS = 4.0
+READ_SECONDS = 5.0
 CRASHES = ("kill", "kill-master", "close", "restart-all", "isolate-master", "one-accept")
 POWER = ("power", "power-all", "power-in-operation", "power-in-snapshot", "power-in-install")
 DISKS = ("failed-sync", "failed-write", "full-disk", "rot", "flip-journal", "flip-snapshot", "wipe")
@@ -81,7 +81,7 @@ class Reader:
         self.seen["trimmed"] += first_seq > 1
 
 
-def run(seed, faults, monkeypatch, *, seconds=20.0, archive_bytes=64 * MIB):
+def run(seed, faults, monkeypatch, *, seconds=60.0, archive_bytes=64 * MIB):
     plan = draw(seed, members=3, seconds=seconds, faults=faults)
     settings = replace(
         plan.settings,
@@ -122,10 +122,11 @@ def test_history_equals_the_committed_calls_or_names_its_gap(faults, monkeypatch
     assert min(seen[each] for each in ("calls", "snapshot", "journal", "complete", "gaps")) > 0, (
         seen
     )
+    assert not seen["refused"] or "wipe" in faults
 
 
 @pytest.mark.slow
 def test_trimmed_history_equals_the_later_committed_calls(monkeypatch):
-    seen = run(2, CRASHES + POWER, monkeypatch, seconds=60.0, archive_bytes=MIB // 4)
+    seen = run(2, CRASHES + POWER, monkeypatch, archive_bytes=MIB // 4)
     assert seen["calls"]
     assert seen["trimmed"]
