@@ -9,19 +9,21 @@ import msgspec
 import pytest
 
 from clusterconsensus.consensus.effects import Persist
+from clusterconsensus.consensus.tokens import Tokens
 from clusterconsensus.consensus.types import EntryKind, Position
 from clusterconsensus.errors import DamagedError, SnapshotError, StorageError
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage import evidence
 from clusterconsensus.storage.archive import Archive
 from clusterconsensus.storage.past import Past
-from clusterconsensus.storage.past_moments import resolve
+from clusterconsensus.storage.past_journal import CommittedEntries
+from clusterconsensus.storage.past_moments import cut_before, resolve
 from clusterconsensus.storage.records import HEADER_BYTES
 from clusterconsensus.storage.segments import segment_numbers, segment_path
 from clusterconsensus.storage.snapshot_store import SnapshotStore, snapshot_path
 from clusterconsensus.util.moments import AtEntry, AtTime
 from tests.storage import backups
-from tests.storage.model import PATH, ballot, entry, open_journal
+from tests.storage.model import DISK, PATH, ballot, entry, open_journal
 
 FOLDER = f"{PATH}/archive"
 
@@ -332,3 +334,32 @@ def test_recorded_program_counts_from_its_start_or_its_repair(writer, expected):
     newest = past.bases[-1]
     past.bases[-1] = replace(newest, head=msgspec.structs.replace(newest.head, member_id=writer))
     assert [past.is_by_recorded_program(base) for base in past.bases] == expected
+
+
+def test_pass_ends_in_the_segment_that_was_last_when_it_began():
+    follower = Follower()
+    while not follower.journal.prepare_due:
+        follower.append(1)
+    follower.journal.prepare_next()
+    follower.append(1)
+    last = follower.last
+    numbers = segment_numbers(follower.files.list_directory(PATH))
+    journal = CommittedEntries(follower.files, PATH, DISK, numbers, lambda _: False)
+    entries = journal.after(last - 1)
+    assert next(entries).seq == last
+    while follower.journal.statistics()["segments_ready"]:
+        follower.append(1)
+    assert (list(entries), journal.damage) == ([], "")
+
+
+def test_moment_is_refused_if_only_a_later_snapshot_shows_a_restore():
+    follower = Follower()
+    for _ in range(3):
+        follower.append(5)
+        follower.snapshot()
+    past = Past(follower.files, PATH)
+    assert cut_before(past, AtEntry(20)).last.seq == 19
+    newest = past.bases[-1]
+    past.bases[-1] = replace(newest, head=msgspec.structs.replace(newest.head, tokens=Tokens(9, 9)))
+    with pytest.raises(SnapshotError, match="precedes this cluster's restore"):
+        cut_before(past, AtEntry(20))
