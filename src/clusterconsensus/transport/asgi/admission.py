@@ -102,6 +102,10 @@ class Admission(Generic[ConnectionT]):
         """Return whether a response would leave half of the budget for unread responses free."""
         return self.unread_bytes + size <= MAX_UNREAD_BYTES // 2
 
+    def client_slot_use(self) -> tuple[int, int]:
+        """Return the number of client slots that are taken, and that of all."""
+        return len(self._clients), self.client_slots
+
     def on_drained(self, connection: ConnectionT) -> None:
         """Stop counting a connection's write buffer."""
         self.unread_bytes -= self._blocked.pop(connection, 0)
