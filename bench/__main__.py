@@ -34,6 +34,7 @@ from bench.engine.growth import run as growth
 from bench.engine.limits import run as limits
 from bench.engine.many import run as many
 from bench.engine.service import run as service
+from bench.engine.watches import run as watches
 from bench.large_state.disk import crash as disk_crash
 from bench.large_state.disk import run as disk_state
 from bench.large_state.disk import waits as disk_waits
@@ -76,6 +77,7 @@ STAGES = (
     "many",
     "growth",
     "service",
+    "watches",
     "restart",
     "expiry",
     "large",
@@ -167,6 +169,8 @@ class Benchmark:
             self._attempt("growth", self._growth)
         if "service" in self._stages:
             self._attempt("service", self._service)
+        if "watches" in self._stages:
+            self._attempt("watches", self._watches)
         if "restart" in self._stages:
             self._attempt("restart", self._restart)
         if "expiry" in self._stages:
@@ -240,6 +244,9 @@ class Benchmark:
 
     def _service(self) -> None:
         service.measure(self.figures, self._directory / "service", quick=self._plan.rounds == 1)
+
+    def _watches(self) -> None:
+        watches.measure(self.figures, self._directory / "watches", quick=self._plan.rounds == 1)
 
     def _restart(self) -> None:
         restart.measure(self.figures, self._directory / "restart", quick=self._plan.rounds == 1)

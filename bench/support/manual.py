@@ -18,7 +18,7 @@ from bench.support.report import Report
 
 STAGES = (
     *("store", "remote", "web", "celery", "pysyncobj", "submit"),
-    *("overload", "service", "snapshot", "pauses", "disk_crash"),
+    *("overload", "service", "watches", "snapshot", "pauses", "disk_crash"),
 )
 WEB_ROWS = (
     *("get", "get_local", "increment", "lock", "increment_8"),
@@ -204,6 +204,28 @@ TABLES = (
             "serial_remote_call": "one remote call at a time",
             "idle_cpu": "share of a core without calls",
         },
+    ),
+    _grid(
+        "Ten thousand watches",
+        "watches.{}.{}",
+        {
+            "idle_cpu": "share of a core without calls",
+            "connections": "connections",
+            "call.median": "median call",
+            "lateness.median": "median lateness",
+        },
+        {
+            "local_identical": "identical, on the member",
+            "local_distinct": "distinct, on the member",
+            "remote_identical": "identical, of a client",
+            "remote_distinct": "distinct, of a client",
+        },
+    ),
+    _grid(
+        "Three watches",
+        "watches.few_{}{}.lateness.median",
+        {"_0.14.0": "0.14.0", "": "this release"},
+        {"local": "median lateness on the member", "remote": "median lateness of a client"},
     ),
     _grid(
         "Timers of a class",

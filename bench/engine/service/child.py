@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import resource
 import sys
 import time
 from collections.abc import AsyncIterator
@@ -22,8 +21,6 @@ from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 
 CLUSTER = "service"
-OPEN_FILES = 16_384
-"""A listener uses a quarter of these, and each remote watch takes a connection."""
 
 
 class Seats(Machine):
@@ -129,6 +126,4 @@ async def main(role: str, *arguments: str) -> None:
 
 if __name__ == "__main__":
     die_with_parent()
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(OPEN_FILES, hard_limit), hard_limit))
     asyncio.run(main(*sys.argv[2:]))

@@ -25,7 +25,7 @@ CHILD = "engine.service.child"
 WATCHES = 1000
 OUTSTANDING = 64
 TURN_SECONDS = 5.0
-"""Each watch reads once in this time, so a shorter turn would miss a part of its cost."""
+"""Each poll is repeated once in this time, so a shorter turn would miss a part of its cost."""
 BRIEF_SECONDS = 0.5
 ALARMS = 20
 MAX_LATENESS_SECONDS = 0.2
@@ -116,7 +116,7 @@ def _load(caller: Child, outstanding: int, seconds: float) -> Load:
 def _watch(holder: Child, master: Child, count: int) -> None:
     """Give a process this many watches, and wait until the master holds them.
 
-    A few are always busy with their periodic read.
+    A client's watches are absent for a moment between two polls.
     """
     holder.do(Command("watch", count=count), PATIENCE_SECONDS)
     await_start(

@@ -63,7 +63,7 @@ class Polls:
 
     def __init__(self, requests: WatchRequests) -> None:
         self._requests = requests
-        self._waiters: set[_Waiter] = set()
+        self._waiters: _Group = {}
         self._unread: dict[str, _Group] = {}
         """By question, the watches whose ordinary read is not yet sent."""
         self._pending: _Batch = {}
@@ -97,12 +97,12 @@ class Polls:
 
     async def _wait(self, group: _Group) -> Outcome:
         waiter = _Waiter(group)
-        self._waiters.add(waiter)
+        self._waiters[waiter] = None
         try:
             return await waiter.future
         finally:
             waiter.group.pop(waiter, None)
-            self._waiters.remove(waiter)
+            del self._waiters[waiter]
             if waiter.future.cancelled() and not self._waiters:
                 self.close()
 

@@ -1,0 +1,1 @@
+"""The cost and the lateness of ten thousand watches of a class, and of a few."""
