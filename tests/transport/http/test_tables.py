@@ -56,5 +56,5 @@ def test_method_puts_each_argument_into_its_field(name):
     assert (type(call), options) == (CALLS[name], {"timeout": "the-timeout"})
     expected = {field: f"the-{field}" for field in call.__struct_fields__}
     expected |= {"timeout_seconds": None} | ({"id": "the-member_id"} if "id" in expected else {})
-    expected |= {"packed": msgspec.UNSET} if "packed" in expected else {}
+    expected |= dict.fromkeys(expected.keys() & {"packed", "watched", "poll"}, msgspec.UNSET)
     assert msgspec.structs.asdict(call) == expected
