@@ -35,6 +35,7 @@ from bench.engine.limits import run as limits
 from bench.engine.many import run as many
 from bench.engine.service import run as service
 from bench.engine.watches import run as watches
+from bench.history import run as history
 from bench.large_state.disk import crash as disk_crash
 from bench.large_state.disk import run as disk_state
 from bench.large_state.disk import waits as disk_waits
@@ -78,6 +79,7 @@ STAGES = (
     "growth",
     "service",
     "watches",
+    "history",
     "restart",
     "expiry",
     "large",
@@ -171,6 +173,8 @@ class Benchmark:
             self._attempt("service", self._service)
         if "watches" in self._stages:
             self._attempt("watches", self._watches)
+        if "history" in self._stages:
+            self._attempt("history", self._history)
         if "restart" in self._stages:
             self._attempt("restart", self._restart)
         if "expiry" in self._stages:
@@ -247,6 +251,9 @@ class Benchmark:
 
     def _watches(self) -> None:
         watches.measure(self.figures, self._directory / "watches", quick=self._plan.rounds == 1)
+
+    def _history(self) -> None:
+        history.measure(self.figures, self._directory / "history", quick=self._plan.rounds == 1)
 
     def _restart(self) -> None:
         restart.measure(self.figures, self._directory / "restart", quick=self._plan.rounds == 1)
