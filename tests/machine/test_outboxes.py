@@ -11,7 +11,7 @@ import pytest
 
 from clusterconsensus import Machine, SettingsError, outbox, query
 from clusterconsensus.codec.models import decode_as, encode
-from clusterconsensus.machine.methods.outboxes import Outbox, check_recordable, outboxes_of
+from clusterconsensus.machine.methods.outboxes import Outbox, logged_form, outboxes_of
 from clusterconsensus.runtime.versions.replay.fingerprint import fingerprint
 from clusterconsensus.simulation import OwnWorkload, draw, run
 
@@ -106,7 +106,6 @@ def test_members_with_and_without_a_snapshot_match_the_same_items(item_type, sto
     logged = decode_as(encode(stored), item_type)
     for held in (stored, decode_as(encode(stored), item_type)):
         holder = holding(item_type, held)
-        check_recordable(holder, "items", "x")
         holder.done("x", other, None)
         assert holder.items
         holder.done("x", logged, None)
@@ -118,7 +117,7 @@ def test_order_of_a_dict_and_an_item_of_none_do_not_matter():
         (holding(dict[str, int], {"a": 1, "b": 2}), {"b": 2, "a": 1}),
         (holding(None, None), None),
     ]:
-        check_recordable(holder, "items", "x")
+        assert logged_form(holder, "items", "x", 100) == holder.items["x"]
         holder.done("x", item, None)
         assert not holder.items
 
@@ -128,7 +127,7 @@ def test_order_of_a_dict_and_an_item_of_none_do_not_matter():
 )
 def test_item_that_no_logged_call_could_match_is_detected(key_type, key, item):
     with pytest.raises(TypeError, match="its key or value"):
-        check_recordable(holding(int, item, key_type, key), "items", key)
+        logged_form(holding(int, item, key_type, key), "items", key, 100)
 
 
 async def asynchronous(self, key, item, result): ...
