@@ -20,13 +20,38 @@ from tests.support.documents import example
 from tests.support.patience import PATIENCE
 
 EXAMPLES = ROOT / "examples"
+FIRST_VERSION = """
+from dataclasses import dataclass
+
+from clusterconsensus import Machine, Participant
+
+
+@dataclass
+class Booking:
+    customer: str
+    expires: float | None
+
+
+class Seats(Machine):
+    bookings: dict[int, Booking] = {}
+
+    def hold(self, seat: int, customer: str, seconds: float) -> Booking:
+        return self.bookings.setdefault(seat, Booking(customer, self.context.time + seconds))
+
+    def buy(self, seat: int, customer: str) -> Booking:
+        self.bookings[seat].expires = None
+        return self.bookings[seat]
+
+
+member = Participant.from_env(Seats())
+"""
 
 until = functools.partial(waiting.until, seconds=PATIENCE, pause=0.1)
 
 
-def second_version():
+def next_version():
     method = textwrap.indent(example("service/new-method"), "    ")
-    program = example("service/program").replace("(Machine)", "(Machine, version=2)")
+    program = example("service/program").replace("(Machine, version=2)", "(Machine, version=3)")
     program = program.replace("    @timer", f"{method}\n    @timer")
     return program + "\n" + example("service/new-route")
 
@@ -59,13 +84,39 @@ def test_repeated_purchase_adds_no_second_ticket(tmp_path):
 
         seats = Seats()
         with_context(seats.hold, time=1000)(12, "ada", seconds=60)
-        seats.buy(12, "ada")
+        with_context(seats.buy)(12, "ada")
         seats.ticket_sent(12, "ada", None)
-        seats.buy(12, "ada")
+        with_context(seats.buy)(12, "ada")
         print(seats.unsent, seats.tickets_sent)
     """
     (tmp_path / "seat_service.py").write_text(example("service/program"))
     assert python("-c", textwrap.dedent(program), cwd=tmp_path) == "{} 1\n"
+
+
+@pytest.mark.slow
+def test_directory_of_the_version_without_tickets_opens_after_a_crash(tmp_path):
+    purchase = """
+        import asyncio, os, sys
+        from seat_service import Seats, member
+
+        async def main(seat):
+            await member.start()
+            while max(1, member.status().state_version) < Seats.__state_version__:
+                await asyncio.sleep(0.01)
+            await member.call(Seats.hold, seat, "ada", 3600)
+            await member.call(Seats.buy, seat, "ada")
+            while await member.read(lambda seats: len(getattr(seats, "unsent", ()))):
+                await asyncio.sleep(0.01)
+            print("bought", list(member.state.bookings), flush=True)
+            os._exit(0)
+
+        asyncio.run(main(int(sys.argv[1])))
+    """
+    outputs = []
+    for seat, program in enumerate([FIRST_VERSION, example("service/program")], 1):
+        (tmp_path / "seat_service.py").write_text(program)
+        outputs.append(python("-B", "-c", textwrap.dedent(purchase), seat, cwd=tmp_path))
+    assert outputs == ["bought [1]\n", "ticket for seat 2 to 'ada'\nbought [1, 2]\n"]
 
 
 def test_timer_of_the_guide_is_in_the_program_that_mypy_checks():
@@ -75,7 +126,7 @@ def test_timer_of_the_guide_is_in_the_program_that_mypy_checks():
 
 @pytest.mark.slow
 def test_service_refuses_expires_deploys_and_reports_an_outage(tmp_path):
-    (tmp_path / "seat_service.py").write_text(second_version())
+    (tmp_path / "seat_service.py").write_text(next_version())
     with contextlib.ExitStack() as stack:
         ports = stack.enter_context(Ports())
         members = ",".join(f"{name}={ports.take()}" for name in "abc")
