@@ -109,6 +109,19 @@ TIMERS = {
     "added-with-a-branch-in-its-condition": Edit(
         ADDED | {"timer": f"«|{TIMER}»"} | due(f"{NEW} and older(2, now)")
     ),
+    "added-with-a-branch-and-never-due-in-the-log": Edit(
+        ADDED | {"timer": f"«|{TIMER}»"} | due(f"{NEW} and older(2, now)"),
+        logged=[["hold", "x", False]],
+    ),
+    "added-on-a-new-attribute": Edit(
+        ADDED | {"timer": f"«|{TIMER}»", "attribute": "«|alarm: float = 0»"}
+        | due("0 < self.alarm <= now")
+    ),
+    "added-on-a-new-attribute-with-a-deadline": Edit(
+        ADDED | {"timer": f"«|{TIMER}»", "attribute": "«|alarm: float = 1»"}
+        | due("0 < self.alarm <= now") | {"swept": "setattr(self, 'alarm', 0) or ()"},
+        "since_version=2",
+    ),
     "added-with-a-condition-that-raises": Edit(
         ADDED | {"timer": f"«|{LATER_TIMER}»"} | due("min(self.held.values()) + 2 <= now")
         | FIXED_BODY,
