@@ -67,6 +67,7 @@ def statistics(machine):
     return machine.participant.status().timers["ring"]
 
 
+@pytest.mark.essential
 def test_timer_is_called_once_and_on_time_and_logs_nothing_meanwhile():
     async def scenario(cluster):
         a, b, _ = cluster.machines.values()
@@ -82,6 +83,7 @@ def test_timer_is_called_once_and_on_time_and_logs_nothing_meanwhile():
     simulated(scenario)
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("victims", ["a", "abc"])
 def test_timer_survives_a_failover_and_a_power_failure(victims):
     async def scenario(cluster):
@@ -171,6 +173,7 @@ def test_timer_that_stayed_due_fails_no_more_once_a_call_clears_it():
     simulated(scenario, names="a")
 
 
+@pytest.mark.essential
 def test_body_runs_only_while_its_condition_holds():
     alarm = Alarm()
     with_context(alarm.set, time=100)(10)
