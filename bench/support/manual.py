@@ -84,7 +84,7 @@ TABLES = (
                 "kill.recovery": "a killed master: time below 70 %",
                 "kill.failed": "a killed master: failed calls",
                 "write_cpu": "CPU time of one write, in all members",
-                "handshake_cpu": "CPU time of one TLS handshake",
+                "handshake_writes": "one TLS handshake costs as much as",
                 "client_memory": "memory for each client",
             }.items()
         },

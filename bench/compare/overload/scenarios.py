@@ -108,10 +108,13 @@ class Trial:
         self._deployment.do(Command("connect", count=1))
         self._deployment.do(Command("write", count=count))  # the first calls load code
         idle, idle_seconds = self._cpu_during(partial(time.sleep, IDLE_SECONDS))
+        costs = {}
         for name, do in (("write_cpu", "write"), ("handshake_cpu", "shake_hands")):
             used, seconds = self._cpu_during(partial(self._deployment.do, Command(do, count=count)))
-            net = sum(used) - sum(idle) * seconds / idle_seconds
-            self._add(name, net / count * 1e3, "ms")
+            costs[name] = sum(used) - sum(idle) * seconds / idle_seconds
+            self._add(name, costs[name] / count * 1e3, "ms")
+        if costs["write_cpu"] > 0:  # a quick run can be below the resolution of the CPU clock
+            self._add("handshake_writes", costs["handshake_cpu"] / costs["write_cpu"], "writes")
 
     def _connect_clients(self) -> None:
         """Connect the other clients, and record the memory that the members need for each."""
