@@ -272,8 +272,10 @@ def slug(heading: str) -> str:
 
 
 def anchors(path: Path) -> set[str]:
-    headings = {slug(heading) for heading in re.findall(r"^#+ (.*)$", read(path), re.MULTILINE)}
-    return headings | set(re.findall(r"^::: ([\w.]+)$", read(path), re.MULTILINE))
+    text = read(path)
+    headings = {slug(heading) for heading in re.findall(r"^#+ (.*)$", text, re.MULTILINE)}
+    moved = set(re.findall(r'<a id="([\w-]+)"></a>', text))
+    return headings | moved | set(re.findall(r"^::: ([\w.]+)$", text, re.MULTILINE))
 
 
 @pytest.mark.parametrize("path", TEXTS, ids=lambda path: str(path.relative_to(ROOT)))
@@ -320,6 +322,32 @@ def test_pages_and_headings_that_released_messages_name_exist() -> None:
     assert "changing-a-default" in anchors(DOCS / "versions.md")
     assert "refusals" in anchors(DOCS / "exact-machine.md")
     assert {"a-large-state", "a-call-never-returns"} <= set().union(*map(anchors, PAGES))
+
+
+@pytest.mark.parametrize(
+    ("name", "anchor", "successor"),
+    [
+        ("index.md", "a-large-state", "reference.md#a-large-state"),
+        ("index.md", "closing", "running.md"),
+        ("index.md", "expiry-and-work-of-the-master", "timers.md"),
+        ("index.md", "fencing-tokens", "master.md"),
+        ("index.md", "reacting-to-changes", "events.md"),
+        ("index.md", "starting", "running.md"),
+        ("index.md", "timers", "timers.md"),
+        ("index.md", "watching-a-query", "watches.md"),
+        ("index.md", "web-workers", "clients.md"),
+        ("index.md", "work-of-the-master", "master.md"),
+        ("reference.md", "callbacks", "events.md#callbacks"),
+        ("reference.md", "events", "events.md"),
+        ("reference.md", "timers", "timers.md"),
+        ("reference.md", "watches", "watches.md"),
+    ],
+)
+def test_released_anchor_of_a_moved_section_precedes_a_link_to_its_successor(
+    name: str, anchor: str, successor: str
+) -> None:
+    _, _, following = read(DOCS / "classes" / name).partition(f'<a id="{anchor}"></a>')
+    assert LINK.findall(following)[:1] == [successor]
 
 
 def test_the_navigation_lists_every_page() -> None:
