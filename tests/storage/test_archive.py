@@ -96,6 +96,16 @@ def test_archive_takes_at_most_half_of_the_space_that_the_member_does_not_need(m
     assert len(member.archived) == (total - 6) // 2
 
 
+@pytest.mark.essential
+def test_burst_between_two_trims_does_not_fill_the_disk(caplog):
+    member = Member()
+    member.files.capacity_bytes = 300_000
+    member.archive.trim(0)
+    member.work(40)  # more than the disk holds
+    assert member.archived
+    assert "the disk is nearly full" in caplog.text
+
+
 def test_full_disk_empties_the_archive_with_one_warning(caplog):
     member = Member()
     member.work(4)
