@@ -80,6 +80,14 @@ class LargeShop(Shop):
         self.filler = list(range(400_000))
 
 
+class Guests(Machine, version=2):
+    count: int = 0
+
+
+class Notebook(Machine, version=2):
+    notes: dict[str, str] = {}  # noqa: RUF012
+
+
 class TextCodec:
     def encode_change(self, change):
         return change.encode()
