@@ -33,7 +33,7 @@ class Pair(NamedTuple):
     right: int
 
 
-@dataclass
+@dataclass(frozen=True)
 class Paid:
     at: int
 
@@ -138,6 +138,14 @@ def test_part_is_found_without_a_change_of_the_state(value, path, expected):
     before = repr(value)
     assert Part(holding(Any, value), f"value{path}").read() == expected
     assert repr(value) == before
+
+
+@pytest.mark.parametrize(
+    "key", [(1, "a"), (date(2027, 1, 4), 7), Pair(1, 2), Paid(1), b"\xff", True, "[1]"], ids=repr
+)
+def test_printed_path_names_its_part(key):
+    [change] = differences("value", {}, plain({key: 7}))
+    assert Part(holding(Any, {key: 7}), change.path).read() == 7
 
 
 @pytest.mark.parametrize(
