@@ -4,7 +4,7 @@ import io
 import json
 import random
 import time
-from collections import defaultdict, deque
+from collections import OrderedDict, defaultdict, deque
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
@@ -187,6 +187,8 @@ def test_extreme_values_are_valid_json_and_distinct():
         ([1], [1, 2], ["x[1]"]),
         ({1, 2}, {0, 1, 2}, ["x"]),
         ({"a": None}, {}, ["x[a]"]),
+        (OrderedDict(a=1, b=2), OrderedDict(b=2, a=1), ["x"]),
+        (OrderedDict(a=1, b=2), OrderedDict(a=1, b=3), ["x[b]"]),
         (b"a", "a", ["x"]),
         (float("nan"), float("nan"), []),
     ],

@@ -6,7 +6,7 @@ import base64
 import json
 import math
 import re
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator, Mapping, Set
 from enum import Enum
 from functools import lru_cache
@@ -111,8 +111,8 @@ def plain(value: object) -> Plain:
     if isinstance(value, Mapping):
         copy = {_key_text(key): plain(item) for key, item in value.items()}
         if len(copy) < len(value):  # such as 1 and "1"
-            return {repr(key): plain(item) for key, item in value.items()}
-        return copy
+            copy = {repr(key): plain(item) for key, item in value.items()}
+        return OrderedDict(copy) if isinstance(value, OrderedDict) else copy
     if (fields := fields_of(value)) is not None:
         return _Record(type(value).__name__, {name: plain(item) for name, item in fields.items()})
     if isinstance(value, list | tuple | deque):
@@ -164,7 +164,9 @@ def differences(path: str, old: Plain, new: Plain) -> Iterator[Difference]:
     """Yield the innermost values that differ between two copies of the part at ``path``."""
     if old == new:
         return
-    if isinstance(old, dict) and isinstance(new, dict) and _is_same_kind(old, new):
+    if _is_reordered(old, new):
+        yield Difference(path, old, new)
+    elif isinstance(old, dict) and isinstance(new, dict) and _is_same_kind(old, new):
         for key in old | new:
             step = f".{key}" if type(old) is _Record else _key_step(key)
             inner = (path + step).removeprefix(".")
@@ -176,6 +178,11 @@ def differences(path: str, old: Plain, new: Plain) -> Iterator[Difference]:
             yield from differences(f"{path}[{index}]", old_item, new_item)
     else:
         yield Difference(path, old, new)
+
+
+def _is_reordered(old: Plain, new: Plain) -> bool:
+    """Return whether two unequal copies differ only in the order of their keys."""
+    return isinstance(old, OrderedDict) and isinstance(new, OrderedDict) and {**old} == {**new}
 
 
 def _key_step(key: str) -> str:
