@@ -14,12 +14,15 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 import msgspec
+import pydantic
 import pytest
 
 from clusterconsensus import SettingsError
+from clusterconsensus.cli import main
 from clusterconsensus.cli.history import console
 from clusterconsensus.cli.history.parts import Part
 from clusterconsensus.cli.history.values import ABSENT, differences, plain, to_json
+from clusterconsensus.codec.models import convert_json
 from clusterconsensus.util.moments import AtEntry, AtTime, parse_moment, time_text
 from tests.machine.helpers import holding
 
@@ -45,6 +48,14 @@ class Sent:
 
 class Renamed(msgspec.Struct, tag=True, rename="camel"):
     unit_price: int = 0
+
+
+class Letter(pydantic.BaseModel):
+    pages: dict[int, list[bytes]]
+
+
+class Parcel(Letter, val_json_bytes="base64"):
+    pass
 
 
 @pytest.fixture
@@ -166,6 +177,18 @@ def test_printed_path_names_its_part(key):
 )
 def test_json_has_the_encoding_that_a_call_accepts(value):
     assert json.loads(to_json(plain(value))) == json.loads(msgspec.json.encode(value))
+
+
+@pytest.mark.parametrize("kind", [Letter, Parcel])
+def test_bytes_of_a_model_are_put_back_unchanged(kind):
+    model = kind(pages={1: ["señor".encode()]})
+    assert convert_json(json.loads(to_json(plain(model))), kind) == model
+
+
+def test_bytes_that_a_model_would_change_are_refused(capsys):
+    printed = to_json(plain(Letter(pages={1: [b"\xff"]})))
+    assert main(["call", "put_back", printed]) == 2
+    assert "failed to encode the call" in capsys.readouterr().err
 
 
 def test_extreme_values_are_valid_json_and_distinct():

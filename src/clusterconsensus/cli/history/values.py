@@ -114,12 +114,29 @@ def plain(value: object) -> Plain:
             copy = {repr(key): plain(item) for key, item in value.items()}
         return OrderedDict(copy) if isinstance(value, OrderedDict) else copy
     if (fields := fields_of(value)) is not None:
-        return _Record(type(value).__name__, {name: plain(item) for name, item in fields.items()})
+        record = _Record(type(value).__name__, {name: plain(item) for name, item in fields.items()})
+        return _with_text_for_bytes(record) if _reads_bytes_as_text(type(value)) else record
     if isinstance(value, list | tuple | deque):
         return [plain(item) for item in value]
     if isinstance(value, Set):
         return _Members(sorted(map(plain, value), key=repr))
     return _plain_scalar(value)
+
+
+def _reads_bytes_as_text(kind: Any) -> bool:
+    """Return whether a class is a pydantic model that would store base64 without decoding it."""
+    return is_model(kind) and kind.model_config.get("val_json_bytes", "utf8") == "utf8"
+
+
+def _with_text_for_bytes(copy: Plain) -> Plain:
+    """Replace the bytes in a copy by text. ``call`` refuses that text unless they were UTF-8."""
+    if isinstance(copy, bytes):
+        return copy.decode(errors="surrogateescape")
+    if isinstance(copy, dict):
+        copy.update({key: _with_text_for_bytes(item) for key, item in copy.items()})
+    elif isinstance(copy, list):
+        copy[:] = map(_with_text_for_bytes, copy)
+    return copy
 
 
 def _plain_scalar(value: object) -> Plain:
