@@ -9,8 +9,9 @@ import msgspec
 import pytest
 
 from clusterconsensus.consensus.effects import Persist
+from clusterconsensus.consensus.lineage import restore_mark
 from clusterconsensus.consensus.tokens import Tokens
-from clusterconsensus.consensus.types import EntryKind, Position
+from clusterconsensus.consensus.types import Configuration, EntryKind, Position
 from clusterconsensus.errors import DamagedError, SnapshotError, StorageError
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage import evidence
@@ -363,3 +364,17 @@ def test_moment_is_refused_if_only_a_later_snapshot_shows_a_restore():
     past.bases[-1] = replace(newest, head=msgspec.structs.replace(newest.head, tokens=Tokens(9, 9)))
     with pytest.raises(SnapshotError, match="precedes this cluster's restore"):
         cut_before(past, AtEntry(20))
+
+
+@pytest.mark.parametrize(("seats", "is_undone"), [(1, True), (2, False)])
+def test_time_before_a_restore_is_recognized_in_a_snapshot_of_its_last_entry(seats, is_undone):
+    follower = Follower()
+    follower.snapshot()
+    follower.append(5)
+    past = Past(follower.files, PATH)
+    base = past.bases[-1]
+    restored = Configuration(base.head.configuration.seats[:seats], removed=(restore_mark("c1"),))
+    head = msgspec.structs.replace(base.head, configuration_seq=base.seq, configuration=restored)
+    past.bases[-1] = replace(base, head=head)
+    assert resolve(past, AtTime(base.time + 0.5)).is_undone == is_undone
+    assert not resolve(past, AtTime(base.time + 1.5)).is_undone
