@@ -118,6 +118,7 @@ def test_full_disk_empties_the_archive_with_one_warning(caplog):
     assert [each.levelno for each in caplog.records] == [logging.WARNING]
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("operation", ["make_directory", "rename"])
 def test_file_that_cannot_be_archived_is_deleted_with_one_warning(operation, caplog):
     member = Member()
