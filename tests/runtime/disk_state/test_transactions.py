@@ -20,8 +20,9 @@ from clusterconsensus import (
     StateFailedError,
 )
 from clusterconsensus.runtime.disk_state.session_cache import SessionCache
+from clusterconsensus.runtime.transactions import committer
 from clusterconsensus.state import check_state
-from clusterconsensus.storage import backup, committer, disaster_recovery
+from clusterconsensus.storage import backup, disaster_recovery
 from clusterconsensus.storage.files import RealFiles
 from tests.participant.helpers import STEADY, error_of, run
 from tests.runtime.disk_state.databases import (

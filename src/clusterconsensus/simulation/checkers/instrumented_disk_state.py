@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from clusterconsensus.runtime.transactions.committer import stored_bookmark
 from clusterconsensus.simulation.checkers.instrumented_state import (
     APPLIED_BYTES,
     ApplyObserver,
@@ -15,7 +16,6 @@ from clusterconsensus.simulation.checkers.instrumented_state import (
 )
 from clusterconsensus.simulation.disk_states import SimulatedStateFiles, content_of
 from clusterconsensus.state import Codec, Context, DiskState, State, TransactionalState
-from clusterconsensus.storage.committer import stored_bookmark
 from clusterconsensus.util.chunks import Chunks
 
 IMAGE_PROBABILITIES = {"apply": 0.02, "install": 0.5, "commit": 0.3}

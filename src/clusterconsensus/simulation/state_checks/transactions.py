@@ -9,13 +9,13 @@ import shutil
 from pathlib import Path
 
 from clusterconsensus.errors import StateFailedError
+from clusterconsensus.runtime.transactions.committer import call_state, stored_bookmark
 from clusterconsensus.simulation.disk_states import content_of, files_in
 from clusterconsensus.simulation.state_checks.apply import FoundError, Step, perform
 from clusterconsensus.simulation.state_checks.findings import Finding, shown
 from clusterconsensus.simulation.state_checks.result_checks import Trial
 from clusterconsensus.simulation.state_checks.snapshots import take
 from clusterconsensus.state import State, TransactionalState
-from clusterconsensus.storage.committer import call_state, stored_bookmark
 
 RULE = "transactions"
 ROUNDS = 3

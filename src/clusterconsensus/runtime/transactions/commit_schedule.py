@@ -8,9 +8,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import Protocol
 
-from clusterconsensus.runtime.applier import Applier
-from clusterconsensus.storage.committer import Committer
+from clusterconsensus.runtime.transactions.committer import Committer
+
+
+class ApplyProgress(Protocol):
+    """What the schedule needs to know of the ``Applier``."""
+
+    applied: int
+    installing: bool
+    failure: str
+    clock: Callable[[], float]
+
+    @property
+    def is_between_entries(self) -> bool:
+        """Whether the state reflects only complete entries."""
 
 
 class CommitSchedule:
@@ -21,7 +34,7 @@ class CommitSchedule:
     """
 
     def __init__(
-        self, applier: Applier, committer: Committer, request_slice: Callable[[], None]
+        self, applier: ApplyProgress, committer: Committer, request_slice: Callable[[], None]
     ) -> None:
         self._applier = applier
         self._committer = committer
