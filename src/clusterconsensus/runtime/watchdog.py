@@ -23,7 +23,7 @@ from clusterconsensus.util.frames import frame_of
 REPORT_SECONDS = 10.0
 LOOK_SECONDS = 0.5
 
-_CALLING_MODULES = ("clusterconsensus.runtime.applier", "clusterconsensus.participant.participant")
+_CALLING_MODULES = ("clusterconsensus.runtime.applier", "clusterconsensus.runtime.queries")
 
 logger = logging.getLogger("clusterconsensus.runtime")
 
