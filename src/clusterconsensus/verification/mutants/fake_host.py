@@ -37,6 +37,7 @@ class FakeHost:
         }
         self.parts = cast(MemberComponents, SimpleNamespace(**held))
         self.messenger = cast(Messenger, self)
+        self.serving = True
         self.leader: Incarnation | None = None
         self.first_number = 1
         self.asked: list[tuple[Incarnation, events.Event | messages.Message]] = []
