@@ -198,6 +198,7 @@ REFUSED = [
     "once --every 1h report -- ./report",
     "inspect data",
     "replay data --state shop:Shop --previous old",
+    "history calls data",
     "snapshot save backup",
     "snapshot inspect backup",
     f"snapshot restore backup data {NEW_CLUSTER}",
@@ -217,6 +218,7 @@ WORKING = {
     "explore --states 200": "states",
     "completion bash": "complete",
 }
+FOR_CLASSES = ["call sell 2", "read total"]
 ENDLESS = {"top --json": "members", "kv watch ready": "yes"}
 
 RUN_COMMANDS = """
@@ -242,7 +244,7 @@ def responds_to_change(process, store):
 
 
 def test_every_command_has_a_row():
-    tested = {each.split()[0] for each in (*REFUSED, *WORKING, *ENDLESS, "worker")}
+    tested = {each.split()[0] for each in (*REFUSED, *WORKING, *FOR_CLASSES, *ENDLESS, "worker")}
     assert tested == {name for names in PARSERS.values() for name in names}
 
 
@@ -260,6 +262,8 @@ def test_other_commands_work(windows, store):
     for command, output in outputs_of(windows, WORKING):
         assert output.endswith("exit 0"), (command, output)
         assert WORKING[command] in output, (command, output)
+    for command, output in outputs_of(windows, FOR_CLASSES):
+        assert "a store is not a Machine" in output, (command, output)  # the member's response
     for command, text in ENDLESS.items():
         with windows.start(*COMMAND, *command.split()) as process:
             until(lambda: responds_to_change(process, store))
