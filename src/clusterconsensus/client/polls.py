@@ -107,7 +107,12 @@ class Polls:
                 self.close()
 
     def _start(self, work: Callable[[], Coroutine[None, None, None]]) -> None:
-        task = asyncio.create_task(work(), name="watches", context=Context())
+        async def work_soon() -> None:
+            await asyncio.sleep(0)  # an eager task would begin before its watches have joined
+            await work()
+
+        # An older task factory does not accept the argument ``context``.
+        task = Context().run(asyncio.create_task, work_soon(), name="watches")
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
