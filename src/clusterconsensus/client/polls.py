@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from clusterconsensus.calls.watch import HOLD_SECONDS, MAX_POLLED_QUERIES, digest_of
 from clusterconsensus.client.restore_notice import RESTORED
-from clusterconsensus.client.watch_requests import Reply, WatchRequests
+from clusterconsensus.client.watch_requests import Outcome, WatchRequests
 from clusterconsensus.errors import InvalidChangeError, QueryError, WrongClusterError
 
 LANE_SECONDS = (HOLD_SECONDS, HOLD_SECONDS, HOLD_SECONDS, HOLD_SECONDS, 1.0, 0.2, 0.05)
@@ -32,15 +32,13 @@ WAKE_COUNT = 50
 WAKE_PAUSE_SECONDS = 0.004
 """A response pauses after waking this many watches, so that the program's other tasks run."""
 
-Outcome = Reply | Exception | None
-"""None means that the watch must make an ordinary read."""
-
 
 class Known(NamedTuple):
     """What a watch has seen."""
 
     question: str
     digest: str
+    """Empty after an error of the query."""
     cluster_id: str
 
 
