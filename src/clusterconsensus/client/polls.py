@@ -67,6 +67,9 @@ class Polls:
         self._pending: _Batch = {}
         """The watches that are in no poll."""
         self._lanes: list[_Batch | None] = [None] * len(LANE_SECONDS)
+        self._single_polls: dict[int, asyncio.Task[None]] = {}
+        """By the ``id`` of its group, each poll that an older member holds for only one query. It
+        ends with its last watch, because many abandoned ones would use up that member's slots."""
         self._is_dispatch_due = False
         self._wake_pause = asyncio.Lock()
         self.tasks: set[asyncio.Task[None]] = set()
@@ -103,8 +106,11 @@ class Polls:
             del self._waiters[waiter]
             if waiter.future.cancelled() and not self._waiters:
                 self.close()
+            elif not waiter.group and waiter.future.cancelled():
+                if poll := self._single_polls.pop(id(waiter.group), None):
+                    poll.cancel()
 
-    def _start(self, work: Callable[[], Coroutine[None, None, None]]) -> None:
+    def _start(self, work: Callable[[], Coroutine[None, None, None]]) -> asyncio.Task[None]:
         async def work_soon() -> None:
             await asyncio.sleep(0)  # an eager task would begin before its watches have joined
             await work()
@@ -113,6 +119,7 @@ class Polls:
         task = Context().run(asyncio.create_task, work_soon(), name="watches")
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
+        return task
 
     async def _read(self, question: str) -> None:
         group = self._unread[question]
@@ -143,7 +150,7 @@ class Polls:
         self._pending = {known: group for known, group in self._pending.items() if group}
         if self._requests.is_one_at_a_time():
             for known, group in self._pending.items():
-                self._start(partial(self._poll, {known: group}, None))
+                self._single_polls[id(group)] = self._start(partial(self._poll_one, known, group))
             self._pending = {}
         while self._pending:
             if _is_large(self._pending):
@@ -191,6 +198,13 @@ class Polls:
         return batch
 
     # -- one poll
+
+    async def _poll_one(self, known: Known, group: _Group) -> None:
+        try:
+            await self._poll({known: group}, None)
+        finally:
+            if self._single_polls.get(id(group)) is asyncio.current_task():
+                del self._single_polls[id(group)]
 
     async def _poll(self, batch: _Batch, lane: int | None) -> None:
         """Make one poll. Other polls may take watches out of ``batch`` at any ``await``."""

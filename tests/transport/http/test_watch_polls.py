@@ -227,3 +227,18 @@ async def test_restore_reaches_a_watch_whose_result_is_unchanged(member):
     member.id = "restored"
     await asyncio.sleep(5)
     assert seen == [0, WrongClusterError]
+
+
+@with_member
+async def test_request_to_an_older_member_ends_with_its_last_watch(member):
+    member.is_one_at_a_time = lambda: True
+    seen = [member.follow(question) for question in ("kept", "shared", "shared")]
+    await asyncio.sleep(6)  # the second request of each query
+    assert member.open == 2
+    for task, open_count in zip(member.tasks[1:], (2, 1), strict=True):
+        task.cancel()
+        await asyncio.sleep(0.01)
+        assert member.open == open_count
+    member.change("kept", 1)
+    await asyncio.sleep(0.01)
+    assert seen[0] == [0, 1]
