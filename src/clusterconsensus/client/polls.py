@@ -104,11 +104,11 @@ class Polls:
         finally:
             waiter.group.pop(waiter, None)
             del self._waiters[waiter]
-            if waiter.future.cancelled() and not self._waiters:
+            is_abandoned = waiter.future.cancelled() and not waiter.group
+            if is_abandoned and not self._waiters:
                 self.close()
-            elif not waiter.group and waiter.future.cancelled():
-                if poll := self._single_polls.pop(id(waiter.group), None):
-                    poll.cancel()
+            elif is_abandoned and id(waiter.group) in self._single_polls:
+                self._single_polls.pop(id(waiter.group)).cancel()
 
     def _start(self, work: Callable[[], Coroutine[None, None, None]]) -> asyncio.Task[None]:
         async def work_soon() -> None:
