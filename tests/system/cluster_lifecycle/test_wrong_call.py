@@ -162,6 +162,7 @@ def test_runbook_finds_and_undoes_a_call_across_a_restart_a_failover_and_a_deplo
         (text,) = set(found.values())
         host = min(found)
         assert re.findall(r"  (\w+)\(", text) == ["place", "forget"]
+        assert re.search(r"Z  client-\w+  forget", text)
         entry = re.findall(r"(?m)^entry:(\d+)", text)[-1]
         known = {"STATE": "shop:Shop", "ENTRY": entry, "ATTRIBUTE": "orders"}
         call = json.loads(hosts.shell(host, example("wrong-call/extent"), **known))
