@@ -170,6 +170,15 @@ def test_runbook_finds_and_undoes_a_call_across_a_restart_a_failover_and_a_deplo
         hosts.shell(host, example("wrong-call/put-back"), **known)
         assert orders() == expected
         until(lambda: "put_back(" in find(host))
+
+        client.submit(["forget", ["ann"], {}])  # this time, the wrong call is the last entry
+        until(lambda: "forget('ann')" in find(host))
+        again = known | {"ENTRY": re.findall(r"(?m)^entry:(\d+)", find(host))[-1]}
+        call = json.loads(hosts.shell(host, example("wrong-call/extent"), **again))
+        assert [each["path"] for each in call["changes"]] == ["orders[17]"]
+        script = example("wrong-call/put-back-each")
+        hosts.shell(host, script, **again, METHOD="put_back", DAMAGED="17,18")
+        assert orders() == expected
         token = place(1)
 
         hosts.shell(host, example("wrong-call/save"), **known)
