@@ -7,10 +7,12 @@ from random import Random
 import pytest
 
 from clusterconsensus.consensus.effects import Persist
+from clusterconsensus.consensus.types import Entry, EntryKind
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage import archive as archive_module
 from clusterconsensus.storage.archive import SMALLEST_BYTES, Archive, archived_names
 from clusterconsensus.storage.files import RealFiles
+from clusterconsensus.storage.identity import open_directory
 from clusterconsensus.storage.segments import segment_numbers
 from clusterconsensus.storage.snapshot_store import SnapshotStore, snapshot_names, snapshot_seq
 from tests.storage import backups
@@ -63,6 +65,18 @@ def test_all_obsolete_files_are_kept_below_the_bound():
     assert numbers == list(range(1, len(numbers) + 1))
     assert member.archive.extent.size_bytes == len(member.archived) * SMALLEST_BYTES
     assert member.archive.extent.oldest_seq == 1
+
+
+def test_reach_has_a_time_although_the_first_entry_has_none():
+    files = Disk()
+    open_directory(files, PATH, "shop", "a", backups.DISK)
+    journal = open_journal(files)
+    archive = Archive(files, PATH, 1 << 30)
+    for seq, time in ((1, 0.0), (2, 1002.0)):
+        written = (Entry.make(seq, ballot(1), EntryKind.NOOP, time, b""),)
+        journal.append([Persist(seq, ballot(1), None, written, seq)])
+        archive.trim(0)
+    assert (archive.extent.oldest_seq, archive.extent.oldest_time) == (1, 1002.0)
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
