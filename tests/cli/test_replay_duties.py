@@ -385,3 +385,10 @@ def test_condition_that_is_narrowed_to_what_its_body_does_passes(tmp_path, monke
     status, output, harm = verdict(tmp_path, monkeypatch, edit)
     assert status == 0, output
     assert all("still due" in text for text in harm)  # the old master's failures, which it repairs
+
+
+@pytest.mark.slow
+def test_condition_is_not_listed_as_never_called(tmp_path, monkeypatch):
+    edit = Edit({"condition": "due", "timer": "@timer(when=due)"} | FIXED_BODY)
+    _, output, _ = verdict(tmp_path, monkeypatch, edit)
+    assert "never called:  switch_off\n" in output

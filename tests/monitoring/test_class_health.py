@@ -102,6 +102,24 @@ def test_calls_are_counted_by_method_and_outcome_but_not_in_a_replay(tmp_path):
     helpers.run(main())
 
 
+def test_condition_of_a_timer_is_listed_only_once_it_has_been_called(tmp_path):
+    class Clock(Machine):
+        def is_late(self, now: float) -> bool:
+            return False
+
+        @timer(when=is_late)
+        def ring(self) -> None:
+            pass
+
+    async def main():
+        async with helpers.cluster(tmp_path, "a", state=Clock()) as members:
+            assert set(members["a"].status().methods) == {"ring"}
+            await members["a"].call(Clock.is_late, 0.0)
+            assert members["a"].status().methods["is_late"] == MethodStatistics(1, 0, 0)
+
+    helpers.run(main())
+
+
 @pytest.mark.slow
 def test_last_calls_before_a_crash_are_not_counted_again(tmp_path):
     async def main():

@@ -11,6 +11,7 @@ from clusterconsensus.consensus.types import Configuration, Member, member_id_of
 from clusterconsensus.consensus.versions import holding_back
 from clusterconsensus.errors import OutOfFilesError
 from clusterconsensus.machine.methods.method import QUERY_MARK
+from clusterconsensus.machine.methods.timers import timers_of
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.histograms import Distribution
@@ -125,9 +126,13 @@ def _methods(applier: Applier) -> dict[str, MethodStatistics]:
     """Return the counts of a ``Machine``'s methods.
 
     A method without calls is listed too, or an alert on an increase would miss its first exception.
-    A query is listed only once it has been called, because its reads are not counted.
+    A query or a timer's condition is listed only once it has been called, because reads and the
+    master's checks are not counted.
     """
+    if not applier.last_calls:
+        return {}
     kind = type(applier.state)
+    conditions = {each.condition for each in timers_of(applier.state)}
     return {
         name: MethodStatistics(
             calls=applier.method_calls[name],
@@ -135,7 +140,8 @@ def _methods(applier: Applier) -> dict[str, MethodStatistics]:
             exceptions=applier.method_exceptions[name],
         )
         for name in applier.last_calls
-        if name in applier.method_calls or not hasattr(getattr(kind, name), QUERY_MARK)
+        if name in applier.method_calls
+        or not (name in conditions or hasattr(getattr(kind, name), QUERY_MARK))
     }
 
 
