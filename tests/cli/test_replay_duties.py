@@ -70,6 +70,15 @@ SUCCESSOR = """
         for key in self._stale(self.context.time):
             del self.held[key]
 """
+SWEPT = BASE["swept"]
+AUDIT = """
+    def _overlooked(self, now: float):
+        return self._older_than(3, now)
+
+    «|@timer(when=_overlooked, since_version=2)»
+    def «_audit|audit»(self) -> None:
+        raise AssertionError("sweep has missed a hold")
+"""
 
 
 def usual_calls(label):
@@ -87,12 +96,15 @@ class Edit(NamedTuple):
     logged: list | None = None
     """The calls before the data is kept, if not the usual ones. A number is a pause in seconds."""
     traffic: object = usual_calls
+    status: int = 1
+    """The exit status if the edit is careless."""
 
 
 def due(text):
     return {"due": text.replace("older(", "self._older_than(")}
 
 
+LATER = due(f"older(«2|4 if {NEW} else 2», now)")
 TIMERS = {
     "unchanged": Edit({}),
     "added": Edit(ADDED | {"timer": f"«|{LATER_TIMER}»"}),
@@ -180,7 +192,7 @@ TIMERS = {
         due("older(«2|4», now)"), "calls it 4.00 s later", logged=[["hold", "x"]]
     ),
     "earlier-behind-a-branch": Edit(due(f"older(«2|0.5 if {NEW} else 2», now)")),
-    "later-behind-a-branch": Edit(due(f"older(«2|4 if {NEW} else 2», now)")),
+    "later-behind-a-branch": Edit(LATER),
     "branch-deleted": Edit(
         due(f"older(«2|1 if {NEW} else 2|1», now)") | {"version": "«1|2|3, oldest_version=2»"},
         releases=3,
@@ -197,6 +209,25 @@ TIMERS = {
         | {"hold": f"«|if {NEW}: self.kept[key] = 0.0»"},
         "raises ZeroDivisionError",
     ),
+    "later-with-a-body-that-raises": Edit(
+        LATER | {"swept": f"«|['typo'] if {NEW} else »{SWEPT}"}, "sweep() raises KeyError", status=5
+    ),
+    "never-clearing-its-condition": Edit(
+        {"swept": f"«|[] if {NEW} else »{SWEPT}"}, "sweep() leaves the timer due", status=5
+    ),
+    "added-with-a-body-that-raises": Edit(
+        ADDED | {"timer": f"«|{LATER_TIMER}»", "swept": "['typo']"}, "raises KeyError", status=5
+    ),
+    "added-for-old-data-with-a-body-that-raises": Edit(
+        ADDED | {"timer": f"«|{LATER_TIMER}»", "swept": "['typo']", "holds": f"«True|{OLD}»"},
+        "raises KeyError",
+        status=5,
+    ),
+    "clearing-a-part-in-each-call": Edit(
+        {"swept": f"{SWEPT}«|[: 1 if {NEW} else None]»"}
+        | {"hold": "self.held['twin'] = self.context.time"}
+    ),
+    "added-and-relying-on-an-earlier-timer": Edit({"more": AUDIT}),
     "since-version-raised": Edit({"timer": f"«{TIMER}|{LATER_TIMER}»"}),
     "since-version-deleted": Edit(
         {"sweep": "«_sweep|sweep|sweep»", "timer": f"«|{LATER_TIMER}|{TIMER}»"}, releases=3
@@ -250,7 +281,12 @@ EDITS = {f"timer-{name}": edit for name, edit in TIMERS.items()} | {
     f"outbox-{name}": edit._replace(parts=WITHOUT_TIMER | edit.parts)
     for name, edit in OUTBOXES.items()
 }
-QUICK = ["timer-earlier", "timer-removed", "outbox-added-without-since-version"]
+QUICK = [
+    "timer-earlier",
+    "timer-removed",
+    "timer-later-with-a-body-that-raises",
+    "outbox-added-without-since-version",
+]
 
 
 class DutyRollout(Rollout):
@@ -333,7 +369,7 @@ def test_edit_passes_only_if_its_deploy_is_harmless(tmp_path, monkeypatch, name)
     edit = EDITS[name]
     status, output, harm = verdict(tmp_path, monkeypatch, edit)
     assert bool(harm) == bool(edit.finding), harm
-    assert status == (1 if harm else 0), (output, harm)
+    assert status == (edit.status if harm else 0), (output, harm)
     assert edit.finding in output
 
 
@@ -392,3 +428,30 @@ def test_condition_is_not_listed_as_never_called(tmp_path, monkeypatch):
     edit = Edit({"condition": "due", "timer": "@timer(when=due)"} | FIXED_BODY)
     _, output, _ = verdict(tmp_path, monkeypatch, edit)
     assert "never called:  switch_off\n" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("swept", ["['typo']", "[]"])
+def test_timer_that_fails_alike_in_both_versions_passes(tmp_path, monkeypatch, swept):
+    status, output, harm = verdict(tmp_path, monkeypatch, Edit({"swept": swept}))
+    assert harm
+    assert status == 0, output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("edit", "idle"),
+    [
+        (Edit(WITH_OUTBOX | LATER), []),
+        (Edit(WITH_OUTBOX | {"version": 1}), []),
+        (Edit(WITH_OUTBOX | {"hold": f"{SEND}«| if {OLD} else 'other'»"}), ["sent"]),
+        (Edit(WITH_OUTBOX | WITHOUT_TIMER), []),
+        (Edit({}, logged=[["hold", "x", False], ["sweep"]]), ["sweep"]),
+        (Edit({"version": 1}, logged=[["hold", "x"], ["sweep"]]), ["sweep"]),
+    ],
+    ids=["delayed", "same-version", "other-item", "no-timer", "never-due", "called-early"],
+)
+def test_body_that_never_ran_with_the_newest_version_is_named(tmp_path, monkeypatch, edit, idle):
+    status, output, _ = verdict(tmp_path, monkeypatch, edit)
+    assert status == 0, output
+    assert re.findall("^not checked: +the body of (.*), which never", output, re.MULTILINE) == idle

@@ -38,6 +38,8 @@ class RaisingCall(msgspec.Struct, frozen=True):
     outcome: str
     is_repeated: bool
     """Whether it was applied to the latest state, instead of at its place in the log."""
+    is_added: bool = False
+    """Whether it is not from the log, but the call of a timer that becomes due after ``seq``."""
 
 
 class Report(msgspec.Struct):
@@ -70,9 +72,16 @@ class Report(msgspec.Struct):
     """The timers whose conditions were checked, but only on the states of this replay."""
     removed: list[str] = []
     """The removed timers and outboxes, to which a call that was not logged may still give work."""
+    idle: list[str] = []
+    """The methods of timers and outboxes whose bodies never ran with the newest version."""
 
     def add_raising(self, call: Call, *, is_repeated: bool) -> None:
         """Count a call that newly raises, and list it if it is repeated or among the first."""
         self.newly_raising_count += 1
         if is_repeated or len(self.newly_raising) < MAX_LISTED_CALLS:
             self.newly_raising.append(RaisingCall(call.seq, call.text, call.outcome, is_repeated))
+
+    def add_failing_timer(self, seq: int, call: str, outcome: str) -> None:
+        """List the call of a timer that becomes due after a log entry, and newly fails."""
+        self.newly_raising_count += 1
+        self.newly_raising.append(RaisingCall(seq, call, outcome, is_repeated=False, is_added=True))
