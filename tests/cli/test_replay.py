@@ -383,13 +383,23 @@ def test_replay_begins_at_a_later_snapshot_if_an_older_one_cannot_be_loaded(proj
 
 
 @pytest.mark.slow
+def test_no_snapshot_is_advised_for_the_deleted_branch_of_the_version_in_force(project):
+    project.edit({"version": "«1|2, oldest_version=2»"})
+    project.log()
+    report = project.report(1)
+    assert "supports version 1" in report["difference"]["current"]
+    assert not report["remedy"]
+
+
+@pytest.mark.slow
 def test_deleted_branch_is_a_difference_until_a_snapshot_has_the_next_version(project):
     project.edit({})
     project.log()
     project.edit({"version": "«2|3, oldest_version=2»"})
     with project.member(snapshot_on_close=False) as member:
         member.submit(CALLS[1])
-    assert "supports version 1" in project.difference()[-1]
+    assert project.difference()[-1] == "has oldest_version=2, but the data is of version 1"
+    assert "Take one on every member" in project.report(1)["remedy"]
     project.log([CALLS[1]])
     assert project.report(0)["calls"] == 8
 

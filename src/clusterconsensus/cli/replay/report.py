@@ -67,7 +67,7 @@ class Report(msgspec.Struct):
     lacks_journal: bool = False
     """Whether the input is a directory without any file of the journal."""
     remedy: str = ""
-    """How to correct a ``difference`` that concerns a timer or an outbox."""
+    """How to correct a ``difference`` that concerns a timer, an outbox or a missing snapshot."""
     conditions: list[str] = []
     """The timers whose conditions were checked, but only on the states of this replay."""
     removed: list[str] = []

@@ -9,7 +9,7 @@ from clusterconsensus.cli.backup_files import ReportingFiles
 from clusterconsensus.cli.replay.comparison import Comparison, ExactComparison, SampleComparison
 from clusterconsensus.cli.replay.duties import DutyCheck
 from clusterconsensus.cli.replay.pair import Edit
-from clusterconsensus.cli.replay.report import Report
+from clusterconsensus.cli.replay.report import SAVED_STATE, Difference, Report
 from clusterconsensus.cli.replay.source import Source, copy_source
 from clusterconsensus.errors import SettingsError
 from clusterconsensus.storage.offline import MemberDirectory
@@ -50,7 +50,21 @@ def _compare_exactly(edit: Edit, newest: Source) -> Comparison:
             "--previous must be the code that the member runs, but it failed to replay the "
             f"data: it {fatal.outcome}"
         )
+    oldest_version = exact.loaded[1].oldest_version
+    if exact.scanner.obstacle and newest.first_version < oldest_version <= newest.version:
+        _ask_for_snapshot(exact.report, newest, oldest_version)
     return exact
+
+
+def _ask_for_snapshot(report: Report, newest: Source, oldest_version: int) -> None:
+    """Report that a supported version is in force, but the member's snapshot is older."""
+    found = f"the data is of version {newest.first_version}"
+    outcome = f"has oldest_version={oldest_version}, but {found}"
+    report.difference = Difference(newest.snapshot_seq, "", SAVED_STATE, "loads", outcome)
+    report.remedy = (
+        f"Version {newest.version} is in force, but this member has taken no snapshot since. Take "
+        "one on every member, as with 'clusterconsensus snapshot save --address MEMBER FILE'."
+    )
 
 
 def _compare_samples(edit: Edit, origin: str, oldest: Source, exact: Comparison) -> Comparison:
