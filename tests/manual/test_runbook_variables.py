@@ -11,6 +11,7 @@ from tests.support.patience import PATIENCE
 
 BASH = shutil.which("bash")
 PROGRAMS = ("as_member", "clusterconsensus", "scp", "sleep", "start_member", "stop_member", "sudo")
+FILTERS = ("cat", "tr")
 BLOCKS = [
     each.code
     for each in blocks()
@@ -27,7 +28,7 @@ def variables_of(script):
 
 def paste(script, variables, home):
     """Feed an interactive shell, which goes on after an error. Return its calls and errors."""
-    stubs = "".join(f'{name}() {{ echo {name} "$@"; }}\n' for name in PROGRAMS)
+    stubs = "".join(f'{name}() {{ echo {name} "$@"; }}\n' for name in (*PROGRAMS, *FILTERS))
     done = run_process(
         [BASH, "--norc", "--noediting", "-i"],
         input=stubs + script,
