@@ -74,6 +74,7 @@ def test_failed_state_ends_the_process_with_status_1(tmp_path):
 )
 def test_directory_of_the_other_kind_is_refused_before_writing(owner, other, kind, tmp_path):
     with Served(tmp_path, "a", options={"a": {"cluster": "shop", **owner}}) as members:
+        assert members.command("master", "show").returncode == 0  # so the log is not empty
         members.stop("a")
         before = contents(tmp_path)
         member = ["--name=a", f"--members=a={members.addresses['a']}", "--cluster=shop"]

@@ -1,7 +1,6 @@
 """A class's calls are counted, and its stuck timers and outboxes have findings and alerts."""
 
 import asyncio
-import contextlib
 import shutil
 from types import SimpleNamespace
 
@@ -9,50 +8,17 @@ import pytest
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, generate_latest
 
-from clusterconsensus import ApplyError, ConsensusError, Machine, Refusal, Role, query, timer
-from clusterconsensus.admin import Admin
+from clusterconsensus import ConsensusError, Machine, Role, timer
 from clusterconsensus.cli.main import main as command_line
 from clusterconsensus.monitoring.health import findings
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.runtime.status import MethodStatistics, OutboxStatistics
-from tests.harness.ports import Ports
+from tests.machine.alarms import Alarm, simulated, statistics, submit
 from tests.machine.deploys import LOG_ONLY
-from tests.machine.test_timers import Alarm, simulated, statistics, submit
 from tests.monitoring.alerts import Alerts
+from tests.monitoring.shops import Shop, sell, shops
 from tests.participant import helpers
 from tests.support.patience import until
-
-
-class SoldOut(Refusal):
-    pass
-
-
-class Shop(Machine):
-    prices: dict[str, int] = {"apple": 3, "plum": 0}  # noqa: RUF012
-    closing: list[str] = []  # noqa: RUF012
-
-    def sell(self, item: str) -> int:
-        if not self.prices[item]:
-            raise SoldOut(item)
-        return self.prices[item]
-
-    def close(self, item: str) -> None:
-        self.closing.append(item)
-
-    @query
-    def size(self) -> int:
-        return len(self.prices)
-
-    @timer(when=lambda self, now: self.closing)
-    def sweep(self) -> None:
-        del self.prices[self.closing[0]]
-        del self.closing[0]
-
-
-async def sell(member, *items):
-    for item in items:
-        with contextlib.suppress(ApplyError):
-            await member.call(Shop.sell, item)
 
 
 def scraped(status):
@@ -229,22 +195,6 @@ def test_periodic_timer_that_raises_in_every_call_is_reported_until_one_succeeds
         assert problems(master.participant.status()) == ([], [])
 
     simulated(scenario, Periodic, "a")
-
-
-@contextlib.asynccontextmanager
-async def shops(directory):
-    """Yield three members of ``Shop``, of which a is master, and their admin addresses."""
-    async with helpers.cluster(directory) as members, contextlib.AsyncExitStack() as stack:
-        await members.form("a", state=Shop())
-        for name in "bc":
-            await members.start(name, state=Shop())
-            await members["a"].add_participant(members.member(name))
-        ports = Ports()
-        stack.callback(ports.close)
-        addresses = {name: ports.take() for name in "abc"}
-        for name, address in addresses.items():
-            await stack.enter_async_context(Admin(members[name], address=address, others=addresses))
-        yield members, addresses
 
 
 @pytest.mark.slow

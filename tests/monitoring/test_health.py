@@ -230,3 +230,13 @@ def test_each_finding_ends_with_the_next_step(master, changes):
     found = findings(replace(master, **{"followers": {"b": 1}, "directory": "/data"} | changes))
     assert found
     assert [each.text for each in found if not STEP.fullmatch(each.text)] == []
+
+
+def test_only_differing_results_point_to_nondeterminism(master):
+    def advice(divergence):
+        return str(findings(replace(master, diverged=True, divergence=divergence)))
+
+    assert "deterministic" in advice("its results differ")
+    unloadable = advice("the snapshot of sequence 3 cannot be installed: the data is not a store's")
+    assert "same program" in unloadable
+    assert "deterministic" not in unloadable

@@ -19,6 +19,8 @@ resource = pytest.importorskip("resource")
 
 STREAMS = 2000
 SEATS = 20
+BATCH = 50
+REQUEST = b"GET /seats/%d/changes HTTP/1.1\r\nHost: seats\r\n\r\n"
 
 
 @pytest.fixture
@@ -31,8 +33,9 @@ def many_files():
 
 
 async def next_customer(reader):
-    await reader.readuntil(b"data: ")
-    return json.loads(await reader.readline())["customer"]
+    async with asyncio.timeout(PATIENCE):
+        await reader.readuntil(b"data: ")
+        return json.loads(await reader.readline())["customer"]
 
 
 @pytest.mark.slow
@@ -41,12 +44,13 @@ def test_each_of_2000_streams_gets_the_owner_of_its_seat(tmp_path, many_files):
         seats = [number % SEATS + 1 for number in range(STREAMS)]
         readers = []
         with contextlib.ExitStack() as stack:
-            for seat in seats:
-                reader, writer = await asyncio.open_connection("127.0.0.1", port)
-                stack.callback(writer.transport.abort)
-                writer.write(f"GET /seats/{seat}/changes HTTP/1.1\r\nHost: seats\r\n\r\n".encode())
-                readers.append(reader)
-            assert [await next_customer(each) for each in readers] == [None] * STREAMS
+            for start in range(0, STREAMS, BATCH):
+                for seat in seats[start : start + BATCH]:
+                    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+                    stack.callback(writer.close)  # also keeps it, or its finalizer would close it
+                    writer.write(REQUEST % seat)
+                    readers.append(reader)
+                assert [await next_customer(each) for each in readers[start:]] == [None] * BATCH
             for seat in range(1, SEATS + 1):
                 status, _ = await asyncio.to_thread(Client(port), "PUT", f"/holds/{seat}/c{seat}")
                 assert status == 200
@@ -60,4 +64,4 @@ def test_each_of_2000_streams_gets_the_owner_of_its_seat(tmp_path, many_files):
         command = [sys.executable, "-m", "uvicorn", "seat_service:app", "--port", port]
         with Process([*command, "--app-dir", ROOT / "examples"], tmp_path / "log", env=variables):
             until(lambda: fetch(f"http://{address}/seats/1"), pause=0.1)
-            asyncio.run(asyncio.wait_for(main(int(port)), PATIENCE))
+            asyncio.run(main(int(port)))
